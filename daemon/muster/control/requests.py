@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 import os
 import re
@@ -71,11 +72,11 @@ class Audit:
     def change(self, caller: Caller, what: str, key: str, *, is_open: bool = False) -> None:
         """Log a change of the store. `is_open`: nobody knows yet whether it took effect. The log
         does not get the outcome later, because the client may be gone by then."""
-        fields = {"key": key, **({"outcome": "open"} if is_open else {})}
-        if caller in self._changes and self._every_change():
+        fields = {"key": key, "outcome": "open"} if is_open else {"key": key}
+        if self._every_change() and caller in self._changes:
             self._notify(_notice(caller, what, fields, Severity.DEBUG))
         else:
-            self._changes.tell(caller, _notice(caller, what, fields))
+            self._changes.tell(caller, functools.partial(_notice, caller, what, fields))
 
     async def run(self) -> None:
         """Log the changes that were only counted, once in `PERIOD_S` and at the end."""
@@ -152,8 +153,7 @@ Outcome = Result | Exception | Callable[[], Awaitable[Result]]
 _UCRED: Final = struct.Struct("3i")
 
 
-@dataclass(frozen=True, slots=True)
-class Caller:
+class Caller(msgspec.Struct, frozen=True):
     """The client's process, as the kernel reports it (SO_PEERCRED)."""
 
     pid: int
@@ -161,8 +161,7 @@ class Caller:
     gid: int
 
 
-@dataclass(slots=True, eq=False)
-class Ask:
+class Ask(msgspec.Struct, eq=False):
     """A request without a task."""
 
     id: int

@@ -27,7 +27,8 @@ class Histogram:
         """Add one value."""
         self._counts[bisect.bisect_left(BOUNDS_S, seconds)] += 1
         self.sum_s += seconds
-        self.max_s = max(self.max_s, seconds)
+        if seconds > self.max_s:
+            self.max_s = seconds
 
     @property
     def count(self) -> int:

@@ -24,7 +24,7 @@ NOTIFY_PERIOD_S: Final = 60.0
 class _Kind:
     told_at: float
     untold: int = 0
-    latest: Notify | None = None
+    latest: Notify | Callable[[], Notify] | None = None
 
 
 class RateLimitedNotices(msgspec.Struct, eq=False):
@@ -46,8 +46,9 @@ class RateLimitedNotices(msgspec.Struct, eq=False):
     def __contains__(self, kind: Hashable) -> bool:
         return kind in self._kinds
 
-    def tell(self, kind: Hashable, notice: Notify) -> None:
-        """Pass on the notice now, or count it for a later one."""
+    def tell(self, kind: Hashable, notice: Notify | Callable[[], Notify]) -> None:
+        """Pass on the notice now, or count it for a later one. If it costs more than what it
+        reports, give a function that makes it."""
         now = self.clock.now()
         known = self._kinds.get(kind)
         if known is None:
@@ -73,7 +74,8 @@ class RateLimitedNotices(msgspec.Struct, eq=False):
             known.latest, known.untold = None, 0
             self._pass_on(notice, count)
 
-    def _pass_on(self, notice: Notify, count: int) -> None:
+    def _pass_on(self, told: Notify | Callable[[], Notify], count: int) -> None:
+        notice = told() if callable(told) else told
         self.notify(replace(notice, fields={**notice.fields, "count": count}))
 
 

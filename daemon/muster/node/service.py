@@ -73,7 +73,7 @@ async def serve_host(
             audit = Audit(
                 clock=node.world.clock,
                 notify=node.notify,
-                every_change=lambda: _wants_all(node, feed),
+                every_change=functools.partial(_wants_all, node, feed),
             )
             nursery.start_soon(audit.run)
             nursery.start_soon(node.loop_lag.run)

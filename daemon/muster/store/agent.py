@@ -368,7 +368,7 @@ class ConsistencyManager(Agent):
         """The leader, as far as this node knows."""
         if not self.has_seat:
             return self._asked_leader
-        return self.voter.core.leader if self.voter is not None else None
+        return voter.core.leader if (voter := self._seat.voter) is not None else None
 
     def _learned_leader(self, leader: NodeId) -> None:
         """Note the leader that another node has named."""
@@ -379,11 +379,11 @@ class ConsistencyManager(Agent):
     def applied(self) -> Registry | None:
         """The state as far as this node has applied it. The caller must not change it. None if this
         node keeps no copy, or has not read it yet."""
-        return self.voter.replica.registry if self.voter is not None else None
+        return voter.replica.registry if (voter := self._seat.voter) is not None else None
 
     def revision(self) -> int:
         """The newest revision of the store that this node knows of; there may be newer ones."""
-        here = self.applied.revision if self.applied is not None else 0
+        here = applied.revision if (applied := self.applied) is not None else 0
         return max(here, self._requests.revision_heard)
 
     @property

@@ -151,7 +151,8 @@ def _harder_electorate(
     newer one than `committed`. So this function compares the two, and takes the one that lacks more
     voters for a majority. If both lack the same number, it takes the one from the log."""
     found = []
-    for configuration in (here.configuration if here is not None else committed, committed):
+    newest = here.configuration if here is not None else committed
+    for configuration in (committed,) if newest is committed else (newest, committed):
         voters = tuple(NodeId(each.node) for each in configuration.voters)
         reachable = tuple(filter(is_there, voters))
         found.append((len(reachable) - configuration.majority, voters, reachable))
@@ -321,16 +322,11 @@ class Requests:
         has the command to propose, and says whether an earlier attempt may have taken effect."""
         if outcome is None:
             return None
-        if isinstance(outcome, OutcomeUnknown):
-            change.was_proposed = True
-            return None
-        if isinstance(outcome, Refused):
-            # Another node may lead, or an earlier attempt may still take effect.
-            return None if outcome.reason == "not-leader" or change.was_proposed else outcome
         if isinstance(outcome, Exception):
-            return outcome  # every further attempt would bring it again
-        self.revision_heard = max(self.revision_heard, outcome.revision)
-        if isinstance(outcome, Expired) and change.is_first and not change.was_proposed:
+            return self._judge_error(change, outcome)
+        if outcome.revision > self.revision_heard:
+            self.revision_heard = outcome.revision
+        if type(outcome) is Expired and change.is_first and not change.was_proposed:
             # The store took the change for a late repetition and did not apply it. But it is new:
             # propose it again, with the revision that the store has by now.
             change.command = msgspec.structs.replace(change.command, since=outcome.revision)
@@ -338,6 +334,15 @@ class Requests:
         if not is_read(change.command.operation):
             self.write_seconds.observe(self._clock.now() - change.begun_at)
         return outcome
+
+    def _judge_error(self, change: PendingChange, error: Exception) -> Exception | None:
+        if isinstance(error, OutcomeUnknown):
+            change.was_proposed = True
+            return None
+        if isinstance(error, Refused):
+            # Another node may lead, or an earlier attempt may still take effect.
+            return None if error.reason == "not-leader" or change.was_proposed else error
+        return error  # every further attempt would bring it again
 
     async def _resume(self, change: PendingChange, *, pause_s: float = 0.0) -> StoreResult:
         await self._clock.sleep(pause_s)

@@ -97,13 +97,13 @@ class Seat:
     @property
     def leads(self) -> bool:
         """Whether this node is the leader, as far as it knows."""
-        return self.voter is not None and self.voter.core.role is Role.LEADER
+        return (voter := self.voter) is not None and voter.core.role is Role.LEADER
 
     @property
     def suspended(self) -> str:
         """Why this node no longer takes part, as a voter or a witness; "" if it does."""
-        if self.voter is not None:
-            return self.voter.core.guard.suspended
+        if (voter := self.voter) is not None:
+            return voter.core.guard.suspended
         return self.witness.suspended
 
     def suspend_voting(self, reason: str) -> None:

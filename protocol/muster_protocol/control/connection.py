@@ -144,7 +144,7 @@ FAILURE_CHARACTERS_MAX: Final = 2_000
 def to_bytes(message: FromClient | FromServer) -> bytes:
     """Encode one message as a frame. An answer that is too large becomes a failure that says so,
     and a long failure text is cut."""
-    if isinstance(message, Failure) and len(message.message) > FAILURE_CHARACTERS_MAX:
+    if type(message) is Failure and len(message.message) > FAILURE_CHARACTERS_MAX:
         said = f"{message.message[:FAILURE_CHARACTERS_MAX]} ..."
         message = msgspec.structs.replace(message, message=said)
     payload = encode(message)
@@ -199,7 +199,7 @@ class ServerSession:
         self.open_bytes -= self._open.pop(request_id, 0)
 
     def _check(self, message: Received, size: int) -> None:
-        if isinstance(message, ClientHello):
+        if type(message) is ClientHello:
             if self.client is not None:
                 raise RemoteError("protocol", "a second hello")
             if message.major != PROTOCOL_MAJOR:

@@ -254,29 +254,28 @@ def batch_name(data: bytes) -> tuple[str, int]:
     return heading.origin, heading.number
 
 
+_OF_ONE_KEY: Final = (Put, Get, Delete)
+
+
 def check_operation(operation: Operation) -> None:
     """Refuse an operation that is too large before it is proposed. Errors: UsageError, one line."""
-    if isinstance(operation, List):
+    if isinstance(operation, _OF_ONE_KEY):  # first, because nearly all operations are
+        if not operation.key:
+            raise UsageError("the key is empty")
+        if len(operation.key.encode()) > KEY_BYTES_MAX:
+            raise UsageError(f"the key is longer than {KEY_BYTES_MAX} bytes")
+        if isinstance(operation, Put) and len(operation.value) > VALUE_BYTES_MAX:
+            raise UsageError(f"the value is larger than {VALUE_BYTES_MAX} bytes")
+    elif isinstance(operation, Transaction):
+        _check_transaction(operation)
+    elif isinstance(operation, List):
         if max(len(operation.prefix.encode()), len(operation.after.encode())) > KEY_BYTES_MAX:
             raise UsageError(f"the prefix is longer than {KEY_BYTES_MAX} bytes")
-        return
-    if isinstance(operation, DeletePrefix):
+    elif isinstance(operation, DeletePrefix):
         if not operation.prefix:
             raise UsageError("the prefix is empty, which would match every key")
         if len(operation.prefix.encode()) > KEY_BYTES_MAX:
             raise UsageError(f"the prefix is longer than {KEY_BYTES_MAX} bytes")
-        return
-    if isinstance(operation, Raise | Renew | EndLease):
-        return
-    if isinstance(operation, Transaction):
-        _check_transaction(operation)
-        return
-    if not operation.key:
-        raise UsageError("the key is empty")
-    if len(operation.key.encode()) > KEY_BYTES_MAX:
-        raise UsageError(f"the key is longer than {KEY_BYTES_MAX} bytes")
-    if isinstance(operation, Put) and len(operation.value) > VALUE_BYTES_MAX:
-        raise UsageError(f"the value is larger than {VALUE_BYTES_MAX} bytes")
 
 
 def _check_transaction(operation: Transaction) -> None:
@@ -319,7 +318,7 @@ _READS: Final = (Get, List, Renew)
 
 def is_read(operation: Operation) -> bool:
     """Whether the operation changes nothing, so that repeating it is harmless."""
-    return isinstance(operation, _READS)
+    return type(operation) in _READS
 
 
 def checked_command(command: Command) -> tuple[Command, bytes]:

@@ -91,12 +91,15 @@ class History:
 
     def _forget_oldest(self) -> None:
         """Forget all changes of the oldest revision, which belong together."""
-        changes, self.begins = self._changes, self._changes[self._forgotten].revision
-        while self._forgotten < len(changes) and changes[self._forgotten].revision == self.begins:
-            self._bytes -= _size(changes[self._forgotten])
-            self._forgotten += 1
-        if 2 * self._forgotten > len(changes):
-            del changes[: self._forgotten]
+        changes, at = self._changes, self._forgotten
+        count = len(changes)
+        self.begins = oldest = changes[at].revision
+        while at < count and (change := changes[at]).revision == oldest:
+            self._bytes -= _size(change)
+            at += 1
+        self._forgotten = at
+        if 2 * at > count:
+            del changes[:at]
             self._forgotten = 0
 
     @property

@@ -68,6 +68,8 @@ SNAPSHOT_FORMAT: Final = 2
 READS: Final = (commands.Get, commands.List, commands.Renew)
 """Operations that change nothing."""
 
+_OF_ONE_KEY: Final = (commands.Put, commands.Delete)
+
 SLICE_ITEMS: Final = 500
 """Items per encoded slice: with small values, this holds the interpreter for a millisecond."""
 
@@ -197,7 +199,7 @@ class Registry:
         """Apply the next command in the agreed order."""
         self.applied += 1
         operation = command.operation
-        if isinstance(operation, READS):
+        if type(operation) in READS:
             return commands.Rejected(self.revision, "reads do not go through the log")
         session = self._sessions.get(command.session)
         if session is None:  # a new session, or one that was dropped
@@ -236,37 +238,28 @@ class Registry:
         assert isinstance(operation, commands.List)
         return self._list(operation)
 
-    def _change(
-        self,
-        operation: commands.Put
-        | commands.Delete
-        | commands.Raise
-        | commands.DeletePrefix
-        | commands.Transaction
-        | commands.EndLease,
-        wall: float,
-    ) -> commands.StoreResult:
-        if isinstance(operation, commands.Raise):
-            self.version = max(self.version, operation.version)
-            return commands.Done(self.revision)
-        if isinstance(operation, commands.DeletePrefix):
-            return self._delete_prefix(operation)
+    def _change(self, operation: commands.Operation, wall: float) -> commands.StoreResult:
+        if isinstance(operation, _OF_ONE_KEY):  # first, because nearly all commands are
+            held = self._entries.get(operation.key)
+            expected = operation.expected
+            if expected is not None and expected != (held.revision if held else 0):
+                return commands.Conflict(self.revision, _without_value(held) if held else None)
+            if isinstance(operation, commands.Put):
+                return self._put(operation, held, wall)
+            if held is None:
+                return commands.NotFound(self.revision)
+            self.revision += 1
+            self._delete(operation.key)
+            return commands.Done(self.revision, _without_value(held))
         if isinstance(operation, commands.Transaction):
             return self._transact(operation, wall)
+        if isinstance(operation, commands.DeletePrefix):
+            return self._delete_prefix(operation)
         if isinstance(operation, commands.EndLease):
             return self._end_lease(operation)
-        held = self._entries.get(operation.key)
-        if operation.expected is not None:
-            held_revision = held.revision if held else 0
-            if operation.expected != held_revision:
-                return commands.Conflict(self.revision, _without_value(held) if held else None)
-        if isinstance(operation, commands.Put):
-            return self._put(operation, held, wall)
-        if held is None:  # a `Delete`
-            return commands.NotFound(self.revision)
-        self.revision += 1
-        self._delete(operation.key)
-        return commands.Done(self.revision, _without_value(held))
+        assert isinstance(operation, commands.Raise), "`apply` has rejected reads"
+        self.version = max(self.version, operation.version)
+        return commands.Done(self.revision)
 
     def _transact(self, operation: commands.Transaction, wall: float) -> commands.StoreResult:
         if reason := why_not_yet(operation, self.version):
@@ -284,7 +277,7 @@ class Registry:
         self.revision += bool(changes)
         for change, held in changes:
             if isinstance(change, commands.Put):
-                self._write(change, held, wall)
+                self._write(change, held, wall, _growth(change, held))
             else:
                 self._delete(change.key)
         return commands.Transacted(self.revision, succeeded)
@@ -348,14 +341,15 @@ class Registry:
         if growth > 0 and self.store_bytes + growth > self.store_bytes_max:
             return self._full()
         self.revision += 1
-        return commands.Done(self.revision, _without_value(self._write(operation, held, wall)))
+        entry = self._write(operation, held, wall, growth)
+        return commands.Done(self.revision, _without_value(entry))
 
     def _full(self) -> commands.Rejected:
         why = f"the store is full (limit {self.store_bytes_max} bytes): delete some keys first"
         return commands.Rejected(self.revision, why, is_full=True)
 
     def _write(
-        self, operation: commands.Put, held: commands.KeyValue | None, wall: float
+        self, operation: commands.Put, held: commands.KeyValue | None, wall: float, growth: int
     ) -> commands.KeyValue:
         """Set a key at the present revision."""
         revision, key, value = self.revision, operation.key, operation.value
@@ -365,7 +359,7 @@ class Registry:
         else:
             created, version = held.created, held.version + 1
         entry = commands.KeyValue(key, value, revision, created, version, wall)
-        self.store_bytes += _growth(operation, held)
+        self.store_bytes += growth
         self._entries[key] = entry
         self._changed_entries[key] = None
         self._unhashed_bytes += len(value)
@@ -505,10 +499,11 @@ def _size(entry: commands.KeyValue) -> int:
 
 def _growth(change: commands.Put | commands.Delete, held: commands.KeyValue | None) -> int:
     """By how much the store grows with this change."""
-    before = _size(held) if held is not None else 0
-    if isinstance(change, commands.Delete):
-        return -before
-    return len(change.key.encode()) + len(change.value) + ENTRY_BYTES - before
+    if not isinstance(change, commands.Put):
+        return -_size(held) if held is not None else 0
+    if held is not None:
+        return len(change.value) - len(held.value)
+    return len(change.key.encode()) + len(change.value) + ENTRY_BYTES
 
 
 def _counters(revision: int, applied: int, forgotten: int, version: int) -> tuple[int, ...]:

@@ -18,7 +18,7 @@ import trio
 from muster import __version__
 from muster.control.requests import Ask, Caller, Live, Methods, Push
 from muster.store.methods.stored_records import REQUEST_S, StoredRecords, as_error, consistency_of
-from muster.store.proposals import ChangeOutcome, PendingChange, ResultOrError, Resume
+from muster.store.proposals import ChangeOutcome, PendingChange, Resume
 from muster_protocol.control import methods as m
 from muster_protocol.control import store as p
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
@@ -110,28 +110,25 @@ class StoreMethods(Methods):
             operation = commands.Put(params.key, params.value, params.expected)
         else:
             operation = commands.Delete(params.key, params.expected)
-        return commands.Command(
-            session=params.session or self._node.world.entropy.token_bytes(16).hex(),
-            request=params.request or 1,
-            since=revision if params.since is None else params.since,
-            wall=wall,
-            operation=operation,
-        )
+        session = params.session or self._node.world.entropy.token_bytes(16).hex()
+        since = revision if params.since is None else params.since
+        return commands.Command(session, params.request or 1, since, wall, operation)
 
     def _changed(self, change: PendingChange, outcome: ChangeOutcome) -> None:
         """Answer the client of a change."""
-        if callable(outcome) or isinstance(outcome, OutcomeUnknown):  # it may still take effect
-            self._audit_change(change, is_open=True)
-        elif isinstance(outcome, commands.Done):
+        ask = change.request
+        if isinstance(outcome, commands.Done):
             self._audit_change(change)
-        if callable(outcome):
-            change.request.answer(functools.partial(self._changed_later, change, outcome))
-            return
-        try:
-            answer: p.KvResult | Exception = self._change_result(change, outcome)
-        except (Refused, OutcomeUnknown, UsageError) as error:
-            answer = error
-        change.request.answer(answer)
+            ask.answer(self._change_result(change, outcome))
+        elif callable(outcome):  # it needs another attempt, and may have taken effect
+            self._audit_change(change, is_open=True)
+            ask.answer(functools.partial(self._changed_later, change, outcome))
+        elif isinstance(outcome, Exception):
+            if isinstance(outcome, OutcomeUnknown):
+                self._audit_change(change, is_open=True)
+            ask.answer(outcome)
+        else:
+            ask.answer(as_error(outcome, ask.params.key))
 
     def _audit_change(self, change: PendingChange, *, is_open: bool = False) -> None:
         ask = change.request
@@ -139,22 +136,20 @@ class StoreMethods(Methods):
         self._audit.change(ask.caller, what, ask.params.key, is_open=is_open)
 
     async def _changed_later(self, change: PendingChange, resume: Resume) -> p.KvResult:
-        return self._change_result(change, await resume())
-
-    def _change_result(self, change: PendingChange, outcome: ResultOrError) -> p.KvResult:
-        """The answer to a change. Errors: that of the outcome, if the change did not succeed."""
-        if isinstance(outcome, Exception):
-            raise outcome
-        ask, command = change.request, change.command
-        key = ask.params.key
+        outcome = await resume()
         if not isinstance(outcome, commands.Done):
-            raise as_error(outcome, key)
+            raise as_error(outcome, change.request.params.key)
+        return self._change_result(change, outcome)
+
+    def _change_result(self, change: PendingChange, outcome: commands.Done) -> p.KvResult:
+        """The answer to a change that has succeeded."""
+        ask, command = change.request, change.command
         row = None
         if isinstance(command.operation, commands.Put):
             entry = outcome.entry
             assert entry is not None
             row = p.KeyRow(
-                key=key,
+                key=entry.key,
                 value=ask.params.value,  # the result does not repeat it
                 revision=entry.revision,
                 created=entry.created,

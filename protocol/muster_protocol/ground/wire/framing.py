@@ -18,7 +18,7 @@ against the limit before it buffers the frame, so a peer cannot make this node a
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
@@ -27,12 +27,9 @@ from muster_protocol.errors import RemoteError, UsageError
 
 T = TypeVar("T")
 
-_ENCODER = msgspec.msgpack.Encoder()
-
-
-def encode(value: Any) -> bytes:
-    """`value` (structs, plain containers, bytes, text, numbers) as MessagePack."""
-    return _ENCODER.encode(value)
+encode: Final[Callable[[Any], bytes]] = msgspec.msgpack.Encoder().encode
+"""Returns a value (structs, plain containers, bytes, text, numbers) as MessagePack. A function
+around it would cost as much as it does."""
 
 
 class CannotEncode(UsageError):
