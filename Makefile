@@ -14,7 +14,7 @@ help:
 
 install: $(STAMP) ## create .venv and install muster with its tools
 
-$(STAMP): requirements.lock pyproject.toml scripts/install
+$(STAMP): requirements.lock pyproject.toml scripts/install daemon/muster/ground/syncing.c
 	@PYTHON="$(PYTHON)" VENV="$(VENV)" sh scripts/install
 	@touch $(STAMP)
 

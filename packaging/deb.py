@@ -162,7 +162,7 @@ def build_wheel(work: Path, environ: dict[str, str] | None = None) -> Path:
 
 def copy_sources(target: Path) -> None:
     """Copy `SOURCES`, without what Python, pip and setuptools write beside them."""
-    ignored = shutil.ignore_patterns("__pycache__", "*.egg-info", "build")
+    ignored = shutil.ignore_patterns("__pycache__", "*.egg-info", "build", "*.so")
     for name in SOURCES:
         if (ROOT / name).is_dir():
             shutil.copytree(ROOT / name, target / name, ignore=ignored)

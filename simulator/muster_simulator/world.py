@@ -21,7 +21,7 @@ hangs.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 import trio
@@ -85,6 +85,35 @@ class SimOffload:
             disk.when_released(released.set)
             await released.wait()
             self._stuck.remove(released)
+
+
+class SimSyncer:
+    """A `Syncer` whose work takes its time in an `Offload`, and has its effect at the end."""
+
+    way = "simulated"
+
+    def __init__(self, offload: SimOffload) -> None:
+        self._offload = offload
+        self._begun: tuple[Callable[[], Any], str] | None = None
+        self._waiting = trio.lowlevel.ParkingLot()
+
+    def begin(self, work: Callable[[], Any], *, kind: str) -> None:
+        assert self._begun is None, f"{kind}: other work is under way"
+        self._begun = work, kind
+        self._waiting.unpark_all()
+
+    async def wait(self) -> Any:
+        while self._begun is None:
+            await self._waiting.park()
+        work, kind = self._begun
+        try:
+            return await self._offload.run(work, kind=kind)
+        finally:
+            self._begun = None
+
+    async def finish(self) -> None:
+        """Work that nobody has waited for never happens, as if the process had ended before."""
+        self._begun = None
 
 
 IDLE: Final = VitalsReading(
@@ -197,12 +226,14 @@ class SimHost:
         """The world for a new process. This kills a process that still runs."""
         self.crash()
         self._lives += 1
+        offload = SimOffload(self.clock, durations_s=self.durations_s, disk=self.disk)
         self.world = SimWorld(
             clock=self.clock,
             entropy=SeededEntropy(f"{self._seed}/life {self._lives}"),
             network=self._fabric.host(self.ip, self.clock),
             files=self.disk.mount(),
-            offload=SimOffload(self.clock, durations_s=self.durations_s, disk=self.disk),
+            offload=offload,
+            syncer=SimSyncer(offload),
             vitals=SimVitals(self.clock),
             signs=self.signs,
         )

@@ -21,7 +21,7 @@ from muster.store.disk.journal import is_image, is_segment
 from muster.store.disk.superblock import is_snapshot
 from muster_protocol.control.store import KvPutParams
 from muster_protocol.errors import MusterError
-from testkit.daemons import IN_TIME_S
+from testkit.daemons import IN_TIME_S, NEEDS_COMPILER
 from testkit.strace_calls import STRACE, Call, calls_of
 from testkit.strace_claims import Checker, Report
 from testkit.strace_replay import replay
@@ -106,10 +106,16 @@ def checked(calls: Iterable[Call]) -> Report:
 QUIET = {"recorder": {"enabled": False}}
 
 
+@pytest.mark.parametrize("way", [pytest.param("c", marks=NEEDS_COMPILER), "python"])
 def test_every_claim_comes_after_the_sync_that_covers_it(
-    make_cluster: Callable[..., LocalCluster],
+    make_cluster: Callable[..., LocalCluster], way: str
 ) -> None:
-    made = recorded(make_cluster(settings=QUIET), exercise)
+    def work(cluster: LocalCluster, start: Start) -> None:
+        exercise(cluster, start)
+        said = ask(cluster.running()[0], "info", IN_TIME_S).statistics["journal"]["synced"]
+        assert said.lower().startswith(f"in {way}")
+
+    made = recorded(make_cluster(settings=QUIET), work, MUSTER_SYNC=way)
     reports = {name: checked(calls) for name, calls in made.items()}
     seen: dict[str, int] = {}
     for name, report in reports.items():

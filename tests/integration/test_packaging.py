@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import os
 import re
 import shutil
 import subprocess
@@ -10,6 +11,7 @@ import sys
 import sysconfig
 import tomllib
 import venv
+import zipfile
 from pathlib import Path
 from types import ModuleType
 
@@ -19,6 +21,8 @@ from muster import __version__
 from muster.control.cli.main import COMMANDS, NO_SIMULATOR
 from muster.ground.config.load import ConfigHost, load_config
 from muster.ground.config.schema import RENAMED, SECTIONS
+from muster.ground.syncing import LIBRARY
+from testkit.daemons import NEEDS_COMPILER
 from testkit.namespaces import can_make_namespaces
 
 ROOT = Path(__file__).parents[2]
@@ -29,7 +33,7 @@ import importlib, pkgutil
 import muster, muster_protocol
 for package in (muster, muster_protocol):
     for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
-        if not module.name.endswith("__main__"):
+        if not module.name.endswith(("__main__", "syncing-c")):  # a library for ctypes
             importlib.import_module(module.name)
 """
 """Imports every module of the wheel. One that needs the simulator fails."""
@@ -81,6 +85,16 @@ def test_the_wheel_gives_both_programs_in_a_fresh_environment(
     assert simulate.returncode == NO_SIMULATOR
     assert simulate.stderr.count("\n") == 1
     assert "pip install ./simulator" in simulate.stderr
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("compiler", [pytest.param("cc", marks=NEEDS_COMPILER), "/no/compiler"])
+def test_the_wheel_has_the_function_in_c_if_there_is_a_compiler(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, compiler: str
+) -> None:
+    wheel = a_script("deb", monkeypatch).build_wheel(tmp_path, {**os.environ, "CC": compiler})
+    with zipfile.ZipFile(wheel) as packed:
+        assert (f"muster/ground/{LIBRARY.name}" in packed.namelist()) is (compiler == "cc")
 
 
 def test_the_wheel_is_built_without_what_an_earlier_build_left(

@@ -98,7 +98,7 @@ async def test_a_new_leader_answers_from_its_whole_log_after_a_power_cut(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Seen: no program was there, and locks needed `muster upgrade --finish`, as if for ever."""
-    monkeypatch.setattr("muster.store.voter.MARK_AFTER_S", 1e9)
+    monkeypatch.setattr("muster.store.disk.group_commit.MARK_AFTER_S", 1e9)
     async with node_cluster(3) as cluster:  # without workers, whose renewals write to the log
         nodes, answers = cluster.nodes, list[object]()
         await cluster.start()

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import functools
+import shutil
 import subprocess
 import sys
 from typing import Any
+
+import pytest
 
 from muster.node.commands.local_cluster import ANSWER_S, LocalCluster, LocalNode, ask, wait_for
 from muster_protocol.control.store import KvGetParams, KvPutParams
@@ -13,6 +16,8 @@ from muster_protocol.control.store import KvGetParams, KvPutParams
 IN_TIME_S = 40.0
 """The time limit for everything that a daemon does by itself. It is long, because other tests may
 use the machine too."""
+
+NEEDS_COMPILER = pytest.mark.skipif(shutil.which("cc") is None, reason="there is no C compiler")
 
 
 def put(node: LocalNode, key: str) -> int:

@@ -2,7 +2,7 @@
 
 A connection has no task of its own. The server calls `on_ready` when the client has sent something,
 or can take more of its replies; requests run as tasks, or are answered by a call (`Ask`). Replies
-are collected, and written once in each turn of the loop.
+are collected, and written once in each turn of the loop, or as soon as all requests have theirs.
 
 A client that has too much unanswered or unread (`CLIENT_BYTES_MAX`) is not read until it has less.
 """
@@ -289,7 +289,7 @@ class Connection:
 
     def answer(self, ask: requests.Ask, outcome: requests.Outcome) -> None:
         """See `Ask.answer`."""
-        if not self.awaits(ask):
+        if self._requests.get(ask.id) is not ask:
             return
         if isinstance(outcome, Result):
             self._answered(ask.id, Reply(ask.id, outcome))
@@ -360,15 +360,16 @@ class Connection:
         return Failure(request_id, Code.FAILED, INTERNAL)
 
     def _send(self, message: FromServer) -> None:
-        """Queue a message. The server writes all messages of one turn together. Once many bytes are
-        queued, write them now: one turn may answer thousands of requests."""
+        """Queue a message. The server writes all messages of one turn together. Write them now if
+        no other reply can join them, or if they are many: a turn may answer thousands."""
         if not self.is_open:
             return
         self._unread += to_bytes(message)
-        if len(self._unread) >= requests.CLIENT_BYTES_MAX:
+        if not self._requests or len(self._unread) >= requests.CLIENT_BYTES_MAX:
             self.write()
-        self._service.unwritten[self] = None
-        self._service.has_unwritten.set()
+        elif self not in self._service.unwritten:
+            self._service.unwritten[self] = None
+            self._service.has_unwritten.set()
 
 
 def _end(request: trio.CancelScope | requests.Ask) -> None:

@@ -13,10 +13,12 @@ import contextlib
 import errno
 import fcntl
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from hashlib import shake_128
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final, NoReturn, Protocol
+
+import msgspec
 
 from muster_protocol.errors import ConfigError, DiskFull, LocalError, StorageError
 
@@ -95,6 +97,35 @@ class Files(Protocol):
         has its room stays unchanged. After DiskFull there is no such file."""
 
 
+class SyncedAppend(msgspec.Struct, frozen=True):
+    """The work to append `data` to a file, and to sync it. A call does it, and blocks. It is a
+    value, so that `syncing` can have it done without the interpreter."""
+
+    file: AppendFile
+    data: bytes
+    cut_back: Callable[[], None]
+    """Removes what a write without room has left. If even that fails, the file's content is
+    unknown, and nothing may be appended any more."""
+
+    def __call__(self) -> None:
+        """Errors: DiskFull: the file is as before. Any other StorageError is final."""
+        self.write()
+        self.file.sync()
+
+    def write(self) -> None:
+        """Only append, without the sync. Errors: as a call."""
+        try:
+            self.file.write(self.data)
+        except StorageError as error:
+            self.fail(error)
+
+    def fail(self, error: StorageError) -> NoReturn:
+        """End this work with an error."""
+        if isinstance(error, DiskFull):
+            self.cut_back()
+        raise error
+
+
 def sync_directory(path: str | Path) -> None:
     """Make the names in this directory survive a power failure. Blocks. Errors: OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
@@ -159,30 +190,33 @@ def _as_storage_error(path: Path, action: str) -> Iterator[None]:
         raise storage_error(action, str(path), error.errno or errno.EIO) from error
 
 
-class _DiskAppendFile:
+class DiskAppendFile:
+    """The real `AppendFile`. `syncing.c` does the same as `write` and `sync`."""
+
     def __init__(self, path: Path) -> None:
         self._path = path
+        self.path = bytes(path)
         with _as_storage_error(path, "open"):
-            self._fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            self.fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
     def write(self, data: bytes | bytearray) -> None:
         with _as_storage_error(self._path, "write"):
             view = memoryview(data)
             while view:
-                view = view[os.write(self._fd, view) :]
+                view = view[os.write(self.fd, view) :]
 
     def sync(self) -> None:
         with _as_storage_error(self._path, "sync"):
-            if self._fd < 0:  # os.fdatasync would raise ValueError
+            if self.fd < 0:  # os.fdatasync would raise ValueError
                 raise OSError(errno.EBADF, os.strerror(errno.EBADF))
-            os.fdatasync(self._fd)
-            if not os.path.samestat(os.fstat(self._fd), self._path.stat()):
+            os.fdatasync(self.fd)
+            if not os.path.samestat(os.fstat(self.fd), self._path.stat()):
                 raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))  # the file was replaced
 
     def close(self) -> None:
-        if self._fd >= 0:
-            os.close(self._fd)
-            self._fd = -1
+        if self.fd >= 0:
+            os.close(self.fd)
+            self.fd = -1
 
 
 class _DiskReadFile:
@@ -264,7 +298,7 @@ class DiskFiles:
                 return None
 
     def append(self, name: str) -> AppendFile:
-        return _DiskAppendFile(self.directory / name)
+        return DiskAppendFile(self.directory / name)
 
     def truncate(self, name: str, size: int) -> None:
         path = self.directory / name

@@ -7,20 +7,18 @@ hundred, in the simulator.
 from __future__ import annotations
 
 import hashlib
-import os
-import queue
 import random
 import secrets
-import threading
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar, cast
 
 import msgspec
 import trio
 
 from muster.ground.locks import take
-from muster_protocol.errors import LocalError, RemoteError
+from muster.ground.syncing import Syncer, SyncThread
+from muster_protocol.errors import RemoteError
 
 if TYPE_CHECKING:
     from muster.ground.files import Files
@@ -86,6 +84,14 @@ class TrioClock:
 
     def move_on_at(self, instant: float) -> trio.CancelScope:
         return trio.CancelScope(deadline=instant)
+
+
+class RunClock(TrioClock):
+    """The same for the present trio run alone. Its `now` is one call instead of four, and a write
+    calls it some twenty times."""
+
+    def __init__(self) -> None:
+        self.now = trio.lowlevel.current_clock().current_time  # type: ignore[method-assign]
 
 
 class BootClock(TrioClock):
@@ -186,7 +192,7 @@ class Offload(Protocol):
 
 
 SYNC: Final = "fsync"
-"""The kind of work that every put waits for."""
+"""The kind of work that clients may wait for, such as a write of shared data."""
 
 
 class ThreadOffload:
@@ -202,13 +208,14 @@ class ThreadOffload:
 
     def __init__(self) -> None:
         self._limiter = trio.CapacityLimiter(self.THREADS_MAX)
-        self._syncs = _Worker("muster-sync")
+        self._syncs: SyncThread | None = None
+        self._lock = trio.Lock()
 
     async def run(self, work: Callable[[], T], *, kind: str) -> T:
         """See `Offload.run`. Errors: LocalError if not even the first thread can be started."""
-        self._syncs.start()
+        syncs = self._syncs = self._syncs or SyncThread("muster-sync")
         if kind == SYNC:
-            return await self._syncs.run(work)
+            return await self._run_in(syncs, work)
         has_begun = False
 
         def begin() -> T:
@@ -221,62 +228,15 @@ class ThreadOffload:
         except RuntimeError:
             if has_begun:
                 raise
-        return await self._syncs.run(work)
+        return await self._run_in(syncs, work)
 
-
-class _Worker:
-    """A thread that does one job after the other. trio's threads would be slower: trio renames them
-    for each job, they take the interpreter from the event loop more often, and their result arrives
-    two turns of the loop later."""
-
-    def __init__(self, name: str) -> None:
-        self._name = name
-        self._lock = trio.Lock()
-        self._works: queue.SimpleQueue[Callable[[], Any]] = queue.SimpleQueue()
-        self._done_fd = -1
-        self._result: Any = None
-        self._error: BaseException | None = None
-
-    async def run(self, work: Callable[[], T]) -> T:
-        """Run `work` in this thread, which was started. Result, errors and cancellation are as in
-        `Offload.run`."""
+    async def _run_in(self, syncs: SyncThread, work: Callable[[], T]) -> T:
         await take(self._lock)
         try:
-            self._works.put(work)
-            with trio.CancelScope(shield=True):
-                await trio.lowlevel.wait_readable(self._done_fd)
-            os.eventfd_read(self._done_fd)
-            result, error = self._result, self._error
-            self._result = self._error = None
+            syncs.begin(work, kind=SYNC)
+            return cast("T", await syncs.finish())
         finally:
             self._lock.release()
-        if error is not None:
-            raise error
-        return cast("T", result)
-
-    def start(self) -> None:
-        """Start the thread, unless it runs. Errors: OSError, LocalError if the host has no free
-        descriptor or thread. The next call tries again."""
-        if self._done_fd >= 0:
-            return
-        done_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-        try:
-            # A daemon thread does not keep the process alive when nobody waits for it any more.
-            threading.Thread(target=self._serve, name=self._name, daemon=True).start()
-        except RuntimeError as error:
-            os.close(done_fd)
-            raise LocalError("this host allows no more threads (TasksMax, pids.max)") from error
-        self._done_fd = done_fd  # from now on, other methods know that there is a thread
-
-    def _serve(self) -> None:
-        while True:
-            work = self._works.get()
-            try:
-                self._result = work()
-            except BaseException as error:  # noqa: BLE001 (`run` raises it)
-                self._error = error
-            del work
-            os.eventfd_write(self._done_fd, 1)
 
 
 # --- world ----------------------------------------------------------------------------------------
@@ -290,5 +250,7 @@ class World(msgspec.Struct, frozen=True):
     network: Network
     files: Files
     offload: Offload
+    syncer: Syncer
+    """For the journal alone."""
     vitals: Vitals
     signs: Signs

@@ -28,10 +28,11 @@ from muster.ground.files import DiskFiles
 from muster.ground.identity import read_machine_id
 from muster.ground.logs import LEVELS, LogFeed, Logger, Threshold, log_notify, make_logger
 from muster.ground.net.network import RealNetwork
+from muster.ground.syncing import SyncThread
 from muster.ground.systemd import Notifier
 from muster.ground.vitals.host import HostSigns
 from muster.ground.vitals.load import HostVitals
-from muster.ground.world import SystemEntropy, ThreadOffload, TrioClock, World
+from muster.ground.world import RunClock, SystemEntropy, ThreadOffload, TrioClock, World
 from muster.node import descriptors, interpreter
 from muster.node.addressing import StoppedEarly
 from muster.node.arguments import settings_of
@@ -131,7 +132,7 @@ class _Daemon:
         """Run until the node has ended."""
         # The open directory also holds the lock that keeps out a second daemon.
         with contextlib.closing(DiskFiles(Path(self._loaded.config.node.state_dir))) as files:
-            clock = TrioClock()
+            clock = RunClock()
             limits = descriptors.limits_of(descriptors.raise_limit())
             world = World(
                 clock=clock,
@@ -139,6 +140,7 @@ class _Daemon:
                 network=RealNetwork(clock, connections_max=limits.network),
                 files=files,
                 offload=ThreadOffload(),
+                syncer=SyncThread("muster-journal"),
                 vitals=HostVitals(),
                 signs=HostSigns(
                     clock,

@@ -151,6 +151,11 @@ class VoterLinks:
         if len(link.queue) > QUEUE_FRAMES_MAX or link.queued_bytes > QUEUE_BYTES_MAX:
             self._drop(peer, link)
 
+    def knowing(self, minor: int) -> list[NodeId]:
+        """The connected nodes whose release knows this minor version."""
+        links = self._links.items()
+        return [peer for peer, link in links if link.connection.peer.minor_max >= minor]
+
     def _send_at_once(self, link: _Link, data: bytes) -> bool:
         try:
             is_sent = link.connection.send_nowait(data)

@@ -226,17 +226,17 @@ class Proposals:
     def commands(self, origin: str, number: int) -> Sequence[Command] | None:
         """The commands of a batch that this voter proposed, exactly as every replica decodes them;
         None for other batches."""
-        batch = self._proposed.get(number) if origin == self.origin else None
-        return None if batch is None else [change.command for change in batch.changes]
+        if not self.awaits(origin, number):
+            return None
+        return [change.command for change in self._proposed[number].changes]
 
-    def applied(self, origin: str, number: int, results: Sequence[StoreResult]) -> bool:
-        """Settle the changes of a batch that was applied here. Returns False if this voter did not
-        propose the batch, or does not wait for it any more."""
-        if origin != self.origin:
-            return False
-        batch = self._proposed.pop(number, None)
-        if batch is None:  # `leadership_lost` has settled its changes before
-            return False
+    def awaits(self, origin: str, number: int) -> bool:
+        """Whether this voter has proposed the batch, and still waits for it."""
+        return origin == self.origin and number in self._proposed
+
+    def applied(self, number: int, results: Sequence[StoreResult]) -> None:
+        """Settle the changes of a batch that this voter `awaits`, and has now applied."""
+        batch = self._proposed.pop(number)
         self.commit_seconds.observe(self._clock.now() - batch.proposed_at)
         for change, result in zip(batch.changes, results, strict=True):
             self._waiting_bytes -= len(change.encoded)
@@ -247,7 +247,6 @@ class Proposals:
         self._waiting_commands -= len(batch.changes)
         if self._queue:
             self._wake.set()
-        return True
 
     def leadership_lost(self) -> None:
         """End all proposed changes with `OutcomeUnknown` now: a retry at the new leader gets its

@@ -6,8 +6,8 @@ A put comes from `requests` on this node, or from `forwarding` on another one, a
 `raft.core` decides, and never waits. `Voter` does everything that waits:
 
 - The driver hands events to the core, and carries out the effects that it returns.
-- The commit loop writes to the disk what the journal has buffered, many entries with one sync, and
-  then posts `LogDurable`. Only then do acknowledgements and votes leave that rest on it.
+- `disk.group_commit` writes to the disk what the journal has buffered. Then the core gets
+  `LogDurable`. Only then do acknowledgements and votes leave that rest on it.
 - `links` carry frames to the other voters.
 - `proposals` holds the changes that wait for the log, and the reads that wait for a quorum.
 - Snapshots are taken, fetched and installed in tasks of their own (`replica`). A full disk
@@ -26,19 +26,20 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 import trio
 
 from muster.ground.disk_space import RESERVE_BYTES
-from muster.ground.histogram import Histogram
 from muster.ground.net.peers import serve_in_nursery
 from muster.runtime.driver import Driver, DriverStatistics
+from muster.store.disk.group_commit import GroupCommit
 from muster.store.disk.journal import Journal
 from muster.store.disk.recovery import open_journal
 from muster.store.disk.superblock import SnapshotStore
 from muster.store.leadership import Leasing
 from muster.store.links import VoterLinks
 from muster.store.proposals import OnAttemptDone, PendingChange, Proposals, Reads
-from muster.store.raft.core import Propose, ProposeElectorate
+from muster.store.raft.core import Propose, ProposeElectorate, RaftCore
 from muster.store.raft.recording import taped_core
 from muster.store.replica import (
     SNAPSHOTS,
@@ -59,7 +60,13 @@ from muster_protocol.errors import (
     SafetyViolation,
     StorageCorrupt,
 )
-from muster_protocol.ground.wire.raft import Configuration, Manifest, StateAt
+from muster_protocol.ground.wire.raft import (
+    AWAITING_MINOR,
+    Awaiting,
+    Configuration,
+    Manifest,
+    StateAt,
+)
 from muster_protocol.limits import LOG_CHANGES_MAX
 from muster_protocol.store.commands import Operation, Renew, StoreResult
 from muster_protocol.store.divergence import EVERY, Divergence
@@ -85,10 +92,10 @@ DECLINE_AFTER_S: Final = 1.0
 """How long to wait before declining a snapshot that would not fit: the leader offers it again at
 once."""
 
-MARK_AFTER_S: Final = 1.0
-"""After this time without a commit, a mark closes the newest one. With the mark, damage on the disk
-can be told from a write that a crash cut short. This is rare enough to cost nothing, and soon
-enough that the newest commit is seldom without its mark."""
+
+class _BeginSync(Effect, msgspec.Struct, frozen=True):
+    """Begin to sync the journal. The voter adds this behind the core's effects: a leader's frames
+    have the longer way, so they leave first."""
 
 
 def load_state(
@@ -146,29 +153,34 @@ class Voter:
             on_applied=self._on_applied,
             notify=ports.notify,
         )
-        self.feed = Feed(lambda: self.replica.registry.history, world.clock)
+        self.commits = GroupCommit(
+            journal, world=world, room=ports.room, on_durable=self._on_durable
+        )
+        self.feed = Feed(lambda: self.replica.registry.history, world.clock, self._tell_awaited)
         self.uncommitted = UncommittedView(journal=journal, replica=self.replica, offload=offload)
         self._tape = taped_core(
             me=self.me,
             journal=journal,
             rng=world.entropy.stream("raft"),
             now=world.clock.now(),
-            apply=self.replica.apply,
+            apply=self._apply,
             log=ports.recorder,
         )
-        self.core = self._tape.machine
+        self.core: RaftCore = self._tape.machine
         self.compaction = self._compaction()
         # After a restart by its agent, a voter counts its batches from 1 again, and batches of the
         # earlier one may still be applied. So `origin` names this voter, not only the boot.
         origin = f"{ports.boot}-{world.entropy.token_bytes(8).hex()}"
-        self.proposals = Proposals(clock=world.clock, origin=origin, propose=self._propose_batch)
+        self.proposals: Proposals = Proposals(
+            clock=world.clock, origin=origin, propose=self._propose_batch
+        )
         self._driver = Driver(self, name="raft", clock=world.clock, perform=self._perform)
         self.reads = Reads(
             clock=world.clock, want=lambda ticket: self._driver.complete(events.ReadWanted(ticket))
         )
         self.links = self._new_links()
-        self._dirty = trio.Event()
-        self._applied = trio.Event()
+        self._applied = trio.lowlevel.ParkingLot()
+        """Tasks that wait for the next entry to be applied."""
         self._nursery: trio.Nursery | None = None
         self._snapshot_under_way = False
         self._image_under_way = False
@@ -176,10 +188,6 @@ class Voter:
         self._store_in_use = trio.Lock()
         self.transfer = Transfer()
         self._refused: bytes | None = None
-        self.sync_seconds = Histogram()
-        """How long group commits took, until the event loop knew that the data was synced."""
-        self.sync_began = 0.0
-        """When the disk got the present group commit; 0 if it has taken all."""
         self.divergence = Divergence(me=self.me, replicas=self.configuration.replicas)
         self.leasing = Leasing(voter=self, clock=world.clock, entropy=world.entropy)
 
@@ -207,25 +215,27 @@ class Voter:
         return self.core.deadline
 
     def handle(self, event: Any, *, now: float) -> tuple[Effect, ...]:
-        was_leader, applied = self.core.role is events.Role.LEADER, self.core.applied_index
-        version = self.version
-        configuration = self.configuration
+        guard, replica = self.core.guard, self.replica
+        role, configuration = guard.role, guard.peers.configuration
+        applied, version = self.core.applied_index, replica.registry.version
         effects = self._tape.handle(event, now=now)
-        if self.configuration is not configuration:
+        if guard.peers.configuration is not configuration:
             self.divergence.reconfigured(self.configuration.replicas)
             self.links.reconfigured()
-        if was_leader and self.core.role is not events.Role.LEADER:
+        if guard.role is not role and role is events.Role.LEADER:
             self.proposals.leadership_lost()
-        if self.journal.is_dirty:
-            self._dirty.set()  # wakes `_commit_loop`
         if self.core.applied_index > applied:  # wake the reads and watches that wait for an entry
-            self._applied.set()
-            self._applied = trio.Event()
+            self._applied.unpark_all()
             self.feed.wake_watchers()
             self.uncommitted.forget()
-        if self.version != version:
+        if replica.registry.version != version:
             self._announce_version()
-        return effects
+        return (*effects, _BeginSync()) if self.journal.is_dirty else effects
+
+    def _apply(self, data: bytes, index: int) -> None:
+        # A follower hears of a commit with the next entry. The disk takes that one meanwhile.
+        self.commits.begin()
+        self.replica.apply(data, index)
 
     def _announce_version(self) -> None:
         self._ports.version_is(self.version)
@@ -240,7 +250,7 @@ class Voter:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 try:
-                    nursery.start_soon(self._commit_loop)
+                    nursery.start_soon(self.commits.run)
                     nursery.start_soon(self.proposals.run)
                     nursery.start_soon(self.links.run)
                     nursery.start_soon(self.feed.run)
@@ -309,11 +319,12 @@ class Voter:
         UsageError, OutcomeUnknown.
         """
         allowed = []
+        has_room = len(self.journal) < LOG_CHANGES_MAX and not self._ports.why_read_only()
         for change in changes:
-            try:
-                self._check(change.command.operation)
-            except Refused as error:
-                on_attempt_done(change, error)
+            operation = change.command.operation
+            is_plain = has_room and type(operation) not in REQUIRED
+            if not is_plain and (refused := self._refusal(operation)) is not None:
+                on_attempt_done(change, refused)
             else:
                 allowed.append(change)
         try:
@@ -322,15 +333,15 @@ class Voter:
             if not self._driver.is_closed:
                 raise  # otherwise the driver ends this voter with the error, and so the changes
 
-    def _check(self, operation: Operation) -> None:
-        """Errors: Refused("overload", "disk-full", "unsupported", "not-leader")."""
+    def _refusal(self, operation: Operation) -> Refused | None:
         if len(self.journal) >= LOG_CHANGES_MAX:
-            raise Refused("overload", NO_ROOM)
+            return Refused("overload", NO_ROOM)
         if why := self._ports.why_read_only():
-            raise Refused("disk-full", why)
+            return Refused("disk-full", why)
         if type(operation) in REQUIRED and (why := self._why_not(operation)):
             # A version that is too old may only mean that the log is not applied yet.
-            raise Refused("unsupported" if self.leads_with_all else "not-leader", why)
+            return Refused("unsupported" if self.leads_with_all else "not-leader", why)
+        return None
 
     async def read(self, operation: Operation, *, deadline: float) -> StoreResult:
         """A linearizable read: from the state that is committed by now.
@@ -340,7 +351,7 @@ class Voter:
         index = await self.reads.confirm(deadline=deadline)
         with self._clock.move_on_at(deadline):
             while self.core.applied_index < index:
-                await self._applied.wait()
+                await self._applied.park()
         if self.core.applied_index < index or not self.is_running:
             raise Refused("not-leader", "this voter did not come to it in time")
         if isinstance(operation, Renew):
@@ -351,7 +362,8 @@ class Voter:
         """Wait until this node's copy has this revision. False if it does not come in time."""
         with self._clock.move_on_after(within_s):
             while self.replica.registry.revision < revision:
-                await self._applied.wait()
+                self.feed.note_wait()
+                await self._applied.park()
         return self.replica.registry.revision >= revision
 
     async def serve_raft(self, connection: PeerConnection) -> None:
@@ -389,46 +401,20 @@ class Voter:
 
     # --- durability ---------------------------------------------------------------------------
 
-    async def _commit_loop(self) -> None:
-        while True:
-            with self._clock.move_on_after(MARK_AFTER_S) as waiting:
-                await self._dirty.wait()
-            if waiting.cancelled_caught:  # nothing to write for a while: see `MARK_AFTER_S`
-                await self.journal.close_batch(self._offload)
-                await self._dirty.wait()
-            self._dirty = trio.Event()
-            while self.journal.is_dirty:
-                began = self._clock.now()
-                await self._commit()
-                self.sync_seconds.observe(self._clock.now() - began)
-                journal = self.journal
-                self._driver.complete(events.LogDurable(journal.durable_lsn, journal.durable_index))
-                if journal.is_bloated and self._may_write_much(self._image_under_way):
-                    assert self._nursery is not None
-                    self._image_under_way = True
-                    self._nursery.start_soon(self._make_image)
-
-    async def _commit(self) -> None:
-        """Make everything durable that the journal has buffered. While the disk is full, wait for
-        room: for clients, this is the same as a slow disk. Errors: StorageError."""
-        is_first = True
-        while True:
-            self.sync_began = self._clock.now()
-            try:
-                await self.journal.commit(self._offload)
-            except DiskFull as full:
-                self.sync_began = 0.0
-                await self._ports.room.wait(full, is_first=is_first)
-                is_first = False
-            else:
-                self.sync_began = 0.0
-                return
+    def _on_durable(self) -> None:
+        journal = self.journal
+        self._driver.complete(events.LogDurable(journal.durable_lsn, journal.durable_index))
+        if journal.is_bloated and self._may_write_much(self._image_under_way) and self._nursery:
+            self._image_under_way = True
+            self._nursery.start_soon(self._make_image)
 
     # --- effects ------------------------------------------------------------------------------
 
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, events.SendFrame):
             self.links.send(effect.peer, effect.frame)
+        elif isinstance(effect, _BeginSync):
+            self.commits.begin()
         elif isinstance(effect, events.Claim):
             self._ports.trace.claim(effect)
         elif isinstance(effect, Notify):
@@ -456,8 +442,9 @@ class Voter:
     def _on_applied(
         self, origin: str, number: int, results: Sequence[StoreResult], index: int
     ) -> None:
-        if self.proposals.applied(origin, number, results):
+        if self.proposals.awaits(origin, number):  # the answers may leave within `applied`
             self._ports.trace.claim(events.Claim(events.ClaimKind.REPLY, self.core.term, index))
+            self.proposals.applied(number, results)
         if index % EVERY == 0:
             self._send_fingerprint(index)
         if self.compaction.is_due(index) and self._may_write_much(self._snapshot_under_way):
@@ -465,7 +452,12 @@ class Voter:
             self._snapshot_under_way = True
             self._nursery.start_soon(self._take_snapshot)
 
-    # --- comparing states ---------------------------------------------------------------------
+    # --- frames beside Raft -------------------------------------------------------------------
+
+    def _tell_awaited(self) -> None:
+        """Tell all who may lead whether somebody waits for commits here."""
+        for peer in self.links.knowing(AWAITING_MINOR):
+            self.links.send(peer, Awaiting(self.feed.is_awaited))
 
     def _on_link_event(self, event: Any) -> bool:
         """Handle an event of the links. All of them are for the core, except the fingerprints that
@@ -473,6 +465,8 @@ class Voter:
         if isinstance(event, events.FrameReceived) and isinstance(event.frame, StateAt):
             self._compare_fingerprint(event.peer, event.frame.index, event.frame.fingerprint)
             return True
+        if isinstance(event, events.PeerUp) and self.feed.is_awaited:
+            self._tell_awaited()
         return self._driver.complete(event)
 
     def _send_fingerprint(self, index: int) -> None:

@@ -58,8 +58,17 @@ class _Next(msgspec.Struct, eq=False):
 class Feed:
     """Wakes the tasks that wait for changes of keys."""
 
-    def __init__(self, history: Callable[[], History], clock: Clock) -> None:
-        """`history()` returns the history in use. Installing a snapshot replaces it."""
+    def __init__(
+        self, history: Callable[[], History], clock: Clock, on_awaited: Callable[[], None]
+    ) -> None:
+        """`history()` returns the history in use. Installing a snapshot replaces it. `on_awaited`
+        is called when `is_awaited` has changed."""
+        self._on_awaited = on_awaited
+        self.is_awaited = False
+        """Whether somebody has waited for a commit lately. It ends some seconds after the last
+        wait, so that a client's next one finds the leader informed."""
+        self._was_awaited = False
+        """The same, since `run` last woke."""
         self._history = history
         self._clock = clock
         self._announced = history().revision
@@ -72,10 +81,21 @@ class Feed:
         """Wake everybody once in `EMPTY_PAGE_S`, until cancelled."""
         while True:
             await self._clock.sleep(EMPTY_PAGE_S)
+            if self.is_awaited and not (self._was_awaited or self._wanted):
+                self.is_awaited = False
+                self._on_awaited()
+            self._was_awaited = False
             for prefix in self._prefixes():
                 if prefix in self._wanted.get(len(prefix), ()):  # nothing has woken them meanwhile
                     self._wake(prefix, self._announced, Page(self._announced))
                 await self._clock.sleep(0)  # let other tasks run between two prefixes
+
+    def note_wait(self) -> None:
+        """Somebody begins to wait for a commit."""
+        self._was_awaited = True
+        if not self.is_awaited:
+            self.is_awaited = True
+            self._on_awaited()
 
     def close(self) -> None:
         """End all waits with an error, because this replica has ended."""
@@ -123,6 +143,7 @@ class Feed:
     async def _wait(self, prefix: str) -> _Next:
         coming = self._wanted.setdefault(len(prefix), {}).setdefault(prefix, _Next())
         coming.waiting += 1
+        self.note_wait()
         try:
             await coming.has_come.wait()
         finally:

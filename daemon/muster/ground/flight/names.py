@@ -80,6 +80,8 @@ ATTRIBUTES: Final[Mapping[str, Mapping[str, str]]] = {
         "guard._append_acks": "guard._answers",
         "guard._append_window": "guard._room",
         "guard._awaiting_sync": "guard._held",
+        "guard._news._told_index": "guard._told_index",
+        "guard._news.deadline": "guard._tell_at",
     },
 }
 """Class of the state machine -> present path of an attribute -> its path in the record. Paths below

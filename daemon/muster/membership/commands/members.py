@@ -210,6 +210,8 @@ def _info_view(result: InfoResult) -> list[Block]:
         ("incarnation", str(row.incarnation)),
         ("build", f"{row.build}, protocol {row.protocol}"),
     ]
+    if journal := result.statistics.get("journal"):
+        pairs.append(("journal", f"synced {journal['synced']}"))
     pairs += [(name, text) for name, text in (("why", row.why), ("next", row.next)) if text]
     pairs += [(f"tag {name}", value) for name, value in sorted(row.tags.items())]
     return aligned(pairs)

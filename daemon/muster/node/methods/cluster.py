@@ -239,6 +239,7 @@ class ClusterMethods(Methods):
             if child.host is not None
         }
         return {
+            "journal": {"synced": self._node.world.syncer.way},
             "vitals": msgspec.to_builtins(self._node.world.vitals.read()),
             "packets": vars(self._node.running.channel.statistics()),
             "streams": vars(self._node.running.streams.statistics()),

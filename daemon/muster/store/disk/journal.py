@@ -1,6 +1,6 @@
 """The Raft journal: log, term and vote, in segments with checksums and group commit.
 
-The engine appends each batch of puts here, and `voter` writes it to the disk.
+The engine appends each batch of puts here, and `group_commit` brings it to the disk.
 
 In memory it is the journal that pysyncobj expects (a sequence of `(command, index, term)` with the
 methods of `pysyncobj.journal.Journal`), and the `LogView` that the guard reads. On disk it is a
@@ -13,7 +13,7 @@ place:
 * `RESET`: the log now begins with these two entries, those of an installed snapshot.
 * `MARK` begins a batch, and proves that everything before it was synced (`segments`).
 
-**Group commit.** Changes apply in memory at once and are encoded into a buffer. `commit` writes and
+**Group commit.** Changes apply in memory at once and are encoded into a buffer. A commit writes and
 syncs the buffer outside the event loop; records that arrive meanwhile wait for the next commit.
 Every record has a number (LSN), and the durable marks advance when a sync has ended. A failed sync
 is final: the page cache cannot be trusted afterwards, so the journal refuses everything from then
@@ -29,13 +29,14 @@ terms, entries that one leader after the other replaces) become an image (`recov
 
 from __future__ import annotations
 
+import functools
 import struct
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
-from muster.ground.files import AppendFile, Files
+from muster.ground.files import AppendFile, Files, SyncedAppend
 from muster.ground.records import RECORD_OVERHEAD, encode_record
 from muster.store.disk.segments import mark_record
 from muster.store.disk.superblock import Superblock
@@ -44,9 +45,6 @@ from muster_protocol.ground.wire.framing import Decoder, encode
 from muster_protocol.ground.wire.raft import Configuration, Entry, Generation, Manifest
 from muster_protocol.store.raft.electorate import Electorates
 from muster_protocol.types import HexId
-
-if TYPE_CHECKING:
-    from muster.ground.world import Offload
 
 HEADER, ENTRY, TRUNCATE, META, RESET = 1, 2, 3, 4, 5
 IMAGE_END = 7
@@ -146,6 +144,9 @@ class _Commit(msgspec.Struct):
     segment: Segment
     size: int
     highest_index: int
+    work: Callable[[], None]
+    was_refused: bool = False
+    """Whether it found no room, and has to be tried again."""
 
 
 class Recovered(msgspec.Struct):
@@ -216,8 +217,6 @@ class Journal:
         self._buffer_highest = 0
         self._handle: AppendFile | None = None
         self._failure: StorageError | None = None
-        self._refused: Callable[[], None] | None = None
-        """A commit that found no room, to be tried again."""
         self.commits = 0
 
     # --- called by the engine (pysyncobj.journal.Journal) -------------------------------------
@@ -359,7 +358,12 @@ class Journal:
     @property
     def is_dirty(self) -> bool:
         """Whether a commit would write anything."""
-        return bool(self._buffer) or self._refused is not None
+        return bool(self._buffer) or (self._committing is not None and self._committing.was_refused)
+
+    @property
+    def is_committing(self) -> bool:
+        """Whether a commit has begun, and has not ended."""
+        return self._committing is not None
 
     @property
     def bytes_on_disk(self) -> int:
@@ -386,6 +390,8 @@ class Journal:
         size of the journal's files. It also bounds the cost of images: an image is at most as large
         as the log was, so it is smaller than the segments that were written since the last one.
         Records that arrive while an image is made are not part of it."""
+        if len(self._segments) == 1:  # as after most commits
+            return False
         log_bytes = self.log_bytes + len(self._entries) * (RECORD_OVERHEAD + ENTRY_HEAD.size)
         segment_bytes = sum(each.size for each in self.sealed if not each.is_image)
         return segment_bytes > log_bytes + SLACK_SEGMENTS * self.segment_bytes_max
@@ -407,37 +413,21 @@ class Journal:
         manifest."""
         return max(0, self._manifest.previous.index - self.first_index) if self._manifest else 0
 
-    async def commit(self, offload: Offload) -> None:
-        """Make all present records durable. Calls must not overlap.
+    def begin_commit(self) -> Callable[[], None] | None:
+        """Take all present records, and return the work that writes and syncs them in another
+        thread; None if there are none. After the work, call `end_commit`, or `failed` with its
+        error. Records that are appended meanwhile belong to the next commit.
 
-        Errors: DiskFull: none of these records is on disk, and the next call tries to write them
-        again. Any other StorageError repeats at every later call, because a failed sync is final.
+        Errors: StorageError, if an earlier one was final.
         """
         if self._failure is not None:
             raise self._failure
-        work = self._refused or self.begin_commit()
-        if work is None:
-            return
-        try:
-            await offload.run(work, kind="fsync")
-        except DiskFull:
-            self._refused = work
-            raise
-        except StorageError as failure:
-            self._failure = failure
-            raise
-        self._refused = None
-        self.end_commit()
-
-    def begin_commit(self) -> Callable[[], None] | None:
-        """Take all present records, and return the work that writes and syncs them in another
-        thread; None if there are none. Call `end_commit` when the work is done. Records that are
-        appended meanwhile belong to the next commit. Errors: StorageError, as `commit`."""
-        if self._failure is not None:
-            raise self._failure
+        if self._committing is not None:
+            assert self._committing.was_refused, "commits must not overlap"
+            self._committing.was_refused = False
+            return self._committing.work
         if not self._buffer:
             return None
-        assert self._committing is None, "commits must not overlap"
         data, self._buffer = bytes(self._buffer), bytearray()
         highest, self._buffer_highest = self._buffer_highest, 0
         if self._needs_segment(len(data)):
@@ -447,8 +437,13 @@ class Journal:
         elif not self._segments[-1].is_closed:
             data = self._mark(self._segments[-1]) + data
         segment = self._segments[-1]
-        self._committing = _Commit(self._lsn, self.last_index, segment, len(data), highest)
-        return lambda: self._write(segment, data)
+        work: Callable[[], None]
+        if self._handle is not None and segment.size:
+            work = self._append(self._handle, segment, data)
+        else:
+            work = functools.partial(self._open_and_write, segment, data)
+        self._committing = _Commit(self._lsn, self.last_index, segment, len(data), highest, work)
+        return work
 
     def _needs_segment(self, more_bytes: int) -> bool:
         newest = self._segments[-1] if self._segments else None
@@ -467,39 +462,34 @@ class Journal:
         self._durable_lsn, self._durable_index = commit.lsn, commit.last_index
         self.commits += 1
 
-    async def close_batch(self, offload: Offload) -> None:
-        """Write the mark which proves that the newest batch was synced. Call this when no records
-        have come for a while, but not during a commit. If there is no room, the next commit writes
-        the mark. Errors: StorageError, also at every later commit."""
-        work = self.begin_mark()
-        if work is None:
-            return
-        segment = self._segments[-1]
-        try:
-            await offload.run(work, kind="mark")
-        except DiskFull:
+    def failed(self, error: StorageError) -> None:
+        """The work of a commit or of a mark has failed. After DiskFull, none of its records is on
+        the disk, and `begin_commit` tries again. Any other error is final."""
+        if not isinstance(error, DiskFull):
+            self._failure = error
+        elif self._committing is not None:
+            self._committing.was_refused = True
+        else:  # the next commit writes the mark
+            segment = self._segments[-1]
             segment.size, segment.is_closed = segment.synced_bytes, False
-        except StorageError as failure:
-            self._failure = failure  # the file may hold a part of the mark
-            raise
 
     def begin_mark(self) -> Callable[[], None] | None:
-        """As `begin_commit`, but for the mark after the newest batch, and no `end_commit` follows.
-        The mark is not synced: a lost one proves nothing, and a present one is true."""
+        """As `begin_commit`, but for the mark which proves that the newest batch was synced, and no
+        `end_commit` follows. Call this when no records have come for a while. The mark is not
+        synced: a lost one proves nothing, and a present one is true."""
         segment, handle = (self._segments[-1] if self._segments else None), self._handle
         if segment is None or handle is None or segment.is_closed or self._failure is not None:
             return None
         assert self._committing is None, "a commit is under way"
-        mark = self._mark(segment)
-        size = segment.size
-        segment.size += len(mark)
+        mark = self._append(handle, segment, self._mark(segment))
+        segment.size += len(mark.data)
         segment.is_closed = True
-        return lambda: self._append(handle, segment.name, mark, at=size)
+        return mark.write
 
     def _mark(self, segment: Segment) -> bytes:
         return mark_record(self._superblock.mark_key, segment.sequence, segment.size)
 
-    def _write(self, segment: Segment, data: bytes) -> None:
+    def _open_and_write(self, segment: Segment, data: bytes) -> None:
         """Append and sync, in another thread. For a new file, sync its name too."""
         is_new = segment.size == 0
         if is_new and self._handle is not None:
@@ -507,20 +497,13 @@ class Journal:
             self._handle = None
         if self._handle is None:
             self._handle = self._files.append(segment.name)
-        self._append(self._handle, segment.name, data, at=segment.size)
-        self._handle.sync()
+        self._append(self._handle, segment, data)()
         if is_new:
             self._files.sync_directory()
 
-    def _append(self, handle: AppendFile, name: str, data: bytes, *, at: int) -> None:
-        """Append `data`, which belongs at offset `at`. If there is no room, cut the file back to
-        `at`. If even that fails, its content is unknown, and nothing may be appended any more.
-        Errors: DiskFull; any other StorageError is final."""
-        try:
-            handle.write(data)
-        except DiskFull:
-            self._files.truncate(name, at)
-            raise
+    def _append(self, handle: AppendFile, segment: Segment, data: bytes) -> SyncedAppend:
+        cut_back = functools.partial(self._files.truncate, segment.name, segment.size)
+        return SyncedAppend(handle, data, cut_back)
 
     def close(self) -> None:
         """Close the file. Uncommitted records are lost, as in a crash."""

@@ -151,7 +151,8 @@ class RaftCore:
 
     @property
     def applied_index(self) -> int:
-        return int(self._engine.raftLastApplied)
+        applied: int = self._engine.raftLastApplied
+        return applied
 
     # --- towards the engine -----------------------------------------------------------------
 
@@ -184,7 +185,11 @@ class RaftCore:
     def _deliver(self, effect: events.Deliver) -> None:
         self._engine.receive(effect.peer, effect.message)
         self._reconcile()
-        self._tick(flush=False)
+        # After a message, a tick can only commit or apply entries. A leader commits none that is
+        # not on its own disk. Heartbeats have their own ticks.
+        journal, leads = self.journal, self.guard.role is events.Role.LEADER
+        if self._is_behind or (leads and journal.commit_index < journal.durable_index):
+            self._tick(flush=False)
 
     def _open_gate(self, effect: events.OpenGate) -> None:
         for peer in effect.peers:
@@ -220,17 +225,17 @@ class RaftCore:
     def _reconcile(self) -> None:
         """A call into the engine may have appended a new electorate to the log, or truncated the
         newest one. Guard and engine then take over the one that is in the log now."""
-        if self.journal.configuration != self.guard.configuration:
+        if self.journal.electorates.latest != self.guard.peers.configuration:
             self._perform(self.guard.reconfigured(self._now))
 
     @property
     def _is_behind(self) -> bool:
         """Whether there are committed entries that can be applied now."""
-        has_more = self.applied_index < self._engine.raftCommitIndex
+        has_more: bool = self._engine.raftLastApplied < self._engine.raftCommitIndex
         return has_more and not self._must_wait_for_disk()
 
     def _must_wait_for_disk(self) -> bool:
-        is_alone = self.guard.configuration.majority == 1
+        is_alone = len(self.guard.peers.configuration.voters) <= 1
         return is_alone and self.journal.durable_lsn < self.journal.lsn
 
     def _propose(self, batches: list[bytes]) -> None:
@@ -242,7 +247,7 @@ class RaftCore:
         else:
             for data in batches:
                 self._engine.propose(data)
-            self._tick(flush=False)  # appends to the log
+            self._reconcile()
             self._tick(flush=True)  # sends them to the followers
 
     def _propose_electorate(self, configuration: Configuration) -> None:

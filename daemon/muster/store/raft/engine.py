@@ -3,13 +3,14 @@ files.
 
 It is passive. `RaftCore` calls it, and during such a call it calls back: `on_send` for every
 message, `on_role` for every change of role, `on_apply` for every committed batch. This module uses
-three of the library's private names: `__newAppendEntriesTime`, to send entries now instead of with
+five of the library's private names: `__newAppendEntriesTime`, to send entries now instead of with
 the next heartbeat; `__doChangeCluster`, to change the electorate; `__loadDumpFile`, to start after
-a snapshot.
+a snapshot; `_checkCommandsToApply` and `__tryLogCompaction`, to leave them out of each tick.
 """
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -60,6 +61,10 @@ class PeerNode(Node):  # type: ignore[misc]  # the library has no types
         return isinstance(other, PeerNode) and self.id == other.id
 
 
+_peer: Final = functools.lru_cache(maxsize=256)(PeerNode)
+"""The same object for the same id, which the engine's tables find without a call of `__eq__`."""
+
+
 class _EngineTransport(Transport):  # type: ignore[misc]  # the library has no types
     """Hands every message to `on_send`; guard and streams do the rest."""
 
@@ -100,7 +105,7 @@ class Engine(pysyncobj.SyncObj):  # type: ignore[misc]  # the library has no typ
         """The engine takes its electorate from `journal`."""
         self._me = me
         self._voters, self._learners = _seats(journal.configuration, me)
-        peers = [PeerNode(node) for node in self._voters]
+        peers = [_peer(node) for node in self._voters]
         self._peer_transport = _EngineTransport(on_send)
         self._on_apply = on_apply
         rebound.register_journal(me, journal)
@@ -155,15 +160,15 @@ class Engine(pysyncobj.SyncObj):  # type: ignore[misc]  # the library has no typ
     def receive(self, peer: NodeId | None, message: Mapping[str, Any]) -> None:
         """Take a message that the guard has let through. `peer` None: the guard has made it
         itself."""
-        node = None if peer is None else PeerNode(peer)
+        node = None if peer is None else _peer(peer)
         # The library's own transports call these private methods, and there are no public ones.
         self._peer_transport._onMessageReceived(node, message)  # noqa: SLF001 (see above)
 
     def open_gate(self, peer: NodeId) -> None:
-        self._peer_transport._onNodeConnected(PeerNode(peer))  # noqa: SLF001 (see `receive`)
+        self._peer_transport._onNodeConnected(_peer(peer))  # noqa: SLF001 (see `receive`)
 
     def shut_gate(self, peer: NodeId) -> None:
-        self._peer_transport._onNodeDisconnected(PeerNode(peer))  # noqa: SLF001 (see `receive`)
+        self._peer_transport._onNodeDisconnected(_peer(peer))  # noqa: SLF001 (see `receive`)
 
     def reconfigure(self, configuration: Configuration) -> None:
         """Make this the electorate. The gates to new nodes stay shut at first.
@@ -176,14 +181,14 @@ class Engine(pysyncobj.SyncObj):  # type: ignore[misc]  # the library has no typ
         voters, learners = _seats(configuration, self._me)
         for node, generation in self._learners.items():
             if learners.get(node) != generation:
-                self._peer_transport._onReadonlyNodeDisconnected(PeerNode(node))  # noqa: SLF001 (see `receive`)
+                self._peer_transport._onReadonlyNodeDisconnected(_peer(node))  # noqa: SLF001 (see `receive`)
         for node, generation in self._voters.items():
             if voters.get(node) != generation:
                 self.shut_gate(node)
-                self._SyncObj__doChangeCluster(["rem", node, PeerNode(node)])
+                self._SyncObj__doChangeCluster(["rem", node, _peer(node)])
         for node, generation in voters.items():
             if self._voters.get(node) != generation:
-                self._SyncObj__doChangeCluster(["add", node, PeerNode(node)])
+                self._SyncObj__doChangeCluster(["add", node, _peer(node)])
         for node, generation in learners.items():
             if self._learners.get(node) != generation:
                 self._attach(node)
@@ -193,16 +198,16 @@ class Engine(pysyncobj.SyncObj):  # type: ignore[misc]  # the library has no typ
         """Forget what this peer has acknowledged, as if it had just got its seat."""
         if peer in self._voters:
             self.shut_gate(peer)
-            self._SyncObj__doChangeCluster(["rem", peer, PeerNode(peer)])
-            self._SyncObj__doChangeCluster(["add", peer, PeerNode(peer)])
+            self._SyncObj__doChangeCluster(["rem", peer, _peer(peer)])
+            self._SyncObj__doChangeCluster(["add", peer, _peer(peer)])
         else:
-            self._peer_transport._onReadonlyNodeDisconnected(PeerNode(peer))  # noqa: SLF001 (see `receive`)
+            self._peer_transport._onReadonlyNodeDisconnected(_peer(peer))  # noqa: SLF001 (see `receive`)
             self._attach(peer)
 
     def _attach(self, learner: NodeId) -> None:
         """Attach a learner with its gate shut. The library opens the gate by itself, and has only
         this one gate for all purposes."""
-        self._peer_transport._onReadonlyNodeConnected(PeerNode(learner))  # noqa: SLF001 (see `receive`)
+        self._peer_transport._onReadonlyNodeConnected(_peer(learner))  # noqa: SLF001 (see `receive`)
         self.shut_gate(learner)
 
     def campaign(self) -> None:
@@ -213,8 +218,15 @@ class Engine(pysyncobj.SyncObj):  # type: ignore[misc]  # the library has no typ
         self.doTick(0)
 
     def propose(self, data: bytes) -> None:
-        """Append a batch to the log with the next tick, if this node leads."""
+        """Append a batch to the log. This node must lead."""
         self.apply_batch(data)
+        super()._checkCommandsToApply()
+
+    def _checkCommandsToApply(self) -> None:  # noqa: N802 (the library's name)
+        """A tick has nothing to append: `propose` has done that."""
+
+    def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802 (the library's name)
+        """A tick has nothing to compact: `replica.Compaction` does that."""
 
     def flush(self) -> None:
         """Send new log entries with the next tick."""

@@ -173,7 +173,6 @@ class ReplayedJournal(Journal):
         self.log_bytes = 0
         self.commits = 0
         self._committing = None
-        self._refused = None
         self._buffer = bytearray()
         self._buffer_highest = 0
         self._segments = []

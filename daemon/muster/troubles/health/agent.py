@@ -63,8 +63,9 @@ class OwnSigns:
         if agents.consistency is not None:
             measured["write"] = agents.consistency.write_seconds
             if (voter := agents.consistency.voter) is not None:
-                measured |= {"commit": voter.proposals.commit_seconds, "sync": voter.sync_seconds}
-                hangs_s = now - voter.sync_began if voter.sync_began else 0.0
+                commits = voter.commits
+                measured |= {"commit": voter.proposals.commit_seconds, "sync": commits.seconds}
+                hangs_s = now - commits.began_at if commits.began_at else 0.0
         if agents.calling is not None:
             measured["call"] = agents.calling.call_seconds
         if agents.signals is not None:

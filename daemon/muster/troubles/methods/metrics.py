@@ -396,7 +396,7 @@ def _voter_seconds(read: Callable[[Voter], Histogram]) -> Callable[[Node], Histo
 HISTOGRAMS: Final = (
     HistogramFamily("muster_raft_sync_seconds",
                     "Duration of a group commit of the journal: write, sync, and the hand-over "
-                    "between threads.", _voter_seconds(lambda voter: voter.sync_seconds)),
+                    "between threads.", _voter_seconds(lambda voter: voter.commits.seconds)),
     HistogramFamily("muster_raft_commit_seconds",
                     "Time from the proposal of a batch of commands on this node until this node "
                     "has applied it.",

@@ -2,13 +2,13 @@
 seats.
 
 The Raft engine's own dictionaries never go on the wire. `store.raft` converts them to these frames
-and back, so incoming data is typed and bounded before it reaches the log. Every frame carries its
-sender's term, and an answer from another term is ignored (deviations D3, D25).
+and back, so incoming data is typed and bounded before it reaches the log. Every frame of Raft
+carries its sender's term, and an answer from another term is ignored (deviations D3, D25).
 """
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -226,6 +226,15 @@ class Mark(msgspec.Struct, frozen=True, array_like=True, tag=13):
     index_term: UInt = 0
 
 
+class Awaiting(msgspec.Struct, frozen=True, array_like=True, tag=14):
+    """To any node with a seat: while you lead, tell me of each commit at once, or no longer do so.
+    Not part of Raft; see `store.raft.commit_news`. Since minor version `AWAITING_MINOR`."""
+
+    is_awaiting: bool
+
+
+AWAITING_MINOR: Final = 3
+
 RaftFrame = (
     Append
     | Ack
@@ -240,6 +249,7 @@ RaftFrame = (
     | ReadEcho
     | StateAt
     | Mark
+    | Awaiting
 )
 
 _FRAMES: Decoder[RaftFrame] = Decoder(RaftFrame)

@@ -232,6 +232,11 @@ class Peers:
         del self._links[peer]
         return True
 
+    @property
+    def has_links(self) -> bool:
+        """Whether any stream is open."""
+        return bool(self._links)
+
     def is_current(self, peer: NodeId, epoch: int) -> bool:
         """Whether this is the stream that is open now."""
         return self._links.get(peer, (0, ""))[0] == epoch
@@ -245,7 +250,7 @@ class Peers:
 
     def connected(self) -> tuple[NodeId, ...]:
         """The other voters to which a stream is open, in the order of their ids."""
-        return tuple(peer for peer in self.voters if self.has_seat(peer))
+        return tuple(filter(self.has_seat, self.voters))
 
     def connected_replicas(self) -> tuple[NodeId, ...]:
         """The connected voters that have the log: all but the witness."""

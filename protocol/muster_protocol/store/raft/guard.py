@@ -23,6 +23,7 @@ correctly, and does the rest itself:
   changes by one voter at a time. A voter counts only with its own journal. Learners get the log.
   Frames of an old connection carry an old epoch and are ignored.
 * **The witness** (`witness`) gets no log. The leader calls it only if it cannot commit without it.
+* **News of commits** (`commit_news`). A follower on which somebody waits hears of each at once.
 * **Reads** (D26; `reads`). The leader asks a majority whether it still leads.
 * **Snapshots** (D9, D10, D13-D15, D32, D33; `snapshots`) never pass through the engine. When the
   engine would send one, the guard offers its manifest, and the follower fetches the data over a
@@ -35,7 +36,6 @@ must not call the engine again, except for opening and shutting the gate.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping
 from types import SimpleNamespace
 from typing import Any, Final
@@ -44,6 +44,7 @@ from muster_protocol.effects import DeadlineReached, Effect, Notify
 from muster_protocol.errors import RemoteError
 from muster_protocol.ground.wire import raft as frames
 from muster_protocol.store.raft import events
+from muster_protocol.store.raft.commit_news import CommitNews
 from muster_protocol.store.raft.elections import (
     AwaitingSync,
     Causes,
@@ -70,10 +71,6 @@ from muster_protocol.types import NodeId, Rng, Severity
 HEARTBEAT_S: Final = 0.25
 """How often an idle leader sends something. With three nodes this takes 0.5 % of a core and 850 B/s
 (measured)."""
-
-TELL_S: Final = 0.002
-"""How soon the followers hear that an entry is committed, unless the next entry tells them before.
-Those who watch keys there wait for it. A client that writes without a pause takes 1 ms."""
 
 VOTERS_ANSWERS: Final = (frames.Vote, frames.PreVote, frames.ReadEcho)
 """Answers that count towards a majority, so only a voter may give them."""
@@ -103,9 +100,7 @@ class RaftGuard:
             log.configuration, me=me, log=log, matched=self._progress.matched
         )
         self._reads = ReadIndex(majority=log.configuration.majority, log=log)
-        self._heartbeat_at, self._tell_at = now, math.inf
-        self._told_index = 0
-        """The newest commit index that this leader has sent. It sends a newer one at `_tell_at`."""
+        self._heartbeat_at, self._news = now, CommitNews(log)
         self._completeness = Completeness(self._progress, self._reads)
         self._drops = events.Drops()
         self._outgoing = EngineOutput(
@@ -113,6 +108,7 @@ class RaftGuard:
             awaiting_sync=self._awaiting_sync,
             append_acks=self._append_acks,
             progress=self._progress,
+            news=self._news,
             drops=self._drops,
         )
         self._causes = Causes()
@@ -143,6 +139,7 @@ class RaftGuard:
             frames.SnapshotOffer: self._on_snapshot_offer,
             frames.ReadProbe: self._on_read_probe,
             frames.ReadEcho: self._on_read_echo,
+            frames.Awaiting: self._on_awaiting,
         }
 
     # --- the machine ------------------------------------------------------------------------
@@ -152,7 +149,7 @@ class RaftGuard:
         if self.suspended or not self.peers.may_campaign:
             return None
         if self.role is events.Role.LEADER:
-            return min(self._heartbeat_at, self._tell_at)
+            return min(self._heartbeat_at, self._news.deadline)
         return self._elections.deadline
 
     def handle(self, event: Any, *, now: float) -> Effects:
@@ -163,10 +160,9 @@ class RaftGuard:
         that the followers hear what is committed. Call this after each event."""
         if self.role is not events.Role.LEADER:
             return ()
-        connected = self.connected()
-        if connected and self._log.commit_index > self._told_index:
-            self._tell_at = min(self._tell_at, now + TELL_S)
-        return self._reads.go_on(connected)
+        has_news = self.peers.has_links and not self.suspended
+        news = self._news.tell(now, self.peers.followers) if has_news else ()
+        return (*news, *self._reads.go_on(self.connected())) if self._reads.is_wanted else news
 
     def reconfigured(self, now: float) -> Effects:
         """Put the log's newest electorate into force. Call this whenever the log has a new one, but
@@ -248,6 +244,7 @@ class RaftGuard:
     def _on_peer_up(self, event: events.PeerUp, _now: float) -> Effects:
         self.peers.up(event.peer, event.epoch, event.generation)
         self._progress.reconnected(event.peer)
+        self._news.awaits(event.peer, is_awaiting=False)
         gets_log = event.peer in self.peers.followers()
         if self.role is events.Role.LEADER and not self.suspended and gets_log:
             return (events.OpenGate((event.peer,)),)
@@ -256,6 +253,7 @@ class RaftGuard:
     def _on_peer_down(self, event: events.PeerDown, now: float) -> Effects:
         if not self.peers.down(event.peer, event.epoch):
             return ()
+        self._news.awaits(event.peer, is_awaiting=False)
         if self.leader == event.peer:
             self._forget_leader()
             self._elections.leader_lost(now)
@@ -292,9 +290,9 @@ class RaftGuard:
         if self.suspended:
             return ()
         if self.role is events.Role.LEADER:
-            if now < min(self._heartbeat_at, self._tell_at):
+            if now < self._heartbeat_at and not self._news.is_untold:
                 return ()
-            self._told_index, self._tell_at = self._log.commit_index, math.inf
+            self._news.all_told()
             if now < self._heartbeat_at:  # no heartbeat is due, but followers need the commit index
                 return (events.TickEngine(flush=True),)
             self._heartbeat_at = now + HEARTBEAT_S
@@ -396,6 +394,8 @@ class RaftGuard:
         return (Notify("raft.disk.stuck", Severity.WARNING), *self._hand_over())
 
     def _hand_over(self) -> Effects:
+        if not self._handover.is_wanted:
+            return ()
         return self._handover.tell_successor(
             self.peers.connected_replicas(), self._progress.has_whole_log
         )
@@ -490,6 +490,10 @@ class RaftGuard:
         # The follower asked for entries again, or its send window was full: send more at once.
         return (deliver, events.OpenGate((peer,)), events.TickEngine(flush=True))
 
+    def _on_awaiting(self, peer: NodeId, frame: frames.Awaiting, _now: float) -> Effects:
+        self._news.awaits(peer, is_awaiting=frame.is_awaiting)
+        return ()  # `after_engine` tells it what it has missed
+
     # --- the engine's messages out ----------------------------------------------------------
 
     def _on_engine_sent(self, event: events.EngineSent, now: float) -> Effects:
@@ -497,8 +501,6 @@ class RaftGuard:
             return ()
         if event.message["type"] == "response_vote":
             self._elections.vote_granted(now)
-        if event.message["type"] == "append_entries":
-            self._told_index, self._tell_at = event.message["commit_index"], math.inf
         heard_at = self._elections.leader_heard_at
         return self._outgoing.send(event.peer, event.message, heard_at=heard_at)
 
@@ -528,12 +530,14 @@ class RaftGuard:
         if self.suspended:
             return ()
         released = self._awaiting_sync.release()
+        # The only voter waits for no message: it goes on after its own sync.
+        tick = (events.TickEngine(),) if self.configuration.majority == 1 else ()
         if self.role is not events.Role.LEADER:
             owed = self._append_acks.after_sync(heard_at=self._elections.leader_heard_at)
-            return (*released, *owed, events.TickEngine())
+            return (*released, *owed, *tick)
         # The engine may count what the followers acknowledged before the leader's own disk had it.
         acks = (events.Deliver(peer, ack) for peer, ack in self._progress.acks_after_sync())
-        return (*released, *acks, *self._ask_witness(now), events.TickEngine())
+        return (*released, *acks, *self._ask_witness(now), *tick)
 
     def _acknowledge(self, peer: NodeId, index: int, term: int) -> Effects:
         heard_at = self._elections.leader_heard_at
@@ -566,7 +570,7 @@ class RaftGuard:
     # --- helpers ----------------------------------------------------------------------------
 
     def _ask_witness(self, now: float, *, is_heartbeat: bool = False) -> Effects:
-        if self.role is not events.Role.LEADER or self.suspended:
+        if self._witnessing.node is None or self.role is not events.Role.LEADER or self.suspended:
             return ()
         return self._witnessing.ask(self.connected(), now, is_heartbeat=is_heartbeat)
 

@@ -65,6 +65,11 @@ class ReadIndex:
         """Ticket of the newest read that was confirmed or refused."""
         self._round: ReadRound | None = None
 
+    @property
+    def is_wanted(self) -> bool:
+        """Whether reads wait, and no round is under way."""
+        return self._round is None and self._wanted > self._settled
+
     def wanted(self, ticket: int, peers: Iterable[NodeId]) -> tuple[Effect, ...]:
         """A new read is waiting. Asks `peers`, unless a round is under way."""
         self._wanted = max(self._wanted, ticket)
@@ -73,7 +78,7 @@ class ReadIndex:
     def go_on(self, peers: Iterable[NodeId]) -> tuple[Effect, ...]:
         """Begin a round if reads are waiting, none is under way, and the leader knows what is
         committed."""
-        if self._round is not None or self._wanted <= self._settled or not self.knows_committed:
+        if not self.is_wanted or not self.knows_committed:
             return ()
         self._number += 1
         self._round = ReadRound(self._number, self._wanted, self._log.commit_index)

@@ -51,6 +51,7 @@ from muster_protocol.types import NodeId
 
 if TYPE_CHECKING:
     from muster_protocol.effects import Effect
+    from muster_protocol.store.raft.commit_news import CommitNews
     from muster_protocol.store.raft.elections import AwaitingSync
     from muster_protocol.store.raft.events import Drops
 
@@ -543,12 +544,14 @@ class EngineOutput:
         awaiting_sync: AwaitingSync,
         append_acks: AppendAcks,
         progress: Progress,
+        news: CommitNews,
         drops: Drops,
     ) -> None:
         self._log = log
         self._awaiting_sync = awaiting_sync
         self._append_acks = append_acks
         self._progress = progress
+        self._news = news
         self._drops = drops
         self._kinds: dict[str, Callable[[NodeId, EngineMessage], tuple[Effect, ...]]] = {
             "append_entries": self._append,
@@ -577,6 +580,7 @@ class EngineOutput:
                 return (shut, *self._drops.add("no-snapshot-yet"))
             return (shut, SendFrame(peer, SnapshotOffer(message["term"], manifest)))
         frame = append_of(message)
+        self._news.sent(peer, frame)
         if self._progress.count_sent(peer, sum(len(entry.command) for entry in frame.entries)):
             return (SendFrame(peer, frame), ShutGate((peer,)))
         return (SendFrame(peer, frame),)

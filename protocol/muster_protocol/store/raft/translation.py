@@ -5,6 +5,7 @@ The keys of the dictionaries are pysyncobj's. The guard makes the decisions, not
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -73,7 +74,7 @@ def append_of(message: EngineMessage) -> frames.Append:
         commit_index=message["commit_index"],
         previous_index=message["prevLogIdx"],
         previous_term=message["prevLogTerm"],
-        entries=tuple(frames.Entry(*entry) for entry in message["entries"]),
+        entries=tuple(itertools.starmap(frames.Entry, message["entries"])),
     )
 
 

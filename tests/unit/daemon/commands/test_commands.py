@@ -232,16 +232,17 @@ def test_watch_asks_again_and_tells_when_the_daemon_is_gone(daemon: FakeDaemon) 
 
 
 def test_info_raft_agents_and_partition_have_words(daemon: FakeDaemon) -> None:
-    statistics = {"packets": {"sent": 12, "rate": 0.123456}, "vitals": {"load": 0.5}}
+    statistics = {"packets": {"sent": 12, "rate": 0.123456}, "journal": {"synced": "in C"}}
     daemon.answers("info", InfoResult(member=a_member(2), statistics=statistics))
     daemon.answers("raft", a_raft())
     broken = an_agent("partition", state="parked", last_error="ValueError: x", dropped=2)
     daemon.answers("agents", AgentsResult(node="a" * 32, agents=[an_agent(), broken]))
-    assert "packets.sent" not in at(daemon, "info", "web2").out
+    assert "packets.sent" not in (short := at(daemon, "info", "web2").out)
+    assert "journal      synced in C\n" in short
     info = at(daemon, "info", "web2", "--counters").out
     assert daemon.params("info")[0].node == "web2"
-    assert "packets.sent  12\n" in info
-    assert "packets.rate  0.123\n" in info
+    assert "packets.sent    12\n" in info
+    assert "packets.rate    0.123\n" in info
     raft = at(daemon, "raft").out
     assert "web2" in raft
     assert "dropped    term 3\n" in raft

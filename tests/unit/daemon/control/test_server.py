@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import os
+import select
 import time
 import tracemalloc
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
@@ -371,6 +372,24 @@ async def test_a_change_whose_client_has_given_up_before_it_was_read_is_not_made
         assert isinstance(await client.next(), End)
         sock.close()
     assert not asked
+
+
+async def test_replies_leave_together_and_with_the_last_answer(
+    tmp_path: Path, nursery: trio.Nursery
+) -> None:
+    taken: list[Ask] = []
+    server = Server(tmp_path / "s", {}, turn_handlers={"kv.put": taken.extend})
+    await nursery.start(server.server.run)
+    client = await BareClient.connect(server)
+    await client.send(Request(1, "kv.put", PUT), Request(2, "kv.put", PUT))
+    await wait_until(lambda: len(taken) == 2)
+    has_come = []
+    for ask in taken:  # without a turn of the loop
+        ask.answer(DoneResult(message="done"))
+        has_come.append(bool(select.select([client.stream.socket], [], [], 0)[0]))
+    assert has_come == [False, True]
+    assert [(await client.next()).id for _ in taken] == [1, 2]
+    await client.stream.aclose()
 
 
 @pytest.mark.parametrize("way", ["closes", "cancels"])

@@ -65,7 +65,8 @@ async def test_what_was_proposed_counts_until_its_outcome_is_known(
         with pytest.raises(Refused, match="too many requests"):
             await gives_up(proposals, 3)
         batch = decode_batch(engine.batches[0])
-        assert proposals.applied(batch.origin, batch.number, [Done(1)])
+        assert proposals.awaits(batch.origin, batch.number)
+        proposals.applied(batch.number, [Done(1)])
         assert proposals.pending == 2
         await gives_up(proposals, 4)
         proposals.leadership_lost()
@@ -123,7 +124,7 @@ class Waiting:
         decoded: Batch = decode_batch(batch)
         assert self.proposals.commands(decoded.origin, decoded.number) == list(decoded.commands)
         results: list[StoreResult] = [Done(1) for _ in decoded.commands]
-        self.proposals.applied(decoded.origin, decoded.number, results)
+        self.proposals.applied(decoded.number, results)
 
 
 async def test_changes_gather_while_earlier_ones_are_under_way(autojump_clock: object) -> None:

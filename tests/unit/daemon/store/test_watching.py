@@ -21,7 +21,7 @@ class Store:
     def __init__(self) -> None:
         self.history = History(10)
         self.clock = TrioClock()
-        self.feed = Feed(lambda: self.history, self.clock)
+        self.feed = Feed(lambda: self.history, self.clock, lambda: None)
         self.told: list[tuple[str, Page | str]] = []
 
     def commit(self, *keys: str) -> None:

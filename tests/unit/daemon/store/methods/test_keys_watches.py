@@ -29,7 +29,7 @@ class Daemon:
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.history = History(0)
-        self.feed = Feed(lambda: self.history, TrioClock())
+        self.feed = Feed(lambda: self.history, TrioClock(), lambda: None)
         self.watches = 0
         self.consistency = SimpleNamespace(watch=self.watch)
         agents = SimpleNamespace(consistency=self.consistency)
@@ -132,7 +132,7 @@ async def test_all_clients_hear_why_a_watch_ends_and_can_begin_another(why: str)
             daemon.feed.wake_watchers()
         else:
             daemon.feed.close()
-            daemon.feed = Feed(lambda: daemon.history, TrioClock())
+            daemon.feed = Feed(lambda: daemon.history, TrioClock(), lambda: None)
         await trio.testing.wait_all_tasks_blocked()
         assert [client.error for client in clients] == [why, why]
         again = Client(daemon.history.revision)
@@ -169,7 +169,7 @@ async def test_a_client_who_comes_late_hears_that_the_shared_watch_has_ended() -
         feed, watch = daemon.feed, daemon.watch
 
         async def watch_while_the_other_ends(wanted: WatchKeys) -> AsyncGenerator[Page]:
-            daemon.feed = Feed(lambda: daemon.history, TrioClock())
+            daemon.feed = Feed(lambda: daemon.history, TrioClock(), lambda: None)
             feed.close()
             for _ in range(5):  # the other client leaves the watch meanwhile
                 await trio.lowlevel.checkpoint()

@@ -12,6 +12,7 @@ from muster_protocol.ground.wire.framing import encode
 from muster_protocol.ground.wire.raft import (
     Ack,
     Append,
+    Awaiting,
     Configuration,
     Entry,
     HigherTerm,
@@ -26,6 +27,7 @@ from muster_protocol.ground.wire.raft import (
     VoteRequest,
 )
 from muster_protocol.limits import LOG_ENTRIES_MAX, UNSYNCED_BYTES_MAX
+from muster_protocol.store.raft.commit_news import TELL_S
 from muster_protocol.store.raft.elections import (
     AWAITING_SYNC_MAX,
     ELECTION_MAX_S,
@@ -58,7 +60,7 @@ from muster_protocol.store.raft.events import (
     TickEngine,
     TransferLeadership,
 )
-from muster_protocol.store.raft.guard import HEARTBEAT_S, TELL_S, RaftGuard
+from muster_protocol.store.raft.guard import HEARTBEAT_S, RaftGuard
 from muster_protocol.store.raft.replication import ENTRY_BYTES, LOSS_CONFIRMED_S, SEND_WINDOW_BYTES
 from muster_protocol.store.raft.translation import engine_ack
 from muster_protocol.types import NodeId, Severity
@@ -227,9 +229,8 @@ def test_d06_a_follower_acknowledges_durable_entries_and_the_rest_after_the_sync
     assert bench.do(LogDurable()) == (
         Claim(ClaimKind.ACK, TERM, 3),
         SendFrame(A, ack(3)),
-        TickEngine(),
     )
-    assert bench.do(LogDurable()) == (TickEngine(),)
+    assert bench.do(LogDurable()) == ()
 
 
 def test_d06_nothing_is_acknowledged_in_a_term_that_is_not_durable() -> None:
@@ -245,7 +246,7 @@ def test_a_leader_that_is_gone_gets_no_acknowledgement_after_the_sync() -> None:
     bench.sends(A, type="next_node_idx", next_node_idx=4, success=True, reset=False)
     bench.do(PeerDown(A, 1))
     bench.log.durable_index = 3
-    assert bench.do(LogDurable()) == (TickEngine(),)
+    assert bench.do(LogDurable()) == ()
 
 
 def test_d06_a_leader_counts_its_followers_only_as_far_as_its_own_disk() -> None:
@@ -255,17 +256,16 @@ def test_d06_a_leader_counts_its_followers_only_as_far_as_its_own_disk() -> None
     assert isinstance(deliver, Deliver)
     assert deliver.message["next_node_idx"] == 3
     leader.log.durable_index = 3
-    counted, tick = leader.do(LogDurable())
+    (counted,) = leader.do(LogDurable())
     assert isinstance(counted, Deliver)
     assert (counted.peer, counted.message["next_node_idx"]) == (A, 4)
-    assert tick == TickEngine()
 
 
 def test_a_sync_is_no_answer_of_a_follower() -> None:
     """Counted again with each sync, old answers hid from a cut-off leader that none came."""
     leader = a_leader()
     leader.hears(A, ack(3))
-    assert leader.do(LogDurable()) == (TickEngine(),)
+    assert leader.do(LogDurable()) == ()
 
 
 def test_an_acknowledgement_beyond_the_log_is_dropped() -> None:
@@ -315,12 +315,11 @@ def test_d05_a_vote_leaves_after_the_sync_that_makes_it_durable() -> None:
     bench = Bench()
     bench.log.lsn = 7
     assert bench.sends(A, type="response_vote", term=TERM) == ()
-    assert bench.do(LogDurable()) == (TickEngine(),)
+    assert bench.do(LogDurable()) == ()
     bench.log.durable_lsn = 7
     assert bench.do(LogDurable()) == (
         Claim(ClaimKind.VOTE, TERM, 0),
         SendFrame(A, Vote(TERM)),
-        TickEngine(),
     )
 
 
@@ -494,7 +493,7 @@ def test_leadership_is_handed_to_a_follower_that_has_everything() -> None:
     leader.hears(A, ack(2))
     assert leader.do(TransferLeadership()) == ()
     assert leader.hears(B, ack(3))[1:] == (SendFrame(B, TimeoutNow(TERM)),)
-    assert leader.do(LogDurable()) == (TickEngine(),)
+    assert leader.do(LogDurable()) == ()
 
 
 def test_a_hand_over_ends_with_the_leadership() -> None:
@@ -672,6 +671,51 @@ def test_followers_soon_hear_what_is_committed_unless_the_next_entry_says_it() -
     leader.guard.after_engine(leader.now)
     leader.sends(A, **engine_append(3, b"next"))
     assert leader.guard.deadline == heartbeat_at
+
+
+def commits(leader: Bench, index: int) -> tuple[Effect, ...]:
+    leader.log.commit_index = index
+    return leader.guard.after_engine(leader.now)
+
+
+def test_a_follower_that_waits_hears_of_each_commit_at_once_and_only_once() -> None:
+    leader = a_leader()
+    assert commits(leader, 2) == ()
+    leader.hears(A, Awaiting(True))
+    assert commits(leader, 2) == (SendFrame(A, Append(TERM, 2, 3, 5, ())),), "it had missed that"
+    assert commits(leader, 2) == ()
+    assert commits(leader, 3) == (SendFrame(A, Append(TERM, 3, 3, 5, ())),)
+    assert leader.guard.deadline == leader.now + TELL_S, "for the other one"
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        FrameReceived(A, 1, Awaiting(False)),
+        PeerDown(A, 1),
+        PeerUp(A, 2, "0" * 16),
+        SuspendVoting("twice"),
+        EngineSent(A, {**engine_append(1, b"\x01"), "commit_index": 1}),
+    ],
+    ids=["waits no longer", "is gone", "has connected again", "suspended", "lacks entries"],
+)
+def test_a_follower_that_waited_gets_no_news_of_its_own(event: Any) -> None:
+    leader = a_leader()
+    leader.hears(A, Awaiting(True))
+    leader.do(event)
+    assert commits(leader, 2) == ()
+
+
+def test_a_node_without_a_seat_gets_no_news() -> None:
+    leader = a_leader()
+    leader.do(PeerUp(STRANGER, 1, "0" * 16))
+    leader.hears(STRANGER, Awaiting(True))
+    assert commits(leader, 2) == ()
+
+
+def test_only_the_only_voter_ticks_after_its_sync() -> None:
+    alone = Bench(voters=Configuration((Voter(ME, "0" * 16),)))
+    assert (alone.do(LogDurable()), Bench().do(LogDurable())) == ((TickEngine(),), ())
 
 
 def test_heartbeats_are_due_in_their_period() -> None:

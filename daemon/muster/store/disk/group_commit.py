@@ -1,0 +1,107 @@
+"""Brings the journal's records to the disk, many with one sync.
+
+One sync is under way at a time. Records that come meanwhile wait for the next one. A sync begins in
+the call that made its records, so no task has to wake for it. The only task here waits for its end.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from muster.ground.histogram import Histogram
+from muster_protocol.errors import DiskFull, StorageError
+
+if TYPE_CHECKING:
+    from muster.ground.disk_space import DiskRoom
+    from muster.ground.world import World
+    from muster.store.disk.journal import Journal
+
+MARK_AFTER_S: Final = 1.0
+"""After this time without a commit, a mark closes the newest one. With the mark, damage on the disk
+can be told from a write that a crash cut short. This is rare enough to cost nothing, and soon
+enough that the newest commit is seldom without its mark."""
+
+
+class GroupCommit:
+    """Syncs one journal while `run` runs."""
+
+    def __init__(
+        self, journal: Journal, *, world: World, room: DiskRoom, on_durable: Callable[[], None]
+    ) -> None:
+        """It calls `on_durable` after each commit."""
+        self._journal = journal
+        self._clock, self._syncer = world.clock, world.syncer
+        self._room = room
+        self._on_durable = on_durable
+        self._may_begin = False
+        self._ended_at = 0.0
+        self._needs_mark = trio.Event()
+        self.seconds = Histogram()
+        """How long commits took, until the event loop knew that the data was synced."""
+        self.began_at = 0.0
+        """When the disk got the present commit; 0 if it has taken all."""
+
+    def begin(self) -> None:
+        """Begin to sync the journal's new records. If the disk is busy, they follow after that."""
+        if self._may_begin and (work := self._journal.begin_commit()) is not None:
+            self._syncer.begin(work, kind="fsync")
+            self._may_begin, self.began_at = False, self._clock.now()
+
+    async def run(self) -> None:
+        """Run until cancelled. Errors: StorageError; those of `on_durable`."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._mark_when_quiet)
+            try:
+                self._may_begin = True
+                while True:
+                    self.begin()
+                    await self._end_work()
+            finally:
+                self._may_begin = False
+                with contextlib.suppress(DiskFull):  # nothing rests on these records yet
+                    await self._syncer.finish()  # the voter closes the file next
+
+    async def _end_work(self) -> None:
+        """Wait for the end of a commit or a mark. Errors: as `run`."""
+        full_since: float | None = None
+        while (full := await self._wait()) is not None and self._journal.is_committing:
+            # Wait for room, and try again. For clients, this is the same as a slow disk.
+            is_first = full_since is None
+            full_since, self.began_at = full_since or self.began_at, 0.0
+            await self._room.wait(full, is_first=is_first)
+            self._may_begin = True
+            self.begin()
+        self._may_begin = True
+        if self._journal.is_committing:  # otherwise it was a mark
+            self._journal.end_commit()
+            self._ended_at = self._clock.now()
+            self.seconds.observe(self._ended_at - (full_since or self.began_at))
+            self.began_at = 0.0
+            self._needs_mark.set()
+            self._on_durable()
+
+    async def _wait(self) -> DiskFull | None:
+        """Wait for the disk. Returns the error if it had no room. Errors: StorageError."""
+        try:
+            await self._syncer.wait()
+        except StorageError as error:
+            self._journal.failed(error)
+            if isinstance(error, DiskFull):
+                return error
+            raise
+        return None
+
+    async def _mark_when_quiet(self) -> None:
+        """See `MARK_AFTER_S`. Under load, this task wakes once in that time."""
+        while True:
+            await self._needs_mark.wait()
+            while (quiet_at := self._ended_at + MARK_AFTER_S) > self._clock.now():
+                await self._clock.sleep_until(quiet_at)
+            self._needs_mark = trio.Event()
+            if self._may_begin and (work := self._journal.begin_mark()) is not None:
+                self._syncer.begin(work, kind="mark")
+                self._may_begin = False

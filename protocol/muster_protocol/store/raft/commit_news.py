@@ -1,0 +1,85 @@
+"""When a leader tells its followers that an entry is committed.
+
+Each append carries the commit index, so under load the followers hear of a commit with the next
+entry, which costs nothing. Without a next entry, the leader sends an empty append:
+
+* At once to a follower on which somebody waits for commits: a watch, a lock or a causal read. The
+  follower says so with the frame `Awaiting`, which counts until its connection ends.
+* After `TELL_S` to all others.
+
+Rejected: at once to all. That doubles the frames of a write, and a single client waits for them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection
+from typing import Final
+
+from muster_protocol.ground.wire.raft import Append
+from muster_protocol.store.raft.events import LogView, SendFrame
+from muster_protocol.types import NodeId
+
+TELL_S: Final = 0.02
+"""A client that writes without a pause takes much less for a write, so it causes no empty appends,
+and seldom wakes the timer. Stale reads on a follower are older by at most this time."""
+
+
+class CommitNews:
+    """What the followers of one leader have heard of its commits."""
+
+    def __init__(self, log: LogView) -> None:
+        self._log = log
+        self.deadline = math.inf
+        """When all followers should get an append."""
+        self._told_index = 0
+        """The commit index that all followers have got."""
+        self._awaiting: dict[NodeId, tuple[int, int, int] | None] = {}
+        """The nodes on which somebody waits. For each, the term, the last index and the commit
+        index of the last append that it got since it said so."""
+
+    @property
+    def is_untold(self) -> bool:
+        """Whether a commit waits for `deadline`."""
+        return self.deadline < math.inf
+
+    def awaits(self, peer: NodeId, *, is_awaiting: bool) -> None:
+        """Note whether somebody waits for commits on this node."""
+        if is_awaiting:
+            self._awaiting.setdefault(peer, None)
+        else:
+            self._awaiting.pop(peer, None)
+
+    def sent(self, peer: NodeId, append: Append) -> None:
+        """The engine sends this append. It sends one to each follower in the same call."""
+        self._told_index, self.deadline = append.commit_index, math.inf
+        if peer in self._awaiting:
+            end = append.previous_index + len(append.entries)
+            self._awaiting[peer] = (append.term, end, append.commit_index)
+
+    def all_told(self) -> None:
+        """The engine is about to send all followers an append."""
+        self._told_index, self.deadline = self._log.commit_index, math.inf
+
+    def tell(
+        self, now: float, followers: Callable[[], Collection[NodeId]]
+    ) -> tuple[SendFrame, ...]:
+        """The appends for the followers that wait for news. Call this after each event.
+        `followers()`: the connected nodes that get the log."""
+        log = self._log
+        committed = log.commit_index
+        if committed <= self._told_index:
+            return ()
+        self.deadline = min(self.deadline, now + TELL_S)
+        if not self._awaiting:
+            return ()
+        term, last = log.current_term, log.last_index
+        append = Append(term, committed, last, log.term_at(last) or 0, ())
+        frames = []
+        for peer in filter(self._awaiting.__contains__, followers()):
+            got = self._awaiting[peer]
+            # A follower that lacks entries gets the news with them.
+            if got is None or (got[:2] == (term, last) and got[2] < committed):
+                self._awaiting[peer] = (term, last, committed)
+                frames.append(SendFrame(peer, append))
+        return tuple(frames)
