@@ -46,14 +46,16 @@ lint: $(STAMP) ## ruff, mypy --strict, import contracts
 deviations: $(STAMP) ## pysyncobj's deviations, stock beside ours: the table of docs/consistency.md
 	@$(BIN)/python scripts/deviations.py
 
-bench-idle: $(STAMP) ## CPU, memory, packets of an idle cluster; detection and failover times
-	@PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python scripts/bench_idle.py
+bench-idle: $(STAMP) ## idle nodes beside the earlier release and serf; then kills of the leader: ROUNDS=3 SECONDS=60 KILLS=20
+	@PATH="$(CURDIR)/$(BIN):$$PATH" PYTHONPATH=tests $(BIN)/python scripts/bench_idle.py \
+		--rounds $(or $(ROUNDS),3) --idle $(or $(SECONDS),60) --kills $(or $(KILLS),20)
 
-bench-etcd: $(STAMP) ## muster and etcd by turns: ONLY=puts ROUNDS=5 SECONDS=3 CELLS="256/3 256/each", ONLY=watches
-	@$(if $(filter watches,$(ONLY)),,$(BIN)/python scripts/bench_etcd.py --rounds $(or $(ROUNDS),5) \
-		--seconds $(or $(SECONDS),3) $(if $(CELLS),--cells $(CELLS)) $(if $(AT),--at $(AT)))
-	@$(if $(filter puts,$(ONLY)),,$(BIN)/python scripts/bench_watches.py --rounds $(or $(ROUNDS),5) \
-		--seconds $(or $(SECONDS),3))
+bench-etcd: $(STAMP) ## muster, its earlier release and etcd by turns: ROUNDS=5 SECONDS=3, ONLY=puts CELLS="1/3 256/each" BYTES=64, ONLY=watches DELAYS="watch-1-away lock-2"
+	@$(if $(filter watches,$(ONLY)),,PYTHONPATH=tests $(BIN)/python scripts/bench_etcd.py \
+		--rounds $(or $(ROUNDS),5) --seconds $(or $(SECONDS),3) $(if $(CELLS),--cells $(CELLS)) \
+		$(if $(BYTES),--values $(BYTES)) $(if $(AT),--at $(AT)))
+	@$(if $(filter puts,$(ONLY)),,PYTHONPATH=tests $(BIN)/python scripts/bench_watches.py \
+		--rounds $(or $(ROUNDS),5) --seconds $(or $(SECONDS),3) $(if $(DELAYS),--cells $(DELAYS)))
 
 bench-failover: $(STAMP) ## SIGKILL of the leader to the next write, muster and etcd by turns: RUNS=30
 	@$(BIN)/python scripts/bench_failover.py --runs $(or $(RUNS),30)
@@ -96,8 +98,10 @@ bench-locks: $(STAMP) ## how soon a lock has its next holder (root): RUNS=10 WIT
 	@PATH="$(CURDIR)/$(BIN):$$PATH" PYTHONPATH=tests $(BIN)/python scripts/bench_locks.py \
 		--runs $(or $(RUNS),10) --within $(or $(WITHIN),300) $(if $(FAULTS),--faults $(FAULTS))
 
-bench-agents: $(STAMP) ## calls to users' agents, beside puts by turns: ROUNDS=5 AGENTS=1000
-	@$(BIN)/python scripts/bench_agents.py --rounds $(or $(ROUNDS),5) --agents $(or $(AGENTS),1000)
+bench-agents: $(STAMP) ## calls to users' agents by turns with puts, and with the earlier release if RELEASE=1: ROUNDS=5 SECONDS=3 AGENTS=1000 CELLS="1/1 64/1"
+	@PYTHONPATH=tests $(BIN)/python scripts/bench_agents.py --rounds $(or $(ROUNDS),5) \
+		--seconds $(or $(SECONDS),3) --agents $(or $(AGENTS),1000) $(if $(CELLS),--cells $(CELLS)) \
+		$(if $(RELEASE),--release)
 
 bench-carts: $(STAMP) ## a class with one agent for each of 100,000 keys, and a killed host: CARTS=100000 ROUNDS=5
 	@$(BIN)/python scripts/carts.py --carts $(or $(CARTS),100000) --rounds $(or $(ROUNDS),5)

@@ -1,9 +1,9 @@
-"""Compare durable puts of muster and etcd: the tables and ratios of docs/benchmarks.md.
+"""Compare durable puts of muster, its earlier release and etcd, for docs/benchmarks.md.
 
-Run by `make bench-etcd ONLY=puts` (ten minutes; ROUNDS=1 SECONDS=1 CELLS=256/3 gives a quick look).
-Each round founds a new cluster of three on both sides, on the same disk and with TLS between the
-nodes. A cell is one kind of load. In each cell, first one side is under load while the other is
-idle, then the reverse. The side that begins alternates. The figures are medians over the rounds.
+Run by `make bench-etcd ONLY=puts` (15 minutes; ROUNDS=1 SECONDS=1 CELLS=256/3 gives a quick look).
+Each round founds a new cluster of three on each side, on the same disk and with TLS between the
+nodes. A cell is one kind of load. In each cell, one side after the other is under load while the
+others are idle. The side that begins rotates. The figures are medians over the rounds.
 """
 
 from __future__ import annotations
@@ -24,16 +24,18 @@ from pathlib import Path
 from typing import Any, Final
 
 from etcd_cluster import EtcdCluster, missing, version
-from settled import SETTLE_S, is_whole
+from put_load import LOAD
+from turns import RELEASE, Figures, compiled_release, in_turn, medians, print_ratios, three_nodes
 
-from muster.node.commands.local_cluster import LocalCluster, wait_for
 from muster_protocol.errors import LocalError, MusterError
 
-SIDES: Final = ("muster", "etcd")
+SIDES: Final = ("muster", RELEASE, "etcd")
+WIRE: Final = {"muster": "muster", RELEASE: "muster", "etcd": "etcd"}
+"""The protocol that the clients of each side speak."""
+
 PAUSE_S: Final = 0.3
 """The pause before each load. The kernel then writes what the last load left in the page cache."""
 
-LOAD: Final = Path(__file__).with_name("put_load.py")
 CLIENTS: Final = (1, 8, 64, 256)
 COMPARED: Final = {
     "puts_per_s": "puts/s",
@@ -64,8 +66,7 @@ class Cell:
         return f"{self.clients}/{self.connections or 'each'}"
 
 
-Figures = dict[str, float]
-Runs = dict[tuple[Any, str], list[Figures]]
+Runs = dict[Any, dict[str, list[Figures]]]
 """By cell and side."""
 
 
@@ -84,15 +85,16 @@ def main() -> int:
     if strange := [text for text in arguments.cells if not re.fullmatch(r"\d+/(\d+|each)", text)]:
         parser.error(f"--cells {strange[0]}: CLIENTS/CONNECTIONS, such as 256/3 or 256/each")
     cells = [Cell.read(text, size) for size in arguments.values for text in arguments.cells]
-    runs: Runs = {(cell, side): [] for cell in cells for side in SIDES}
+    runs: Runs = {cell: {side: [] for side in SIDES} for cell in cells}
     syncs: list[float] = []
     loads: list[float] = []
     try:
-        for number in range(arguments.rounds):
-            with tempfile.TemporaryDirectory(prefix="muster-bench-") as directory:
+        with compiled_release() as release:
+            for number in range(arguments.rounds):
                 loads.append(os.getloadavg()[0])
-                syncs += sync_times(Path(directory))
-                one_round(Path(directory), cells, arguments, number, runs)
+                syncs += sync_times()
+                with all_clusters(release) as clusters:
+                    one_round(clusters, cells, arguments, number, runs)
     except MusterError as error:
         print(f"bench-etcd: {error}", file=sys.stderr)
         return 1
@@ -100,12 +102,11 @@ def main() -> int:
     return 0
 
 
-def sync_times(directory: Path) -> list[float]:
-    """How many seconds it takes to append a page and call fdatasync, on the disk of both
-    clusters."""
+def sync_times() -> list[float]:
+    """The seconds that it takes to append a page and call fdatasync, on the clusters' disk."""
     times = []
     page = os.urandom(SYNC_BYTES)
-    with (directory / "syncs").open("wb", buffering=0) as file:
+    with tempfile.TemporaryFile(buffering=0) as file:
         for _ in range(SYNCS):
             started = time.perf_counter()
             file.write(page)
@@ -115,34 +116,37 @@ def sync_times(directory: Path) -> list[float]:
 
 
 @contextlib.contextmanager
-def both_clusters(directory: Path) -> Iterator[dict[str, Any]]:
+def all_clusters(release: Path) -> Iterator[dict[str, Any]]:
     """A new cluster of each side, on the same disk. Errors: LocalError."""
     with (
-        LocalCluster(directory / "muster", 3, network="127.0.78") as ours,
-        EtcdCluster(directory / "etcd", network="127.0.79") as theirs,
+        tempfile.TemporaryDirectory(prefix="muster-bench-") as directory,
+        EtcdCluster(Path(directory, "etcd"), network="127.0.79") as theirs,
     ):
-        ours.start()
         theirs.start()
-        ours.wait_for_leader()
         theirs.wait_for_leader()
-        wait_for(lambda: is_whole(ours), 30.0, "muster is not whole")
-        time.sleep(SETTLE_S)
-        yield {"muster": ours, "etcd": theirs}
+        with (
+            three_nodes(Path(directory, "muster"), "127.0.78") as ours,
+            three_nodes(Path(directory, RELEASE), "127.0.80", release) as earlier,
+        ):
+            yield {"muster": ours, RELEASE: earlier, "etcd": theirs}
 
 
 def one_round(
-    directory: Path, cells: list[Cell], arguments: argparse.Namespace, number: int, runs: Runs
+    clusters: dict[str, Any],
+    cells: list[Cell],
+    arguments: argparse.Namespace,
+    number: int,
+    runs: Runs,
 ) -> None:
-    with both_clusters(directory) as clusters:
-        for position, cell in enumerate(cells):
-            for side in SIDES if (position + number) % 2 == 0 else SIDES[::-1]:
-                figures = measure(side, clusters[side], cell, arguments)
-                runs[cell, side].append(figures)
-                print(
-                    f"round {number + 1}: {cell.value_bytes} B, {cell}, {side}: "
-                    f"{figures['puts_per_s']:.0f} puts/s",
-                    file=sys.stderr,
-                )
+    for position, cell in enumerate(cells):
+        for side in in_turn(SIDES, position + number):
+            figures = measure(side, clusters[side], cell, arguments)
+            runs[cell][side].append(figures)
+            print(
+                f"round {number + 1}: {cell.value_bytes} B, {cell}, {side}: "
+                f"{figures['puts_per_s']:.0f} puts/s",
+                file=sys.stderr,
+            )
 
 
 def measure(side: str, cluster: Any, cell: Cell, arguments: argparse.Namespace) -> Figures:
@@ -152,7 +156,7 @@ def measure(side: str, cluster: Any, cell: Cell, arguments: argparse.Namespace) 
     leader = cluster.wait_for_leader()
     asked = [leader] if arguments.at == "leader" else cluster.nodes
     command = [
-        sys.executable, str(LOAD), "--side", side,
+        sys.executable, str(LOAD), "--side", WIRE[side],
         "--sockets", *(str(node.socket) for node in asked),
         "--pids", *(str(node.pid) for node in cluster.nodes),
         "--clients", str(cell.clients),
@@ -196,8 +200,7 @@ def report(
     print("|" + "---|" * len(columns))
     for cell in cells:
         for side in SIDES:
-            got = {name: statistics.median(each[name] for each in runs[cell, side])
-                   for name in runs[cell, side][0]}  # fmt: skip
+            got = medians(runs[cell][side])
             print(
                 f"| {cell.value_bytes} B | {cell} | {side} | {got['puts_per_s']:.0f} "
                 f"| {got['p50_ms']:.2f} | {got['p99_ms']:.1f} | {got['cpu_us']:.0f} "
@@ -205,24 +208,7 @@ def report(
             )
     print()
     for cell in cells:
-        shares = [f"{name} {ratio(runs, cell, what)}" for what, name in COMPARED.items()]
-        print(f"{cell.value_bytes} B, {cell}, muster/etcd: {', '.join(shares)}")
-    for connections, named in ((3, "3"), (0, "256")):
-        found = [cell for cell in cells if (cell.clients, cell.connections) == (256, connections)]
-        if found:
-            ratios = ", ".join(
-                f"{ratio(runs, cell, 'puts_per_s')} ({cell.value_bytes} B)" for cell in found
-            )
-            print(
-                f"ratio: durable puts/s at 256 clients over {named} connections, "
-                f"muster/etcd {version()} = {ratios}"
-            )
-
-
-def ratio(runs: Runs, cell: object, what: str) -> str:
-    """The median of the rounds' ratios."""
-    both = zip(runs[cell, "muster"], runs[cell, "etcd"], strict=True)
-    return f"{statistics.median(ours[what] / theirs[what] for ours, theirs in both):.2f}"
+        print_ratios(f"{cell.value_bytes} B, {cell}", runs[cell], COMPARED)
 
 
 if __name__ == "__main__":

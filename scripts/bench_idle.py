@@ -1,14 +1,18 @@
 """Measure what an idle cluster of three costs, and how fast it reacts to a leader's death.
 
-Run by `make bench-idle`. It gives figures of docs/benchmarks.md. The cluster idles for about a
-minute. Then its leader is killed twenty times.
+Run by `make bench-idle`. It gives figures of docs/benchmarks.md. Each round starts three nodes,
+three of the earlier release and three serf agents, and all nine idle in the same seconds. After the
+rounds, the leader of a new cluster is killed twenty times.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
+import ctypes
 import functools
 import os
+import re
 import statistics
 import subprocess
 import sys
@@ -17,13 +21,30 @@ import time
 from pathlib import Path
 
 import psutil
-from settled import is_whole
+from etcd_cluster import missing
+from serf_cluster import serf_cluster
+from settled import is_whole, settled_cluster
+from turns import RELEASE, Figures, compiled_release, medians, print_ratios, three_nodes
 
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
 from muster.node.commands.tour import state_of
 from muster_protocol.control.store import KvPutParams
+from muster_protocol.errors import MusterError
 
 SETTLE_S = 10.0
+LOOK_S = 1.0
+"""The time between two looks at the threads. The kernel forgets the switches of one that ends."""
+
+COMPARED = {"cpu": "CPU", "rss_mib": "RSS", "wakeups": "wake-ups"}
+COLUMNS = {
+    "cpu": "CPU %",
+    "leader_cpu": "the leader's",
+    "follower_cpu": "a follower's",
+    "rss_mib": "RSS MiB",
+    "wakeups": "wake-ups/s",
+    "packets_sent": "packets/s",
+    "bytes_sent": "packet B/s",
+}
 
 
 def is_failed(node: LocalNode, others: list[LocalNode]) -> bool:
@@ -33,39 +54,107 @@ def is_failed(node: LocalNode, others: list[LocalNode]) -> bool:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--idle", type=float, default=60.0, help="seconds of idling")
-    parser.add_argument("--kills", type=int, default=20, help="kills of the leader")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--idle", type=float, default=60.0, help="seconds of idling in each round")
+    parser.add_argument("--kills", type=int, default=20, help="of the leader; 0 leaves them out")
     arguments = parser.parse_args()
-    with (
-        tempfile.TemporaryDirectory(prefix="muster-bench-") as directory,
-        LocalCluster(Path(directory), 3, network="127.0.77") as cluster,
-    ):
-        cluster.start()
-        cluster.wait_for_leader()
-        time.sleep(SETTLE_S)
-        idle(cluster, arguments.idle)
-        status_time(cluster)
-        kills(cluster, arguments.kills)
+    if lacking := missing({"serf": "serf"}):
+        print(f"bench-idle: {lacking}", file=sys.stderr)
+        return 1
+    try:
+        with compiled_release() as release:
+            rounds = [one_round(release, arguments.idle) for _ in range(arguments.rounds)]
+        report({side: [each[side] for each in rounds] for side in rounds[0]}, arguments)
+        if arguments.kills:
+            with settled_cluster(3, network="127.0.77", settle_s=SETTLE_S) as cluster:
+                status_time(cluster)
+                kills(cluster, arguments.kills)
+    except MusterError as error:
+        print(f"bench-idle: {error}", file=sys.stderr)
+        return 1
     return 0
 
 
-def idle(cluster: LocalCluster, seconds: float) -> None:
-    """Print the CPU time, memory and packets of each node while no client asks for anything."""
-    processes = [psutil.Process(node.pid) for node in cluster.nodes]
-    before = [(p.cpu_times(), counters(n)) for p, n in zip(processes, cluster.nodes, strict=True)]
+def one_round(release: Path, seconds: float) -> dict[str, Figures]:
+    """What a node of each side costs while no client asks for anything: the mean of its three."""
+    with (
+        tempfile.TemporaryDirectory(prefix="muster-bench-") as directory,
+        serf_cluster(Path(directory), "127.0.82") as agents,
+        three_nodes(Path(directory, "muster"), "127.0.77") as ours,
+        three_nodes(Path(directory, RELEASE), "127.0.81", release) as earlier,
+    ):
+        time.sleep(SETTLE_S)
+        clusters = {"muster": ours, RELEASE: earlier}
+        nodes = [*ours.nodes, *earlier.nodes]
+        before, started = [counters(node) for node in nodes], time.monotonic()
+        used = usage([*(node.pid for node in nodes), *agents], seconds)
+        for node, counted in zip(nodes, before, strict=True):
+            counts, took = counters(node), time.monotonic() - started
+            for name in ("packets_sent", "bytes_sent"):
+                used[node.pid][name] = (counts[name] - counted[name]) / took
+        found = {}
+        for side, cluster in clusters.items():
+            mean = means([used[node.pid] for node in cluster.nodes])
+            leader = used[cluster.wait_for_leader().pid]["cpu"]
+            follower = (3 * mean["cpu"] - leader) / 2
+            found[side] = {**mean, "leader_cpu": leader, "follower_cpu": follower}
+        return {**found, "serf": means([used[pid] for pid in agents])}
+
+
+def means(nodes: list[Figures]) -> Figures:
+    return {name: statistics.fmean(node[name] for node in nodes) for name in nodes[0]}
+
+
+def usage(pids: list[int], seconds: float) -> dict[int, Figures]:
+    """Watch these processes for so long. `cpu`: percent of one core. `wakeups`: in a second."""
+    before = {pid: (cpu_seconds(pid), switches(pid)) for pid in pids}
+    threads = {pid: dict(counted) for pid, (_, counted) in before.items()}
     started = time.monotonic()
-    time.sleep(seconds)
-    took = time.monotonic() - started
-    print(f"idle for {took:.0f} s, three nodes on loopback, {os.cpu_count()} cores")
-    print("node  role      CPU %   RSS MiB  packets/s  packet B/s")
-    for node, process, (cpu, counted) in zip(cluster.nodes, processes, before, strict=True):
-        now, counts = process.cpu_times(), counters(node)
-        used = (now.user + now.system - cpu.user - cpu.system) / took * 100
-        memory = process.memory_info().rss / 2**20
-        packets = (counts["packets_sent"] - counted["packets_sent"]) / took
-        sent = (counts["bytes_sent"] - counted["bytes_sent"]) / took
-        role = ask(node, "status").role
-        print(f"{node.name:5} {role:8} {used:6.2f} {memory:9.1f} {packets:10.2f} {sent:11.0f}")
+    while (took := time.monotonic() - started) < seconds:
+        time.sleep(min(LOOK_S, seconds - took))
+        for pid in pids:
+            threads[pid].update(switches(pid))
+    return {
+        pid: {
+            "cpu": (cpu_seconds(pid) - cpu) / took * 100,
+            "rss_mib": psutil.Process(pid).memory_info().rss / 2**20,
+            "wakeups": (sum(threads[pid].values()) - sum(counted.values())) / took,
+        }
+        for pid, (cpu, counted) in before.items()
+    }
+
+
+def cpu_seconds(pid: int) -> float:
+    """Read the CPU clock of a process. It counts nanoseconds, and includes threads that have ended.
+    The ticks of /proc/PID/stat are too coarse for an idle process. Errors: OSError."""
+    clock = ctypes.c_int()
+    if error := ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):
+        raise OSError(error, os.strerror(error))
+    return time.clock_gettime(clock.value)
+
+
+def switches(pid: int) -> dict[str, int]:
+    """The voluntary context switches of each thread: how often it went to sleep."""
+    counted = {}
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+            status = (thread / "status").read_text()
+            counted[thread.name] = int(re.findall(r"\nvoluntary_ctxt_switches:\s+(\d+)", status)[0])
+    return counted
+
+
+def report(runs: dict[str, list[Figures]], arguments: argparse.Namespace) -> None:
+    print(
+        f"three nodes each on loopback, {os.cpu_count()} cores, all idle in the same seconds; "
+        f"the mean of a side's nodes; medians of {arguments.rounds}, {arguments.idle:g} s each"
+    )
+    print(f"\n| side | {' | '.join(COLUMNS.values())} |\n|---|{'---:|' * len(COLUMNS)}")
+    for side, rounds in runs.items():
+        got = medians(rounds)
+        cells = [f"{got[name]:.2f}" if name in got else "" for name in COLUMNS]
+        print(f"| {side} | {' | '.join(cells)} |")
+    print()
+    print_ratios("an idle node", runs, COMPARED)
 
 
 def counters(node: LocalNode) -> dict[str, int]:

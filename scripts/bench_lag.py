@@ -13,8 +13,8 @@ import subprocess
 import sys
 from typing import Final
 
-from bench_etcd import LOAD
 from bench_quiet import Samples, scraped
+from put_load import LOAD
 from settled import settled_cluster
 
 from muster.node.commands.local_cluster import LocalCluster

@@ -1,7 +1,8 @@
-"""Compare watches and locks of muster and etcd: the tables and ratios of docs/benchmarks.md.
+"""Compare watches and locks of muster, its earlier release and etcd, for docs/benchmarks.md.
 
-Run by `make bench-etcd ONLY=watches` (about five minutes). The clusters, the turns and the medians
-are those of `bench_etcd`, and `delay_load` says what a delay is.
+Run by `make bench-etcd ONLY=watches` (15 minutes; DELAYS="watch-1-away lock-2" runs only these
+cells). The clusters, the turns and the medians are those of `bench_etcd`, and `delay_load` says
+what a delay is.
 """
 
 from __future__ import annotations
@@ -12,17 +13,16 @@ import os
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from bench_etcd import PAUSE_S, SIDES, Cell, Figures, Runs, both_clusters, measure, ratio
+from bench_etcd import PAUSE_S, SIDES, WIRE, Cell, Runs, all_clusters, measure
 from etcd_cluster import missing, version
+from turns import Figures, compiled_release, in_turn, medians, print_ratios
 
-from muster.node.commands.local_cluster import LocalCluster, ask, wait_for
 from muster_protocol.errors import LocalError, MusterError
 
 LOAD: Final = Path(__file__).with_name("delay_load.py")
@@ -34,22 +34,30 @@ PUTS: Final = Cell(64, 3, 64)
 class Delay:
     """What is measured. `load`: of `delay_load`, with so many `clients`."""
 
+    title: str
     load: str
     clients: int
     has_puts: bool = False
     """Whether other clients put other keys meanwhile."""
     is_elsewhere: bool = False
-    """Whether the clients that watch ask another node than the leader."""
+    """Whether the clients that watch or wait ask another node than the leader. Each holder of a
+    lock has waited for it, so the unlock goes to that node too."""
 
 
 DELAYS: Final[Mapping[str, Delay]] = {
-    "a put reaches 100 watchers": Delay("watch", 100),
-    "100 watchers at another node": Delay("watch", 100, is_elsewhere=True),
-    "100 watchers under a load of other keys": Delay("watch", 100, has_puts=True),
-    "a lock passes on, 2 wait": Delay("lock", 2),
-    "a lock passes on, 50 wait": Delay("lock", 50),
+    "watch-100": Delay("a put reaches 100 watchers", "watch", 100),
+    "watch-1-away": Delay("1 watcher at another node", "watch", 1, is_elsewhere=True),
+    "watch-100-away": Delay("100 watchers at another node", "watch", 100, is_elsewhere=True),
+    "watch-100-busy": Delay("100 watchers under a load of other keys", "watch", 100, has_puts=True),
+    "lock-2": Delay("a lock passes on, 2 wait", "lock", 2),
+    "lock-2-away": Delay("a lock passes on, 2 wait at another node", "lock", 2, is_elsewhere=True),
+    "lock-50": Delay("a lock passes on, 50 wait", "lock", 50),
 }
-IDLE: Final = "100 idle watchers"
+COMPARED: Final = {"p50_ms": "p50", "p99_ms": "p99", "put_ms": "put alone"}
+IDLE: Final = "idle-100"
+"""The cell that measures what idle watchers cost the writers."""
+
+IDLE_WATCHERS: Final = 100
 START_S: Final = 2.0
 """The other load runs so much longer, because both do not start at the same moment."""
 
@@ -58,17 +66,20 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=3.0, help="for each load and side")
+    cells = [*DELAYS, IDLE]
+    parser.add_argument("--cells", nargs="+", choices=cells, default=cells)
     arguments = parser.parse_args()
     if lacking := missing():
         print(f"bench-watches: {lacking}", file=sys.stderr)
         return 1
-    runs: Runs = {(cell, side): [] for cell in (*DELAYS, IDLE) for side in SIDES}
+    runs: Runs = {cell: {side: [] for side in SIDES} for cell in arguments.cells}
     loads: list[float] = []
     try:
-        for number in range(arguments.rounds):
-            with tempfile.TemporaryDirectory(prefix="muster-bench-") as directory:
+        with compiled_release() as release:
+            for number in range(arguments.rounds):
                 loads.append(os.getloadavg()[0])
-                one_round(Path(directory), arguments.seconds, number, runs)
+                with all_clusters(release) as clusters:
+                    one_round(clusters, arguments.seconds, number, runs)
     except MusterError as error:
         print(f"bench-watches: {error}", file=sys.stderr)
         return 1
@@ -76,24 +87,16 @@ def main() -> int:
     return 0
 
 
-def one_round(directory: Path, seconds: float, number: int, runs: Runs) -> None:
-    with both_clusters(directory) as clusters:
-        wait_for(lambda: knows_leases(clusters["muster"]), 30.0, "muster knows no leases yet")
-        for position, cell in enumerate((*DELAYS, IDLE)):
-            for side in SIDES if (position + number) % 2 == 0 else SIDES[::-1]:
-                if cell == IDLE:
-                    figures = cost_of_idle(side, clusters[side], seconds, number)
-                else:
-                    figures = delays(side, clusters[side], cell, seconds)
-                runs[cell, side].append(figures)
-                told = ", ".join(f"{name} {value:.2f}" for name, value in figures.items())
-                print(f"round {number + 1}: {cell}, {side}: {told}", file=sys.stderr)
-
-
-def knows_leases(cluster: LocalCluster) -> bool:
-    """Whether the new cluster uses its newest version."""
-    said = [ask(node, "upgrade") for node in cluster.nodes]
-    return all(each is not None and each.version == each.newest for each in said)
+def one_round(clusters: dict[str, Any], seconds: float, number: int, runs: Runs) -> None:
+    for position, cell in enumerate(runs):
+        for side in in_turn(SIDES, position + number):
+            if cell == IDLE:
+                figures = cost_of_idle(side, clusters[side], seconds, number)
+            else:
+                figures = delays(side, clusters[side], cell, seconds)
+            runs[cell][side].append(figures)
+            told = ", ".join(f"{name} {value:.2f}" for name, value in figures.items())
+            print(f"round {number + 1}: {cell}, {side}: {told}", file=sys.stderr)
 
 
 def delays(side: str, cluster: Any, cell: str, seconds: float) -> Figures:
@@ -112,8 +115,8 @@ def cost_of_idle(side: str, cluster: Any, seconds: float, number: int) -> Figure
     rates = {True: 0.0, False: 0.0}
     is_first = number % 2 == 0
     for has_watchers in (is_first, not is_first, not is_first, is_first):  # others' load drifts
-        clients = int(IDLE.split()[0]) if has_watchers else 0
-        load = begun(side, cluster, Delay("idle", clients), seconds + START_S)
+        clients = IDLE_WATCHERS if has_watchers else 0
+        load = begun(side, cluster, Delay(IDLE, "idle", clients), seconds + START_S)
         arguments = argparse.Namespace(at="leader", seconds=seconds)
         rates[has_watchers] += measure(side, cluster, PUTS, arguments)["puts_per_s"]
         ended(load)
@@ -124,10 +127,11 @@ def begun(side: str, cluster: Any, delay: Delay, seconds: float) -> subprocess.P
     """Start a load of `delay_load`."""
     leader = cluster.wait_for_leader()
     follower = next(node for node in cluster.nodes if node is not leader)
+    others = follower if delay.is_elsewhere else leader
     command = [
-        sys.executable, str(LOAD), delay.load, "--side", side,
-        "--socket", str(leader.socket),
-        "--others", str((follower if delay.is_elsewhere else leader).socket),
+        sys.executable, str(LOAD), delay.load, "--side", WIRE[side],
+        "--socket", str((others if delay.load == "lock" else leader).socket),
+        "--others", str(others.socket),
         "--clients", str(delay.clients), "--seconds", str(seconds),
     ]  # fmt: skip
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
@@ -143,7 +147,7 @@ def ended(load: subprocess.Popen[str]) -> Figures:
 
 
 def shown(figure: float) -> str:
-    return f"{figure:,.0f}" if figure >= 100 else f"{figure:.1f}"
+    return f"{figure:,.0f}" if figure >= 100 else f"{figure:.2f}"
 
 
 def report(runs: Runs, loads: list[float], arguments: argparse.Namespace) -> None:
@@ -156,24 +160,18 @@ def report(runs: Runs, loads: list[float], arguments: argparse.Namespace) -> Non
     print(
         "\n| | side | p50 ms | p99 ms | put alone, ms | other puts/s |\n|---|---|---|---|---|---|"
     )
-    for cell in DELAYS:
+    titles = {cell: DELAYS[cell].title for cell in runs if cell != IDLE}
+    for cell, title in titles.items():
         for side in SIDES:
-            got = {name: shown(statistics.median(each[name] for each in runs[cell, side]))
-                   for name in runs[cell, side][0]}  # fmt: skip
+            got = {name: shown(figure) for name, figure in medians(runs[cell][side]).items()}
             more = f"{got.get('put_ms', '')} | {got.get('puts', '')}"
-            print(f"| {cell} | {side} | {got['p50_ms']} | {got['p99_ms']} | {more} |")
+            print(f"| {title} | {side} | {got['p50_ms']} | {got['p99_ms']} | {more} |")
     print()
-    for cell in DELAYS:
-        names = {"p50_ms": "p50", "p99_ms": "p99", "put_ms": "put alone"}
-        shares = [
-            f"{name} {ratio(runs, cell, what)}"
-            for what, name in names.items()
-            if what in runs[cell, "etcd"][0]
-        ]
-        print(f"ratio: {cell}, muster/etcd: {', '.join(shares)}")
-    for side in SIDES:
-        share = statistics.median(each["share"] for each in runs[IDLE, side])
-        print(f"ratio: puts/s with {IDLE} / without, {side}: {share:.2f}")
+    for cell, title in titles.items():
+        print_ratios(title, runs[cell], COMPARED)
+    for side, rounds in runs.get(IDLE, {}).items():
+        share = medians(rounds)["share"]
+        print(f"ratio: puts/s with {IDLE_WATCHERS} idle watchers / without, {side}: {share:.2f}")
 
 
 if __name__ == "__main__":

@@ -14,6 +14,7 @@ import shutil
 import signal
 import subprocess
 import urllib.request
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -32,9 +33,9 @@ ASK_S: Final = 2.0
 STOP_S: Final = 10.0
 
 
-def missing() -> str:
+def missing(programs: Mapping[str, str] = PROGRAMS) -> str:
     """One line that says what must be installed; "" if nothing is missing."""
-    packages = [package for name, package in PROGRAMS.items() if shutil.which(name) is None]
+    packages = [package for name, package in programs.items() if shutil.which(name) is None]
     if not packages:
         return ""
     return f"{' and '.join(packages)} not found; on Debian: apt-get install {' '.join(packages)}"

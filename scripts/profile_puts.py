@@ -17,7 +17,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from bench_etcd import LOAD
+from put_load import LOAD
 from settled import is_whole
 
 from muster.node.commands.local_cluster import LocalCluster, wait_for

@@ -16,10 +16,14 @@ import os
 import random
 import sys
 import time
+from pathlib import Path
 from typing import Final
 
 import psutil
 from put_wires import WIRES, Wire
+
+LOAD: Final = Path(__file__)
+"""The benchmarks run this file as a process of its own."""
 
 KEYS: Final = 10_000
 """The number of keys. They are put in turn, unless `--random` names another number."""

@@ -85,7 +85,9 @@ def resolved(directory: Path) -> list[str]:
 
 
 @contextlib.contextmanager
-def running(prefix: Sequence[str], command: Sequence[str], log: Path) -> Iterator[None]:
+def running(
+    prefix: Sequence[str], command: Sequence[str], log: Path
+) -> Iterator[subprocess.Popen[bytes]]:
     """Run this command on a host until the end of the block."""
     with log.open("ab") as file:
         process = subprocess.Popen(
@@ -93,7 +95,7 @@ def running(prefix: Sequence[str], command: Sequence[str], log: Path) -> Iterato
             preexec_fn=die_with_parent,
         )  # fmt: skip
     try:
-        yield
+        yield process
     finally:
         process.terminate()
         process.wait()
