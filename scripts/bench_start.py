@@ -12,8 +12,10 @@ import sys
 import tempfile
 from pathlib import Path
 
+from turns import RELEASE, compiled_release
+
 from muster.node.commands.local_cluster import LocalCluster, wait_for
-from testkit.releases import RELEASES, environment, unpack
+from testkit.releases import UNKNOWN, environment
 
 TICKS = os.sysconf("SC_CLK_TCK")
 
@@ -30,7 +32,7 @@ def of_version(environ: dict[str, str]) -> float:
 
 
 def of_start(directory: Path, network: str, environ: dict[str, str]) -> float:
-    with LocalCluster(directory, 1, network=network) as cluster:
+    with LocalCluster(directory, 1, network=network, settings=UNKNOWN) as cluster:
         (node,) = cluster.nodes
         node.start(environ)
         wait_for(lambda: "daemon.ready" in node.log(), 60.0, "not ready")
@@ -42,11 +44,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--turns", type=int, default=10)
     turns = parser.parse_args().turns
-    with tempfile.TemporaryDirectory() as name:
+    with tempfile.TemporaryDirectory() as name, compiled_release() as release:
         directory = Path(name)
-        release = unpack(RELEASES[-1], directory / "release")
-        subprocess.run([sys.executable, "-m", "compileall", "-q", str(release)], check=True)
-        trees = {RELEASES[-1][:7]: dict(environment(release)), "today": {}}
+        trees = {RELEASE: dict(environment(release)), "today": {}}
         version: dict[str, list[float]] = {tree: [] for tree in trees}
         start: dict[str, list[float]] = {tree: [] for tree in trees}
         for turn in range(turns):

@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, wait_for
-from testkit.releases import RELEASES, environment, unpack
+from testkit.releases import RELEASES, UNKNOWN, environment, unpack
 from testkit.rolling import all_healthy, elections, restart_one_by_one
 from testkit.steady_load import Outcome, SteadyLoad
 
@@ -49,7 +49,7 @@ def run(what: str, directory: Path) -> bool:
     else:
         print("rolling restart")
     where = directory / "cluster"
-    with LocalCluster(where, 3, network=NETWORKS[what]) as cluster:
+    with LocalCluster(where, 3, network=NETWORKS[what], settings=UNKNOWN) as cluster:
         for node in cluster.nodes:
             node.start(before)
         cluster.wait_for_leader()
