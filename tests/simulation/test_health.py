@@ -82,7 +82,7 @@ async def test_a_leak_is_told_once_and_its_end_once_though_the_leader_dies(
             events = [event.kind for event in node.running.event_store.events()]
             assert [each for each in events if "alarm" in each] == ["alarm.ended", "alarm.began"]
         plots = await ask(other, "health.history", signs=["memory"], last_s=60.0, points=2)
-        assert [series.host for series in plots.series] == [node.name for node in cluster.nodes]
+        assert sorted(each.host for each in plots.series) == [node.name for node in cluster.nodes]
 
 
 async def test_a_part_of_the_daemon_that_stands_is_an_alarm_and_started_again(

@@ -86,6 +86,7 @@ async def test_syncs_and_commits_are_counted_by_how_long_they_took(autojump_cloc
         leader = await cluster.founded()
         relay = leader.agents.signals.relay
         await cluster.until(lambda: relay.statistics().subscribers == 2)
+        await cluster.until(lambda: leader.running.cluster_version() > 0)  # that is a commit, too
         own = OwnSigns(leader.running)
         own.read()
         for number in range(5):
@@ -94,11 +95,11 @@ async def test_syncs_and_commits_are_counted_by_how_long_they_took(autojump_cloc
         assert 0.0 < signs["sync"] <= signs["commit"] <= signs["write"] < 0.1
         assert signs["writes"] > 0.0
         told = scraped(leader)
-        assert told["muster_raft_commit_seconds_count"] == 5.0
-        assert told['muster_raft_commit_seconds_bucket{le="+Inf"}'] == 5.0
+        assert told["muster_raft_commit_seconds_count"] == 6.0
+        assert told['muster_raft_commit_seconds_bucket{le="+Inf"}'] == 6.0
         assert told["muster_raft_sync_seconds_count"] >= 5.0
         assert 0.0 < told["muster_raft_sync_seconds_sum"] < 1.0
-        assert told['muster_raft_proposals_total{outcome="committed"}'] == 5.0
+        assert told['muster_raft_proposals_total{outcome="committed"}'] == 6.0
         await ask(leader, "signals.send", type="shop.door.opened")
         await trio.sleep(1.0)
         signs = own.read()

@@ -111,7 +111,7 @@ async def test_a_quiet_cluster_feeds_every_watchdog(size: int, autojump_clock: o
         reported = [Reported(node) for node in cluster.nodes]
         for each in reported:
             each.start(nursery)
-        await trio.sleep(199)
+        await trio.sleep(198)
         assert [each.log.lines for each in reported] == [[]] * (size + 1)
         assert [len(each.heard.of("watchdog")) for each in reported] == [100] * (size + 1)
         nursery.cancel_scope.cancel()
@@ -128,7 +128,7 @@ async def test_a_node_alone_feeds_its_watchdog(profile: str, autojump_clock: obj
         await cluster.founded()
         each = Reported(cluster.nodes[0])
         each.start(nursery)
-        await trio.sleep(199)
+        await trio.sleep(198)
         assert each.log.lines == []
         assert len(each.heard.of("watchdog")) == 100
         nursery.cancel_scope.cancel()
@@ -143,7 +143,7 @@ async def test_a_witness_and_those_it_votes_with_feed_their_watchdogs(
         reported = [Reported(node) for node in cluster.nodes]
         for each in reported:
             each.start(nursery)
-        await trio.sleep(199)
+        await trio.sleep(198)
         assert [len(each.heard.of("watchdog")) for each in reported] == [100] * 3
         nursery.cancel_scope.cancel()
 
@@ -219,7 +219,7 @@ async def test_a_parked_agent_starves_no_watchdog_and_shows_in_the_status(
         child.state, child.host = HostState.PARKED, None
         each = Reported(cluster.nodes[0])
         each.start(nursery)
-        await trio.sleep(99)
+        await trio.sleep(98)
         assert len(each.heard.of("watchdog")) == 50
         assert each.heard.of("status")[-1].endswith(f" voters, {AGENTS - 1} of {AGENTS} agents")
         nursery.cancel_scope.cancel()

@@ -28,6 +28,7 @@ import trio
 
 from muster.control import requests
 from muster.control.connection import INTERNAL, Connection, Service
+from muster.ground.looks import next_look
 from muster.ground.net.tcp import OVERLOAD
 from muster.ground.notices import RateLimitedNotices
 from muster_protocol.control.connection import ServerHello
@@ -234,7 +235,7 @@ class ControlServer:
         poller = self._service.poller
         while True:
             self._look()
-            with self._clock.move_on_after(LOOK_S):
+            with self._clock.move_on_at(next_look(self._clock.now(), LOOK_S)):
                 while True:
                     await poller.wait()
                     poller.call_ready()

@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from muster.ground.looks import until_look
 from muster_protocol.effects import Notify
 from muster_protocol.errors import DiskFull
 from muster_protocol.limits import WAITING_BYTES_MAX
@@ -95,7 +96,7 @@ class DiskRoom:
         """Check the free space repeatedly until cancelled. Errors: StorageError."""
         while True:
             await self.look()
-            await self._clock.sleep(LOOK_S)
+            await until_look(self._clock, LOOK_S)
 
     async def look(self) -> None:
         """Check the free space now. Errors: StorageError."""

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from muster.ground.disk_space import FULL, TAG
+from muster.ground.looks import until_look
 from muster.membership.other_clusters import ask_other_cluster, latest_contact
 from muster.node.builder import Agents
 from muster_protocol.effects import Notify
@@ -76,7 +77,7 @@ async def check_regularly(node: Node, detector: EventDetector) -> None:
     another node with the same id is alive, this one stops voting at once."""
     watch = TimeWatch(node.world.clock)
     while True:
-        await node.world.clock.sleep(CHECK_PERIOD_S)
+        await until_look(node.world.clock, CHECK_PERIOD_S)
         _check_clocks(node, watch)
         if node.parts is not None:
             node.parts.address = node.addressing.check(node.parts.address)

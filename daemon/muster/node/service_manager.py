@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from muster.ground.config.text_files import membership_config
+from muster.ground.looks import until_look
 from muster.runtime.host import HostState
 from muster.troubles.methods.status import status_of
 
@@ -183,7 +184,7 @@ class Reporter:
                 self._send_status(status_line(status_of(self._node), still))
             if not still and self._notifier.watchdog_period_s is not None:
                 self._notifier.watchdog()
-            await self._clock.sleep(period_s)
+            await until_look(self._clock, period_s)
 
     async def report_stop(self) -> None:
         """Wait for a request to stop, report it, and extend the stop until cancelled."""

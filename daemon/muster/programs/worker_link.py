@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 import trio
 
+from muster.ground.looks import until_look
 from muster.ground.net.frames import FrameStream, MessageOutbox
 from muster.ground.net.peers import GONE, end_with, serving
 from muster.ground.notices import RateLimitedNotices
@@ -314,7 +315,7 @@ class WorkerLink(Agent):
                         pass  # there is no worker now
                     else:
                         await self._carry(worker)
-                    await self.clock.sleep(FIND_WORKER_S)
+                    await until_look(self.clock, FIND_WORKER_S)
 
     async def greet_worker(self, hello: WorkerHello) -> FrameStream:
         """Errors: OSError if there is no worker, trio.BrokenResourceError if it has just ended."""

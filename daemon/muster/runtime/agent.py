@@ -38,6 +38,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import msgspec
 
+from muster.ground.looks import next_look
 from muster.runtime import method_actions
 from muster.runtime.actions import ACTION_TIMEOUT_S, Action, ActionContext, apply
 from muster.runtime.directives import (
@@ -114,6 +115,12 @@ class Tick:
 
     index: int
     due: float
+
+
+def first_looks(schedules: Sequence[Every], now: float) -> tuple[Schedule, ...]:
+    """`Agent.first_ticks` for schedules that need no exact time (`ground.looks`)."""
+    instants = (next_look(now, every.period_s) for every in schedules)
+    return tuple(Schedule(Tick(index, due), due - now) for index, due in enumerate(instants))
 
 
 class Agent(Acting):

@@ -1,13 +1,13 @@
 """Measures how late the event loop is. All tasks of a node share this loop.
 
-**Samples.** Ten times a second, a task sleeps until a planned time, and records how late it woke.
+**Samples.** Once a second, a task sleeps until a planned time, and records how late it woke.
 The times are planned in advance, so if the loop stands still for a second, the sample shows up to
 the whole second. The task is late for the same reasons as any timer: a long turn of the loop, or a
 process that waits for a processor core.
 
-**Turns.** The samples miss most stalls that are shorter than 0.1 s. So a trio instrument measures
+**Turns.** The samples miss most stalls that are shorter than 1 s. So a trio instrument measures
 each turn of the loop, too. This is cheaper than more samples: it reads the clock twice in each
-turn, while a sample causes a turn of its own. A turn is measured from the time at which it was due:
+turn, while a sample wakes the process, too. A turn is measured from the time at which it was due:
 the next deadline, or at once if a task was ready. So it includes the time in which another thread
 held the interpreter. It does not include that time if only a socket woke the loop.
 """
@@ -19,13 +19,14 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from muster.ground.histogram import Histogram
+from muster.ground.looks import next_look
 
 if TYPE_CHECKING:
     from muster.ground.world import Clock
 
-PERIOD_S: Final = 0.1
-"""Time between two samples. They underestimate a stall by at most this time. Ten more turns of the
-loop in each second cost a thousandth of a core."""
+PERIOD_S: Final = 1.0
+"""Time between two samples. They underestimate a stall by at most this time. The node wakes for its
+looks at the same instants, so a sample costs no wake-up."""
 
 
 class LoopLag:
@@ -52,14 +53,10 @@ class LoopLag:
             trio.lowlevel.remove_instrument(self.turns)
 
     async def _sample(self) -> None:
-        planned = self._clock.now() + PERIOD_S
         while True:
+            planned = next_look(self._clock.now(), PERIOD_S)  # one stall gives one sample
             await self._clock.sleep_until(planned)
-            now = self._clock.now()
-            self.seconds.observe(max(0.0, now - planned))
-            planned += PERIOD_S
-            if planned <= now:
-                planned = now + PERIOD_S  # one stall gives one sample
+            self.seconds.observe(max(0.0, self._clock.now() - planned))
 
 
 class Turns(trio.abc.Instrument):

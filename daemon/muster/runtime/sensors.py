@@ -19,8 +19,9 @@ import abc
 import inspect
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
+from muster.ground.looks import next_look
 from muster.runtime.directives import RequestId, Sensed
 
 if TYPE_CHECKING:
@@ -66,6 +67,10 @@ takes only the surroundings will do."""
 
 Read = Callable[[], Any] | Callable[[], Awaitable[Any]]
 
+RARE_S: Final = 5.0
+"""A sensor with at least this period begins at a whole second, when the node wakes for its looks
+anyway. It still has several instants to choose from."""
+
 
 class PeriodicSensor(Sensor):
     """Reads something at fixed instants, and reports it as `Sensed`.
@@ -83,7 +88,11 @@ class PeriodicSensor(Sensor):
         self._clock = surroundings.clock
         # The first instant is random, so that agents that start together do not read together.
         rng = surroundings.entropy.stream(f"{surroundings.agent}/{name}")
-        self._due = self._clock.now() + period_s * rng.random()
+        now = self._clock.now()
+        if period_s >= RARE_S:
+            self._due = next_look(now + (period_s - 1.0) * rng.random(), 1.0)
+        else:
+            self._due = now + period_s * rng.random()
 
     async def next(self) -> Any:
         """The next reading."""

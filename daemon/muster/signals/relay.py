@@ -14,6 +14,7 @@ import trio
 
 from muster.ground.flight.inits import RelayInit
 from muster.ground.flight.tape import Replayable, Tape
+from muster.ground.looks import until_look
 from muster.ground.net.member_streams import MemberEvents, MemberStreams
 from muster.runtime.actions import ActionContext, action
 from muster.runtime.agent import Agent
@@ -149,7 +150,7 @@ class SignalRelay(Agent):
             while True:
                 if self._lost_untold and self.post(_Overrun(self._lost_untold)):
                     self._lost_untold = 0
-                await self._clock.sleep(TELL_LOST_S)
+                await until_look(self._clock, TELL_LOST_S)
 
     def _deliver(self, effect: Deliver) -> None:
         self._bus.deliver(effect.signal)

@@ -22,9 +22,11 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from muster.ground.files import write_atomically
+from muster.ground.looks import until_look
 from muster.ground.net.peers import serving
 from muster.runtime.actions import NoParams, action
-from muster.runtime.agent import Agent, Every
+from muster.runtime.agent import Agent, Every, first_looks
+from muster.runtime.directives import Schedule
 from muster.store.disk.state_replacement import CLUSTER_NAME, read_cluster
 from muster.store.forwarding import RETRY_S, Forwarder, ForwardServer
 from muster.store.journal_lifecycle import Founding
@@ -59,7 +61,12 @@ SEEN_S: Final = 0.05
 """How long a local read waits for a revision that its client has seen elsewhere. Nearly all come
 within 20 ms, and then the leader could not have answered sooner."""
 
-CHECK_SEAT_S: Final = 0.5
+CHECK_SEAT_S: Final = 1.0
+"""How often a voter checks whether it has reason to doubt its seat."""
+
+CHECK_FENCE_S: Final = 0.5
+"""How often a node without a journal checks whether it may act."""
+
 ASK_CONFIGURATION_S: Final = 3.0
 CANDIDATES_PERIOD_S: Final = 2.0
 
@@ -99,6 +106,9 @@ class ConsistencyManager(Agent):
         )
 
     # --- the machine ------------------------------------------------------------------------
+
+    def first_ticks(self, now: float) -> tuple[Schedule, ...]:
+        return first_looks(self.schedules, now)
 
     @property
     def deadline(self) -> float | None:
@@ -242,7 +252,7 @@ class ConsistencyManager(Agent):
                         break
             self._fence.barred_since()  # if this node may not act, the fence notes the time
             await self._seat.check_seat()
-            await self._clock.sleep(CHECK_SEAT_S)
+            await until_look(self._clock, CHECK_SEAT_S if self.voter else CHECK_FENCE_S)
 
     # --- seats --------------------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from muster.ground.looks import until_look
 from muster.store.proposals import PendingChange, ResultOrError, attempt
 from muster_protocol.effects import Notify
 from muster_protocol.errors import OutcomeUnknown, Refused
@@ -120,7 +121,7 @@ class Upgrading:
         if self._voter.journal.last_index > FOUNDING_ENTRIES:
             await self._clock.sleep(SETTLED_S)
         while True:
-            await self._clock.sleep(CHECK_VERSIONS_S)
+            await until_look(self._clock, CHECK_VERSIONS_S)
             if self._voter.core.role is Role.LEADER and self._ports.settings().auto_upgrade:
                 now = self._voter.version
                 wanted = next_version(now, self._speakers())

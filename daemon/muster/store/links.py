@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import trio
 
+from muster.ground.looks import next_look
 from muster_protocol.errors import RemoteError, first_of
 from muster_protocol.ground.wire.framing import encode
 from muster_protocol.ground.wire.hello import Purpose
@@ -42,6 +43,10 @@ if TYPE_CHECKING:
     from muster.store.wiring import Ports
 
 KEEP_ALIVE_S: Final = 1.0
+BUSY_S: Final = 0.3
+"""Keep-alives leave at the node's looks, except from a link that has sent within this time. It is a
+little longer than the period of heartbeats, so a link that carries them needs no keep-alives."""
+
 SILENCE_S: Final = 3.0
 """Three keep-alives. This is longer than any tolerable stall of the other side's event loop, and
 shorter than two failovers."""
@@ -297,10 +302,10 @@ class VoterLinks:
                 await link.connection.send(data)
             elif link.connection.has_unsent:
                 await link.connection.flush()
-            elif self._clock.now() >= link.sent_at + KEEP_ALIVE_S:
+            elif self._clock.now() >= (due := next_look(link.sent_at + BUSY_S, KEEP_ALIVE_S)):
                 await link.connection.send(KEEP_ALIVE)
             else:
-                with self._clock.move_on_at(link.sent_at + KEEP_ALIVE_S):
+                with self._clock.move_on_at(due):
                     await link.wake.wait()
                 continue
             link.sent_at = self._clock.now()
@@ -309,8 +314,9 @@ class VoterLinks:
         """Close the link after `SILENCE_S` of silence."""
         # Compare and sleep with the same sum. With `now - heard_at` in the comparison, rounding
         # made the sleep end a little too early, again and again, without end.
-        while (silent_at := link.heard_at + SILENCE_S) > self._clock.now():
-            await self._clock.sleep_until(silent_at)
+        while (silent_at := link.heard_at + SILENCE_S) > (now := self._clock.now()):
+            # On a sound link, a look comes first and moves the deadline. That saves a wake-up.
+            await self._clock.sleep_until(min(silent_at, next_look(now, SILENCE_S - KEEP_ALIVE_S)))
         link.scope.cancel()
 
     def _drop(self, peer: NodeId, link: _Link) -> None:

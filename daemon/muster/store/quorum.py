@@ -15,7 +15,8 @@ import msgspec
 from muster.ground.flight.inits import WatchInit
 from muster.ground.flight.tape import Replayable, Tape
 from muster.runtime.actions import ActionContext, NoParams, action
-from muster.runtime.agent import Agent, Every
+from muster.runtime.agent import Agent, Every, first_looks
+from muster.runtime.directives import Schedule
 from muster.runtime.supervisor import AgentSpec
 from muster_protocol.effects import Effect
 from muster_protocol.store.quorum import (
@@ -60,6 +61,9 @@ class NetworkPartitionHandler(Agent):
         )
         self._tape: Tape[PartitionWatch] = Tape.begin("partition", init, node.flight_log)
         self.watch = self._tape.machine
+
+    def first_ticks(self, now: float) -> tuple[Schedule, ...]:
+        return first_looks(self.schedules, now)
 
     @property
     def deadline(self) -> float | None:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from muster.ground.looks import until_look
 from muster.store.journal_lifecycle import ask_to_enlist
 from muster_protocol.effects import Notify
 from muster_protocol.errors import OutcomeUnknown, Refused
@@ -55,7 +56,7 @@ class SeatManager:
     async def run(self) -> None:
         """Change the seats step by step, at most one step a second, until cancelled."""
         while True:
-            await self._clock.sleep(PERIOD_S)
+            await until_look(self._clock, PERIOD_S)
             async with self._at_work:
                 if self._may_change():
                     await self._perform(self._policy.decide(self._electorate(), self._view()))

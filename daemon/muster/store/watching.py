@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 
+from muster.ground.looks import until_look
 from muster.ground.net.peers import GONE, end_with
 from muster_protocol.errors import Refused
 from muster_protocol.ground.wire.framing import encode
@@ -80,7 +81,7 @@ class Feed:
     async def run(self) -> None:
         """Wake everybody once in `EMPTY_PAGE_S`, until cancelled."""
         while True:
-            await self._clock.sleep(EMPTY_PAGE_S)
+            await until_look(self._clock, EMPTY_PAGE_S)
             if self.is_awaited and not (self._was_awaited or self._wanted):
                 self.is_awaited = False
                 self._on_awaited()

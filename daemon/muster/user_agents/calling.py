@@ -24,6 +24,7 @@ import msgspec
 import trio
 
 from muster.ground.histogram import Histogram
+from muster.ground.looks import until_look
 from muster.ground.net.frames import FrameStream
 from muster.ground.net.peers import GONE, serving
 from muster.runtime.agent import Agent
@@ -306,7 +307,7 @@ class AgentCaller(Agent):
                         try:
                             await self._offer()
                         except GONE:
-                            await self._clock.sleep(CHECK_S)  # there is no worker now
+                            await until_look(self._clock, CHECK_S)  # there is no worker now
             finally:
                 self._nursery = None
                 self.writer.close()

@@ -30,6 +30,7 @@ from muster.ground.flight.flight_records import (
     encode_lost,
     file_generation,
 )
+from muster.ground.looks import next_look
 from muster_protocol.effects import Notify
 from muster_protocol.errors import StorageError
 from muster_protocol.types import Severity
@@ -154,7 +155,7 @@ class FlightRecorder:
     async def run(self) -> None:
         """Write the records to the disk until cancelled."""
         while True:
-            with self._clock.move_on_after(FLUSH_PERIOD_S):
+            with self._clock.move_on_at(next_look(self._clock.now(), FLUSH_PERIOD_S)):
                 await self._filled.wait()
             await self.flush()
 

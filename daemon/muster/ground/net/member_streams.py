@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import trio
 
+from muster.ground.looks import until_look
 from muster.ground.net.peers import GONE, serving
 from muster_protocol.errors import RemoteError
 from muster_protocol.types import Address, NodeId
@@ -110,7 +111,7 @@ class MemberStreams(msgspec.Struct, eq=False):
                         if is_ours and node not in dialling:
                             dialling[node] = None
                             nursery.start_soon(self._dial, node, address, dialling)
-                    await self.node.world.clock.sleep(REDIAL_S)
+                    await until_look(self.node.world.clock, REDIAL_S)
 
     def _missing(self) -> dict[NodeId, Address]:
         """The live members to which there is no stream that works."""

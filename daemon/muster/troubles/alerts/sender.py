@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 from msgspec.structs import replace
 
+from muster.ground.looks import next_look
 from muster.runtime.agent import Agent
 from muster.runtime.supervisor import AgentSpec
 from muster.troubles.alerts.command import ALERTS, event_of
@@ -140,7 +141,7 @@ class AlertSender(Agent):
             while True:
                 self._news = trio.Event()
                 await self._check()
-                with self._clock.move_on_after(CHECK_S):
+                with self._clock.move_on_at(next_look(self._clock.now(), CHECK_S)):
                     await self._news.wait()
 
     async def _check(self) -> None:

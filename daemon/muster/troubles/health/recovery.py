@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from muster.ground.looks import until_look
 from muster_protocol.effects import Notify
 from muster_protocol.errors import RemoteError, UsageError
 from muster_protocol.programs.overview import HostView, OverviewRequest
@@ -49,7 +50,7 @@ class Recovery:
     async def serve(self) -> None:
         """Help sick hosts, until cancelled."""
         while True:
-            await self._clock.sleep(CHECK_S)
+            await until_look(self._clock, CHECK_S)
             await self._take_step()
 
     async def _take_step(self) -> None:

@@ -402,7 +402,7 @@ HISTOGRAMS: Final = (
                     "has applied it.",
                     _voter_seconds(lambda voter: voter.proposals.commit_seconds)),
     HistogramFamily("muster_loop_lag_seconds",
-                    "How late the event loop runs its timers, measured ten times a second.",
+                    "How late the event loop runs its timers, measured once a second.",
                     lambda node: node.loop_lag.seconds),
     HistogramFamily("muster_loop_turn_seconds",
                     "How long one turn of the event loop takes. Every task waits meanwhile.",
