@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import trio
 
+from muster.ground.looks import next_look
 from muster.ground.net.frames import MessageOutbox
 from muster.ground.net.peers import serving
 from muster.programs.fencing import cut_off
@@ -62,6 +63,10 @@ if TYPE_CHECKING:
 DECIDE_S: Final = 0.25
 """How often the director decides without news, because something may be due: the end of a pause or
 of a session, or a planned run."""
+
+IDLE_S: Final = 1.0
+"""How often a node with nothing to decide checks its quorum. Its election is news, and so is the
+first renewal of a worker."""
 
 COMMIT_S: Final = 10.0
 """After this time without a result, the director decides again. A leader that commits nothing for
@@ -148,6 +153,10 @@ class ProgramLeader(Agent):
 
     # --- the port -----------------------------------------------------------------------------
 
+    def elected(self) -> None:
+        """Begin to decide, because this node has just become the leader."""
+        self._news.set()
+
     def receive_renewal(self, node: NodeId, renew: WorkerRenewal, send: SendToWorker) -> None:
         """Take the renewal of a worker on `node`. If this node leads, it answers with `send`, and
         later sends a `Poke` whenever that session has new orders."""
@@ -228,8 +237,17 @@ class ProgramLeader(Agent):
             elif self._quorate_since == math.inf:
                 self._quorate_since = self._clock.wall()
             if not await self._distribute():
-                with self._clock.move_on_after(DECIDE_S):
+                with self._clock.move_on_at(self._decide_at()):
                     await self._news.wait()
+
+    def _decide_at(self) -> float:
+        """When the director decides again, unless there is news."""
+        agents, now = self._node.running.agents, self._clock.now()
+        leads = agents.consistency is not None and agents.consistency.leads()
+        leadership = agents.leadership()
+        if not leads or (leadership is not None and self._is_idle(leadership)):
+            return next_look(now, IDLE_S)
+        return now + DECIDE_S
 
     async def _distribute(self) -> bool:
         """As leader, commit the director's next decisions. Returns whether there were any, because

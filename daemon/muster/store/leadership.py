@@ -241,6 +241,7 @@ class Leasing:
             await self._clock.sleep(CHECK_LEASES_S)
             leadership = self._lead()
             if leadership is None:
+                await self._voter.wait_applied()  # each term begins with an entry
                 continue
             stored = {item.key.removeprefix(LEASES) for item in items(leadership.read, LEASES)}
             for lease in sorted(stored):
@@ -248,7 +249,10 @@ class Leasing:
             self._expiry.end_silent(sorted(stored), self._clock.now())
             self._expiry.forget(stored)
             over = [commands.EndLease(lease) for lease in self._expiry.ending]
-            await leadership.commit(over, deadline=self._clock.now() + COMMIT_S)
+            if stored:
+                await leadership.commit(over, deadline=self._clock.now() + COMMIT_S)
+            else:
+                await self._voter.wait_applied()
 
     def renew(self, operation: commands.Renew) -> commands.StoreResult:
         """Prolong a lease. Call this only after a majority has confirmed this leader, in a round

@@ -224,6 +224,8 @@ class Voter:
             self.links.reconfigured()
         if guard.role is not role and role is events.Role.LEADER:
             self.proposals.leadership_lost()
+        elif guard.role is not role and guard.role is events.Role.LEADER:
+            self._ports.elected()
         if self.core.applied_index > applied:  # wake the reads and watches that wait for an entry
             self._applied.unpark_all()
             self.feed.wake_watchers()
@@ -357,6 +359,10 @@ class Voter:
         if isinstance(operation, Renew):
             return self.leasing.renew(operation)
         return self.replica.read(operation)
+
+    async def wait_applied(self) -> None:
+        """Wait until this node has applied another entry."""
+        await self._applied.park()
 
     async def has_revision(self, revision: int, *, within_s: float) -> bool:
         """Wait until this node's copy has this revision. False if it does not come in time."""

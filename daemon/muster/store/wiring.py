@@ -84,6 +84,11 @@ class Ports:
     def notify(self, notice: Notify) -> None:
         self._node.log("consistency", notice)
 
+    def elected(self) -> None:
+        """Tell the node that its voter has just become the leader."""
+        if (balancing := self._node.running.agents.balancing) is not None:
+            balancing.elected()
+
     def load_record(self, name: str) -> bytes | None:
         """Read a record of this agent; blocks."""
         return self._node.running.records.load("consistency", name)

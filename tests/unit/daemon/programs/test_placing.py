@@ -99,7 +99,8 @@ class Site:
 
     def agent(self) -> ProgramLeader:
         alerts = SimpleNamespace(program_told=lambda told: self.alerted.append(told.type))
-        agents = SimpleNamespace(leadership=lambda: self.term, alerts=alerts)
+        store = SimpleNamespace(leads=lambda: self.term is not None)
+        agents = SimpleNamespace(leadership=lambda: self.term, alerts=alerts, consistency=store)
         node: Any = SimpleNamespace(
             world=SimpleNamespace(clock=VirtualClock(), entropy=SeededEntropy("1")),
             running=SimpleNamespace(streams=SimpleNamespace(handlers={}), agents=agents),
