@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING
 
 from muster.ground.hosts import is_own_host, own_hosts, source_towards
@@ -40,4 +41,5 @@ class RealNetwork:
         return await tcp.dial_tcp(to)
 
     async def dial_here(self, path: str) -> tcp.SocketStream:
+        os.stat(path)  # noqa: PTH116 (a host without a worker fails here, which costs no socket)
         return await tcp.dial_unix(path)

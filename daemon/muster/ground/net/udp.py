@@ -112,12 +112,13 @@ class UdpEndpoint:
             self._socket.setsockopt(level, option, usual)
 
     async def receive(self) -> tuple[bytes, Address]:
-        await trio.lowlevel.checkpoint()
+        """Wait before the first read. The caller nearly always comes before the packet, and a
+        failed read would cost two system calls and a turn of the loop."""
         while True:
-            packet = self.receive_nowait()
-            if packet is not None:
-                return packet
+            self._check_open()
             await trio.lowlevel.wait_readable(self._socket)
+            if (packet := self.receive_nowait()) is not None:
+                return packet
 
     def receive_nowait(self) -> tuple[bytes, Address] | None:
         self._check_open()
