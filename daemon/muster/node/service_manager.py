@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from muster.ground.logs import Logger
     from muster.ground.systemd import Notifier
     from muster.node.node import Node
-    from muster.runtime.supervisor import ChildStatistics
+    from muster.runtime.host import AgentHost
     from muster_protocol.control.methods import StatusResult
 
 
@@ -217,10 +217,10 @@ class Reporter:
 def beats_of(node: Node, control: ControlStatistics) -> Iterator[Beat]:
     """The loops of a running node: of its running agents, its voter and its control socket."""
     probe_s = membership_config(node.config.gossip).probe_interval_s
-    children = node.running.supervisor.statistics()
-    for child in children:
-        within_s = PROBES_MISSED * probe_s if child.name == "failure" else 0.0
-        yield from _agent_beat(child, max(LOOP_S, within_s))
+    for host in node.running.supervisor.hosts():
+        if host.state is HostState.RUNNING:
+            within_s = PROBES_MISSED * probe_s if host.name == "failure" else 0.0
+            yield _agent_beat(host, max(LOOP_S, within_s))
     consistency = node.running.agents.consistency
     if consistency is not None and (voter := consistency.voter) is not None:
         # A learner has no timers, and neither has a suspended voter.
@@ -229,13 +229,10 @@ def beats_of(node: Node, control: ControlStatistics) -> Iterator[Beat]:
     yield Beat("control", control.rounds)
 
 
-def _agent_beat(child: ChildStatistics, within_s: float) -> Iterable[Beat]:
-    if child.state is not HostState.RUNNING or child.host is None:
-        return ()
-    driver = child.host.driver
-    has_work = child.name in PERIODIC or driver.has_work
-    name = "gossip" if child.name == "failure" else child.name
-    return (Beat(name, driver.turns, child.restarts, within_s, has_work),)
+def _agent_beat(host: AgentHost, within_s: float) -> Beat:
+    loop = host.loop()
+    name = "gossip" if host.name == "failure" else host.name
+    return Beat(name, loop.turns, id(host), within_s, host.name in PERIODIC or loop.has_work)
 
 
 def status_line(status: StatusResult, still: tuple[StalledLoop, ...] = ()) -> str:

@@ -357,6 +357,10 @@ class AgentHost:
         self.state = HostState.RUNNING
         self._driver.resume()
 
+    def loop(self) -> DriverStatistics:
+        """Statistics of the driver alone. Those of the agent cost more."""
+        return self._driver.statistics()
+
     def statistics(self) -> HostStatistics:
         return HostStatistics(
             name=self.name,
