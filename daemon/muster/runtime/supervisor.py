@@ -253,7 +253,8 @@ class Supervisor:
         """All agents, in the order in which they were started."""
         return list(self._children)
 
-    def statistics(self) -> tuple[ChildStatistics, ...]:
+    def statistics(self, *, with_hosts: bool = True) -> tuple[ChildStatistics, ...]:
+        """Without `with_hosts`, each `host` is None, and no agent computes its statistics."""
         now = self._services.clock.now()
         return tuple(
             ChildStatistics(
@@ -262,7 +263,7 @@ class Supervisor:
                 restarts=child.restarts,
                 restarts_recent=child.restarts_within(now),
                 last_error=child.last_error,
-                host=child.host.statistics() if child.host is not None else None,
+                host=child.host.statistics() if with_hosts and child.host is not None else None,
             )
             for child in self._children.values()
         )

@@ -99,7 +99,7 @@ def _of_shared(node: Node) -> Iterator[Trouble]:
 def _of_agents(node: Node) -> Iterator[Trouble]:
     """The agents of which the daemon consists."""
     name = node.name
-    for child in node.running.supervisor.statistics():
+    for child in node.running.supervisor.statistics(with_hosts=False):
         key, agent = f"agent:{child.name}", f"the agent {child.name} of musterd on {name}"
         if child.state is HostState.PARKED:
             text = f"{agent} has failed too often, and stands: {child.last_error}"
@@ -140,7 +140,7 @@ def has_duplicate(node: Node) -> bool:
 def stands(node: Node, agent: str) -> bool:
     """Check for an agent of this node that has failed, and does not run now."""
     down = (HostState.PARKED, HostState.BACKING_OFF)
-    children = node.running.supervisor.statistics()
+    children = node.running.supervisor.statistics(with_hosts=False)
     return any(child.name == agent and child.state in down for child in children)
 
 
