@@ -10,8 +10,7 @@ import contextlib
 from typing import TYPE_CHECKING, Final
 
 import trio
-from dns import exception, flags, message, opcode, rcode, rdataclass, rdatatype, rrset
-from dns.name import from_text
+from dns import exception, flags, opcode, rcode, rdataclass, rdatatype
 
 from muster.control.requests import bug
 from muster_protocol.errors import LocalError
@@ -19,6 +18,8 @@ from muster_protocol.programs.names import ZONE, Answer, answer, kind_of
 from muster_protocol.types import Address
 
 if TYPE_CHECKING:
+    from dns.message import Message
+
     from muster.ground.net.endpoints import ByteStream, PacketEndpoint, StreamListener
     from muster.node.node import Node
 
@@ -36,10 +37,7 @@ IDLE_S: Final = 10.0
 BIND_AGAIN_S: Final = 10.0
 STREAM_BYTES_MAX: Final = 65_535
 
-_ZONE: Final = from_text(ZONE)
-_SOA: Final = rrset.from_text(
-    _ZONE, TTL_S, "IN", "SOA", f"{ZONE}. hostmaster.{ZONE}. 1 3600 600 86400 {TTL_S}"
-)
+_SOA: Final = f"{ZONE}. hostmaster.{ZONE}. 1 3600 600 86400 {TTL_S}"
 
 
 class NameServer:
@@ -105,6 +103,8 @@ class NameServer:
         """The answer to a message; b"" if it is no question that a client would send. By UDP, the
         client may want less than `bytes_max`."""
         try:
+            from dns import message  # it takes 2 MiB, and many nodes never get a question
+
             query = message.from_wire(data, ignore_trailing=True)
             is_answer = query.flags & flags.QR
             if is_answer or query.opcode() != opcode.QUERY or len(query.question) != 1:
@@ -120,15 +120,19 @@ class NameServer:
             self._node.notify(bug("a DNS question", error))
             return b""
 
-    async def _fill(self, response: message.Message) -> None:
+    async def _fill(self, response: Message) -> None:
+        from dns import rrset
+        from dns.name import from_text
+
+        zone = from_text(ZONE)
         (question,) = response.question
         name, hosting = question.name, self._node.running.agents.hosting
-        is_ours = question.rdclass == rdataclass.IN and name.is_subdomain(_ZONE)
+        is_ours = question.rdclass == rdataclass.IN and name.is_subdomain(zone)
         if hosting is None or not is_ours:
             response.set_rcode(rcode.REFUSED)
             return
         programs, is_alone = await hosting.names.read()
-        labels = [each.decode("latin-1").lower() for each in name.relativize(_ZONE).labels]
+        labels = [each.decode("latin-1").lower() for each in name.relativize(zone).labels]
         found = answer(labels, programs, self._node.members())
         if found is None:
             response.set_rcode(rcode.SERVFAIL if is_alone else rcode.NXDOMAIN)
@@ -139,9 +143,8 @@ class NameServer:
             # dnspython writes them in another order each time.
             response.answer.append(rrset.from_text_list(name, TTL_S, "IN", kind, values))
             for owner, address in found.extra:
-                named = from_text(owner, _ZONE), TTL_S, "IN", kind_of(address), address
+                named = from_text(owner, zone), TTL_S, "IN", kind_of(address), address
                 response.additional.append(rrset.from_text(*named))
-        elif not labels and kind == "SOA":
-            response.answer.append(_SOA)
         else:
-            response.authority.append(_SOA)
+            section = response.answer if not labels and kind == "SOA" else response.authority
+            section.append(rrset.from_text(zone, TTL_S, "IN", "SOA", _SOA))
