@@ -50,6 +50,11 @@ a later leader."""
 LOOK_S: Final = 1.0
 """Time between two checks of the free space: short enough for a disk that fills at 64 MB/s."""
 
+AMPLE_BYTES: Final = 5 * 2**30
+AMPLE_LOOK_S: Final = 5.0
+"""With so much room, the checks are this far apart, since each one wakes a thread. The disk would
+have to fill at 1 GB/s to get low in between. A write that finds no room causes a check at once."""
+
 REFUSED_S: Final = 5.0
 """How long room counts as low after a write found none, whatever the file system reports: a quota
 or the inodes may be used up."""
@@ -96,7 +101,8 @@ class DiskRoom:
         """Check the free space repeatedly until cancelled. Errors: StorageError."""
         while True:
             await self.look()
-            await until_look(self._clock, LOOK_S)
+            is_ample = self.free_bytes >= AMPLE_BYTES and not self.is_low
+            await until_look(self._clock, AMPLE_LOOK_S if is_ample else LOOK_S)
 
     async def look(self) -> None:
         """Check the free space now. Errors: StorageError."""

@@ -359,7 +359,8 @@ FAMILIES: Final = (
            "Records that the flight recorder lost because the disk was too slow or full.", (),
            lambda node: [((), node.recorder.records_dropped)]),
     Family("muster_state_free_bytes", False,
-           "Free space on the file system of the state directory, measured every second.", (),
+           "Free space on the file system of the state directory, measured every second, or every "
+           "5 s above 5 GiB.", (),
            lambda node: [((), node.room.free_bytes)]),
     Family("muster_process_memory_bytes", False, "Resident memory of the daemon.", (),
            _vitals(lambda vitals: vitals.process_memory_bytes)),

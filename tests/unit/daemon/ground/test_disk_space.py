@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from muster.ground.disk_space import (
+    AMPLE_BYTES,
     CALM_S,
     ENOUGH_BYTES,
     LOW_BYTES,
@@ -159,3 +160,18 @@ async def test_a_reserve_that_a_killed_start_left_without_room_is_none(
     watched.disk.reserved["reserve"] = 0
     await watched.look(free_bytes)
     assert watched.disk.reserved == ({"reserve": kept_bytes} if kept_bytes else {})
+
+
+@pytest.mark.parametrize(("free_bytes", "within_s"), [(AMPLE_BYTES // 2, 1), (AMPLE_BYTES * 2, 5)])
+async def test_a_disk_with_much_room_is_checked_less_often(
+    autojump_clock: object, nursery: trio.Nursery, free_bytes: int, within_s: int
+) -> None:
+    watched = Watched()
+    watched.disk.capacity_bytes = free_bytes
+    nursery.start_soon(watched.room.run)
+    await trio.sleep(0.1)
+    watched.disk.capacity_bytes = 0
+    await trio.sleep(within_s - 0.2)
+    assert not watched.room.is_low
+    await trio.sleep(0.2)
+    assert watched.room.is_low
