@@ -60,6 +60,12 @@ driver first lets other tasks run, which may post input that is older than the d
 turns of the loop."""
 
 
+SOON_S: Final = 0.3
+"""Each heartbeat moves the deadline of a follower. If the old one is this near, the driver plans
+its wait anew while the process is awake. That costs less than waking it for nothing. The time is a
+little longer than the period of heartbeats."""
+
+
 class Overflow(enum.StrEnum):
     """Which event a full inbox drops when another one comes. The driver counts dropped events."""
 
@@ -136,8 +142,8 @@ class Driver:
         self._outbox: collections.deque[Effect] = collections.deque()
         self._wake = trio.Event()
         self._sleeps_until = math.inf
-        """The time at which `run` wakes by itself. `complete` wakes it only for an earlier
-        deadline, because waking costs more than handling most events."""
+        """The time at which `run` wakes by itself. `complete` seldom wakes it, because that costs
+        more than handling most events."""
         self._outbox_filled = trio.Event()
         self._outbox_emptied = trio.Event()
         self._resumed = trio.Event()
@@ -170,9 +176,15 @@ class Driver:
             return False
         self._handle(event)
         deadline = self.machine.deadline
-        if deadline is not None and deadline < self._sleeps_until:
+        if deadline is not None and self._must_plan_again(deadline):
             self._wake.set()
         return True
+
+    def _must_plan_again(self, deadline: float) -> bool:
+        """Whether `run` would wake too late, or soon and in vain."""
+        if deadline > self._sleeps_until + SOON_S:
+            return self._sleeps_until < self._clock.now() + SOON_S
+        return deadline < self._sleeps_until
 
     def close(self) -> None:
         """Handle no more events. `run` goes on until it is cancelled."""
