@@ -143,7 +143,7 @@ class Month:
             full_disks=SimpleNamespace(read_only=""),
             running=SimpleNamespace(
                 channel=SimpleNamespace(refusals=refusals),
-                agents=SimpleNamespace(consistency=consistency, discovery=None),
+                agents=SimpleNamespace(consistency=consistency, discovery=None, shared=None),
             ),
         )
 
