@@ -80,6 +80,36 @@ that lost its power never closes its streams, and each of its starts would leave
 behind."""
 
 
+class _Outbox(msgspec.Struct, eq=False):
+    """Encoded messages that wait for a stream. Those of one turn of the loop share a frame."""
+
+    connection: PeerConnection
+    clock: Clock
+    waiting: list[bytes] = []
+
+    def send_at_once(self) -> bool:
+        """Send the messages without a task, which saves two turns of the loop. False: a task has to
+        call `send`."""
+        first, *others = commands.frames_of(self.waiting)
+        try:
+            if others or not self.connection.send_nowait(first):
+                return False
+        except (trio.BrokenResourceError, trio.ClosedResourceError):
+            return False  # `send` meets the same error, and ends the stream
+        self.waiting = []
+        return not self.connection.has_unsent
+
+    async def send(self, *, within_s: float, unread: str) -> None:
+        """Send the messages. Errors: as `PeerConnection.send`; RemoteError(`unread`) if the other
+        side does not read a frame in time."""
+        connection, frames, self.waiting = self.connection, commands.frames_of(self.waiting), []
+        while frames or connection.has_unsent:
+            with self.clock.move_on_after(within_s) as sending:
+                await (connection.send(frames.pop(0)) if frames else connection.flush())
+            if sending.cancelled_caught:
+                raise RemoteError("forward", unread)
+
+
 # --- on any node: towards the leader --------------------------------------------------------------
 
 
@@ -102,7 +132,7 @@ class _Channel:
         self._calls: dict[int, _Call] = {}
         self._number = 0
         self._unanswered_since: float | None = None
-        self._outbox: list[bytes] = []
+        self._outbox = _Outbox(connection, clock)
         self._wake = trio.Event()
         self.is_open = True
 
@@ -155,26 +185,28 @@ class _Channel:
         """Send the calls. Errors: as `PeerConnection.send`; RemoteError if the other side does not
         read."""
         while self.is_open or self._calls:
-            outbox, self._outbox = self._outbox, []
-            for frame in commands.frames_of(outbox):
-                with self._clock.move_on_after(SILENCE_S) as sending:
-                    await self._connection.send(frame)
-                if sending.cancelled_caught:
-                    raise RemoteError("forward", "requests are not read")
-            if not self._outbox and (self.is_open or self._calls):
+            await self._outbox.send(within_s=SILENCE_S, unread="requests are not read")
+            has_more = self._outbox.waiting or self._connection.has_unsent
+            if not has_more and (self.is_open or self._calls):
                 self._wake = trio.Event()
                 await self._wake.wait()
                 await self._clock.sleep(0)  # requests of the same turn join the frame
         scope.cancel()
 
     def call(self, make: Callable[[int], bytes], call: _Call) -> None:
-        """Send the request `make(number)` as soon as the stream takes it."""
+        """Add the request `make(number)`. Call `send` after the last one."""
         self._number += 1
         self._calls[self._number] = call
         if self._unanswered_since is None:
             self._unanswered_since = self._clock.now()
-        self._outbox.append(make(self._number))
-        self._wake.set()
+        self._outbox.waiting.append(make(self._number))
+
+    def send(self) -> None:
+        """Send the added requests: at once, unless earlier ones wait for their replies. Under such
+        a load, more will come in this turn."""
+        waiting = len(self._outbox.waiting)
+        if waiting and not (waiting == len(self._calls) and self._outbox.send_at_once()):
+            self._wake.set()
 
     def end_overdue(self, now: float, *, is_outdated: bool) -> float:
         """End the calls whose deadline has passed and, if another node leads (`is_outdated`), those
@@ -283,6 +315,7 @@ class Forwarder:
             else:
                 change.on_attempt_done = on_attempt_done
                 self._call(channel, change)
+        channel.send()
 
     def _call(self, channel: _Channel, change: PendingChange) -> None:
         def answered(reply: commands.ForwardMessage | None) -> None:
@@ -384,6 +417,7 @@ class Forwarder:
             if channel is None:
                 return None
             channel.call(make, _Call(answered, deadline, ends_with_leader))
+            channel.send()
             self._alarm.at(min(deadline, self._clock.now() + CHECK_LEADER_S))
             await done.wait()
         return heard[0] if heard else None
@@ -472,7 +506,7 @@ class ForwardServer(msgspec.Struct, eq=False):
 
     async def serve(self, connection: PeerConnection) -> None:
         """Answer one stream until it ends. Errors: RemoteError for an invalid request."""
-        replies = _Replies(connection, self.clock)
+        replies = _Replies(_Outbox(connection, self.clock))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(replies.run)
             nursery.start_soon(self._close_when_idle, replies, nursery.cancel_scope)
@@ -553,23 +587,26 @@ class ForwardServer(msgspec.Struct, eq=False):
 class _Replies(msgspec.Struct, eq=False):
     """The replies that must still be sent on one stream."""
 
-    connection: PeerConnection
-    clock: Clock
-    _outbox: list[bytes] = []
+    outbox: _Outbox
     _filled: trio.Event = msgspec.field(default_factory=trio.Event)
-    _sent: trio.Event = msgspec.field(default_factory=trio.Event)
+    _sent: trio.lowlevel.ParkingLot = msgspec.field(default_factory=trio.lowlevel.ParkingLot)
     taken: int = 0
     """Requests since the stream began."""
     expected: int = 0
     """Requests whose replies have not left yet."""
 
     def add(self, reply: commands.ForwardMessage) -> None:
-        self._outbox.append(encode(reply))
-        self._filled.set()
+        """Send a reply: at once if no other one can join it."""
+        waiting = self.outbox.waiting
+        waiting.append(encode(reply))
+        if not (len(waiting) == self.expected and self.outbox.send_at_once()):
+            self._filled.set()
+        if not self.outbox.waiting:
+            self._have_left(len(waiting))
 
     async def wait_for_room(self) -> None:
         while self.expected >= SERVED_AT_ONCE_MAX:
-            await self._sent.wait()
+            await self._sent.park()
 
     async def run(self) -> None:
         """Send the replies that are added, until cancelled. Replies of one turn of the loop leave
@@ -578,15 +615,13 @@ class _Replies(msgspec.Struct, eq=False):
         while True:
             await self._filled.wait()
             self._filled = trio.Event()
-            outbox, self._outbox = self._outbox, []
-            for frame in commands.frames_of(outbox):
-                with self.clock.move_on_after(UNREAD_S) as scope:
-                    await self.connection.send(frame)
-                if scope.cancelled_caught:
-                    raise RemoteError("forward", "replies are not read")
-            self.expected -= len(outbox)
-            self._sent.set()
-            self._sent = trio.Event()
+            count = len(self.outbox.waiting)
+            await self.outbox.send(within_s=UNREAD_S, unread="replies are not read")
+            self._have_left(count)
+
+    def _have_left(self, count: int) -> None:
+        self.expected -= count
+        self._sent.unpark_all()
 
 
 def _checked(message: commands.Forward) -> commands.Command:

@@ -77,7 +77,16 @@ class StuckStream:
         await trio.lowlevel.checkpoint()
 
 
-class StuckConnection:
+class Busy:
+    """A connection that takes nothing at once."""
+
+    has_unsent = False
+
+    def send_nowait(self, data: bytes) -> bool:
+        return False
+
+
+class StuckConnection(Busy):
     def __init__(self) -> None:
         self.stream = StuckStream()
         self._frames = FrameStream(self.stream, bytes_max=1000)  # type: ignore[arg-type]
@@ -127,7 +136,7 @@ async def test_who_gives_up_leaves_the_channel_as_it_is(autojump_clock: object) 
         nursery.cancel_scope.cancel()
 
 
-class Line:
+class Line(Busy):
     """A voter that answers every request with `make_reply(number)`; dialling takes `dial_s`."""
 
     def __init__(self, make_reply: Callable[[int], ForwardMessage], *, dial_s: float = 0.0) -> None:
@@ -332,7 +341,7 @@ async def test_changes_that_wait_when_the_forwarder_ends_are_told(autojump_clock
     assert isinstance(outcome, OutcomeUnknown)
 
 
-class Requests:
+class Requests(Busy):
     """A connection that brings these frames and then nothing."""
 
     def __init__(self, *frames: bytes) -> None:
@@ -417,6 +426,63 @@ async def test_what_came_in_one_frame_is_answered_in_one(autojump_clock: object)
         await serve(connection)
     (reply,) = connection.sent
     assert decode_forward(reply) == tuple(Committed(number, RESULT) for number in range(1, 6))
+
+
+class Quick(Requests):
+    """Takes each frame at once. With `keeps_a_rest`, a part of it waits for `flush`."""
+
+    keeps_a_rest = False
+
+    def send_nowait(self, data: bytes) -> bool:
+        self.sent.append(data)
+        self.has_unsent = self.keeps_a_rest
+        return True
+
+    async def send(self, data: bytes) -> None:
+        raise AssertionError("a task has sent it")
+
+    async def flush(self) -> None:
+        await trio.lowlevel.checkpoint()
+        self.has_unsent = False
+
+    async def aclose(self) -> None:
+        await trio.lowlevel.checkpoint()
+
+
+@pytest.mark.parametrize("keeps_a_rest", [False, True])
+async def test_the_last_reply_takes_all_along_without_a_task(
+    autojump_clock: object, keeps_a_rest: bool
+) -> None:
+    (frame,) = frames_of([encode_forward(number, 1.0, encode(COMMAND)) for number in (1, 2)])
+    connection = Quick(frame)
+    connection.keeps_a_rest = keeps_a_rest
+    with trio.move_on_after(10):
+        await serve(connection)
+    assert list(map(decode_forward, connection.sent)) == [
+        (Committed(1, RESULT), Committed(2, RESULT))
+    ]
+    assert not connection.has_unsent
+
+
+@pytest.mark.parametrize("keeps_a_rest", [False, True])
+async def test_a_request_leaves_at_once_unless_others_are_under_way(
+    autojump_clock: object, nursery: trio.Nursery, keeps_a_rest: bool
+) -> None:
+    connection = Quick()
+    connection.keeps_a_rest = keeps_a_rest
+    channel = _Channel(connection, TrioClock())  # type: ignore[arg-type]
+    nursery.start_soon(channel.run)
+    for _ in range(2):
+        await trio.sleep(0.1)
+        assert not connection.has_unsent
+        ask = _Call(lambda _: None, math.inf, ends_with_leader=False)
+        channel.call(lambda number: encode(AskConfiguration(number)), ask)
+        channel.send()
+        assert heard(connection.sent) == [AskConfiguration(1)]
+    later = Requests()
+    connection.send = later.send  # type: ignore[method-assign]
+    await trio.sleep(0.1)
+    assert heard(later.sent) == [AskConfiguration(2)]
 
 
 async def test_reads_are_answered_beside_changes(autojump_clock: object) -> None:
