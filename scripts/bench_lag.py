@@ -1,8 +1,8 @@
 """Measure how late the daemons' event loops are under load, by their own metric.
 
 Run by `make bench-lag` (SECONDS=10; about a minute). 256 clients send puts to a cluster of three,
-as in `make bench-etcd`. Ten times a second, each event loop looks how late it runs its timers. The
-table counts the looks of all three nodes during each cell.
+as in `make bench-etcd`. Each event loop measures its turns, from the time at which they were due.
+The table counts the turns of all three nodes during each cell.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ CELLS: Final = ((64, 3), (64, 0), (1024, 3), (1024, 0))
 
 CLIENTS: Final = 256
 QUANTILE: Final = 0.99
-LAG: Final = "muster_loop_lag_seconds"
+TURNS: Final = "muster_loop_turn_seconds"
 
 
-def looks(before: list[Samples], after: list[Samples], family: str = LAG) -> dict[float, int]:
-    """For each bound in seconds, the number of looks that found at most this delay, on all nodes
+def looks(before: list[Samples], after: list[Samples], family: str = TURNS) -> dict[float, int]:
+    """For each bound in seconds, the number of values up to it in a histogram, on all nodes
     together. `before`, `after`: each node's metrics at the beginning and the end."""
     counts: dict[float, int] = {}
     for was, now in zip(before, after, strict=True):
@@ -41,7 +41,7 @@ def looks(before: list[Samples], after: list[Samples], family: str = LAG) -> dic
 
 
 def within(counts: dict[float, int], share: float) -> float:
-    """The smallest bound that this share of the looks did not exceed."""
+    """The smallest bound that this share of the values did not exceed."""
     total = max(counts.values())
     return next(bound for bound, count in counts.items() if count >= share * total)
 
@@ -57,7 +57,7 @@ def cell(cluster: LocalCluster, value: int, connections: int, seconds: float) ->
     subprocess.run(command, check=True, timeout=seconds + 60, stdout=subprocess.DEVNULL)
     after = [scraped(node) for node in cluster.nodes]
     counts = looks(before, after)
-    maxima = [1000 * sample[f"{LAG.removesuffix('_seconds')}_max_seconds"] for sample in after]
+    maxima = [1000 * sample["muster_loop_lag_max_seconds"] for sample in after]
     print(
         f"| {value} B | {CLIENTS}/{connections or 'each'} | {max(counts.values())} "
         f"| {1000 * within(counts, QUANTILE):g} | {1000 * within(counts, 1.0):g} "
@@ -72,7 +72,7 @@ def main() -> int:
     seconds = parser.parse_args().seconds
     try:
         with settled_cluster(3, network="127.0.78") as cluster:
-            print("| value | clients/connections | looks | 99 % at most ms | all at most ms "
+            print("| value | clients/connections | turns | 99 % at most ms | all at most ms "
                   "| latest since the start ms |")  # fmt: skip
             print("|---|---|---|---|---|---|")
             for value, connections in CELLS:
