@@ -199,4 +199,4 @@ lock: $(STAMP) ## renew requirements.lock
 
 clean: ## remove .venv, caches and what builds left
 	rm -rf $(VENV) .mypy_cache .ruff_cache .hypothesis build simulator/build dist *.egg-info \
-		simulator/*.egg-info
+		simulator/*.egg-info daemon/muster/ground/*.so

@@ -42,6 +42,7 @@ from packaging.requirements import Requirement
 
 from manpages import pages
 from muster import __version__
+from muster.ground.syncing import LIBRARY
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 HERE: Final = ROOT / "packaging"
@@ -183,6 +184,9 @@ def _install_python(root: Path, wheel: Path, work: Path) -> None:
     names = (f"musterd=={__version__}", f"musterd-simulator=={__version__}")
     _pip(*into, "--no-index", "--find-links", wheel.parent, *names)
     shutil.rmtree(site / "bin")
+    if not (site / "muster/ground" / LIBRARY.name).exists():
+        why = "the library in C was not built, so writes are a little slower"
+        print(f"make deb: {why}: apt-get install gcc libc6-dev", file=sys.stderr)
     home = root / HOME
     (home / "bin").mkdir()
     (home / "bin/python3").symlink_to(f"/usr/bin/{PYTHON}")

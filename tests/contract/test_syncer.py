@@ -123,7 +123,7 @@ async def test_only_a_sync_in_python_needs_the_interpreter(way, is_needed, appen
 
 
 @pytest.mark.parametrize(
-    ("content", "why"), [(None, "installed without a C compiler"), (b"no library", "too short")]
+    ("content", "why"), [(None, "was not built"), (b"no library", "too short")]
 )
 async def test_without_its_library_the_thread_syncs_in_python_and_says_why(
     content, why, append, tmp_path, monkeypatch

@@ -102,7 +102,7 @@ SAMPLES: Final[Mapping[str, tuple[Any, ...]]] = {
         raft.StateAt(4096, bytes(range(16))),
         raft.Mark(5, 41, 5),
     ),
-    "raft-1.3": (raft.Awaiting(True),),
+    "raft-1.4": (raft.Awaiting(True),),
     "reconfiguration": (raft.Reconfiguration(ELECTORATE),),
     "snapshot-wanted": (raft.SnapshotWanted(MANIFEST, 1024),),
     "manifest": (MANIFEST,),

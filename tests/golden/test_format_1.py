@@ -36,7 +36,7 @@ DECODED_AS: dict[str, Any] = {
     "membership": membership.MembershipMessage,
     "table": membership.SyncTable,
     "raft": raft.RaftFrame,
-    "raft-1.3": raft.RaftFrame,
+    "raft-1.4": raft.RaftFrame,
     "reconfiguration": raft.Reconfiguration,
     "snapshot-wanted": raft.SnapshotWanted,
     "manifest": raft.Manifest,

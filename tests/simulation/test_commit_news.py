@@ -74,3 +74,15 @@ async def test_a_causal_read_asks_for_the_commit_that_it_lacks(autojump_clock):
         began = trio.current_time()
         assert (await ask(follower, "kv.get", key="k", seen=revision)).outcome == "local"
         assert trio.current_time() - began < AT_ONCE_S
+
+
+async def test_a_release_that_does_not_know_the_frame_gets_none(autojump_clock, monkeypatch):
+    """It would close the link."""
+    monkeypatch.setattr("muster.node.node.MINOR_MAX", 3)
+    async with node_cluster(3) as cluster, trio.open_nursery() as nursery:
+        await cluster.start()
+        leader = await cluster.founded()
+        watched = next(sim for sim in cluster.nodes if sim is not leader)
+        nursery.start_soon(watch, watched)
+        assert (await lags_s(cluster, leader, watched))[0] > AT_ONCE_S
+        nursery.cancel_scope.cancel()

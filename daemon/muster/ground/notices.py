@@ -47,8 +47,8 @@ class RateLimitedNotices(msgspec.Struct, eq=False):
         return kind in self._kinds
 
     def tell(self, kind: Hashable, notice: Notify | Callable[[], Notify]) -> None:
-        """Pass on the notice now, or count it for a later one. If it costs more than what it
-        reports, give a function that makes it."""
+        """Pass on the notice now, or count it for a later one. A frequent caller gives a function,
+        so that only those notices are made that are passed on."""
         now = self.clock.now()
         known = self._kinds.get(kind)
         if known is None:

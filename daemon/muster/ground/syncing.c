@@ -1,6 +1,8 @@
 /* Appends to a file and syncs it, without Python's interpreter. `syncing.py` calls this function in
- * a thread, and explains why. It needs no header of Python, so one build fits all its versions. */
+ * a thread, and explains why. It needs no header of Python, which most hosts lack. */
 
+#undef NDEBUG
+#include <assert.h>
 #include <errno.h>
 #include <stddef.h>
 #include <sys/eventfd.h>
@@ -45,8 +47,7 @@ const char *serve(int begun, int ended, const struct job *job) {
     for (;;) {
         eventfd_t count;
         while (eventfd_read(begun, &count))
-            if (errno != EINTR)
-                return "wait for";
+            assert(errno == EINTR); /* nobody closes the descriptor */
         if (job->fd < 0)
             return NULL;
         const char *failed = append_and_sync(job);

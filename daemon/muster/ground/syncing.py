@@ -67,10 +67,10 @@ def _load() -> tuple[Any, str]:
     if os.environ.get(VARIABLE) == "python":
         return None, f"in Python, as {VARIABLE} says"
     if not LIBRARY.exists():
-        return None, "in Python, which is slower: muster was installed without a C compiler"
+        return None, "in Python, which is slower: the library in C was not built"
     try:
         serve = ctypes.CDLL(str(LIBRARY), use_errno=True).serve  # a call frees the interpreter
-    except OSError as error:
+    except (OSError, AttributeError) as error:
         return None, f"in Python, which is slower: {error}"
     serve.restype = ctypes.c_char_p
     return serve, "in C"

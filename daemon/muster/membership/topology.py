@@ -17,7 +17,7 @@ from muster.ground.net.questions import ASK_S, Question
 from muster.ground.vitals.load import Traffic
 from muster.runtime.actions import ActionContext, NoParams, action
 from muster.runtime.agent import Every
-from muster.runtime.sensors import every
+from muster.runtime.sensors import at_looks
 from muster.runtime.skills import Skill
 from muster_protocol.effects import Effect
 from muster_protocol.ground.wire.hello import Purpose
@@ -59,9 +59,9 @@ class Topology:
         optimize = action(name="OptimizeNetworkLayout", params=Links)(self._optimize)
         straighten = action(name="EndDetours")(self._straighten)
         self.sensors = (
-            every(READ_S, "NodeHealthSensor", self.links),
-            every(READ_S, "BandwidthMonitorSensor", self.traffic),
-            every(READ_S, "LatencyMeasurementSensor", self.links),
+            at_looks(READ_S, "NodeHealthSensor", self.links),
+            at_looks(READ_S, "BandwidthMonitorSensor", self.traffic),
+            at_looks(READ_S, "LatencyMeasurementSensor", self.links),
         )
         self.skills = (
             Skill(

@@ -19,7 +19,7 @@ import abc
 import inspect
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from muster.ground.looks import next_look
 from muster.runtime.directives import RequestId, Sensed
@@ -67,10 +67,6 @@ takes only the surroundings will do."""
 
 Read = Callable[[], Any] | Callable[[], Awaitable[Any]]
 
-RARE_S: Final = 5.0
-"""A sensor with at least this period begins at a whole second, when the node wakes for its looks
-anyway. It still has several instants to choose from."""
-
 
 class PeriodicSensor(Sensor):
     """Reads something at fixed instants, and reports it as `Sensed`.
@@ -88,11 +84,7 @@ class PeriodicSensor(Sensor):
         self._clock = surroundings.clock
         # The first instant is random, so that agents that start together do not read together.
         rng = surroundings.entropy.stream(f"{surroundings.agent}/{name}")
-        now = self._clock.now()
-        if period_s >= RARE_S:
-            self._due = next_look(now + (period_s - 1.0) * rng.random(), 1.0)
-        else:
-            self._due = now + period_s * rng.random()
+        self._due = self._clock.now() + period_s * rng.random()
 
     async def next(self) -> Any:
         """The next reading."""
@@ -110,3 +102,15 @@ class PeriodicSensor(Sensor):
 def every(period_s: float, name: str, read: Read) -> SensorMaker:
     """Declares a `PeriodicSensor`."""
     return lambda surroundings: PeriodicSensor(name, period_s, read, surroundings)
+
+
+def at_looks(period_s: float, name: str, read: Read) -> SensorMaker:
+    """As `every`, for the daemon's own sensors: they read when the node wakes for its looks anyway
+    (`ground.looks`). Users may have thousands of agents, which should not read together."""
+
+    def make(surroundings: Surroundings) -> Sensor:
+        sensor = PeriodicSensor(name, period_s, read, surroundings)
+        sensor._due = next_look(sensor._due, 1.0)  # noqa: SLF001 (of this module)
+        return sensor
+
+    return make

@@ -89,7 +89,7 @@ class _Outbox(msgspec.Struct, eq=False):
 
     def send_at_once(self) -> bool:
         """Send the messages without a task, which saves two turns of the loop. False: a task has to
-        call `send`."""
+        call `send`, for the messages that still wait or for the rest of their frame."""
         first, *others = commands.frames_of(self.waiting)
         try:
             if others or not self.connection.send_nowait(first):
@@ -597,12 +597,12 @@ class _Replies(msgspec.Struct, eq=False):
 
     def add(self, reply: commands.ForwardMessage) -> None:
         """Send a reply: at once if no other one can join it."""
-        waiting = self.outbox.waiting
-        waiting.append(encode(reply))
-        if not (len(waiting) == self.expected and self.outbox.send_at_once()):
+        self.outbox.waiting.append(encode(reply))
+        count = len(self.outbox.waiting)
+        if not (count == self.expected and self.outbox.send_at_once()):
             self._filled.set()
-        if not self.outbox.waiting:
-            self._have_left(len(waiting))
+        if not self.outbox.waiting:  # the connection has taken them, if only into its buffer
+            self._have_left(count)
 
     async def wait_for_room(self) -> None:
         while self.expected >= SERVED_AT_ONCE_MAX:

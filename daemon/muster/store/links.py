@@ -14,7 +14,7 @@ voters, and between voters and learners. They decide nothing.
   (D31 in docs/consistency.md).
 - Over an idle link, a frame leaves in the same turn of the event loop in which it was made, and no
   task has to wake for it.
-- After `KEEP_ALIVE_S` without a frame, a link sends an empty one. After `SILENCE_S` without
+- An idle link sends an empty frame once in `KEEP_ALIVE_S`. After `SILENCE_S` without
   anything from the peer, it is closed. Otherwise, after a cut, the kernel would retransmit with
   ever longer pauses, and would find out only minutes later that the path is back.
 """
@@ -48,8 +48,8 @@ BUSY_S: Final = 0.3
 little longer than the period of heartbeats, so a link that carries them needs no keep-alives."""
 
 SILENCE_S: Final = 3.0
-"""Three keep-alives. This is longer than any tolerable stall of the other side's event loop, and
-shorter than two failovers."""
+"""At least two keep-alives fit into this. It is longer than any tolerable stall of the other side's
+event loop, and shorter than two failovers."""
 
 REDIAL_MIN_S: Final = 0.1
 REDIAL_MAX_S: Final = 1.0
@@ -156,7 +156,7 @@ class VoterLinks:
         if len(link.queue) > QUEUE_FRAMES_MAX or link.queued_bytes > QUEUE_BYTES_MAX:
             self._drop(peer, link)
 
-    def knowing(self, minor: int) -> list[NodeId]:
+    def peers_with_minor(self, minor: int) -> list[NodeId]:
         """The connected nodes whose release knows this minor version."""
         links = self._links.items()
         return [peer for peer, link in links if link.connection.peer.minor_max >= minor]

@@ -54,7 +54,7 @@ class SeatManager:
         self._departures: Departures
 
     async def run(self) -> None:
-        """Change the seats step by step, at most one step a second, until cancelled."""
+        """Change the seats step by step, one step at each look, until cancelled."""
         while True:
             await until_look(self._clock, PERIOD_S)
             async with self._at_work:

@@ -236,6 +236,8 @@ class Voter:
 
     def _apply(self, data: bytes, index: int) -> None:
         # A follower hears of a commit with the next entry. The disk takes that one meanwhile.
+        # This may happen within a call of the engine: the journal buffers only whole records, and
+        # nothing that the core sees changes before the sync has ended.
         self.commits.begin()
         self.replica.apply(data, index)
 
@@ -462,7 +464,7 @@ class Voter:
 
     def _tell_awaited(self) -> None:
         """Tell all who may lead whether somebody waits for commits here."""
-        for peer in self.links.knowing(AWAITING_MINOR):
+        for peer in self.links.peers_with_minor(AWAITING_MINOR):
             self.links.send(peer, Awaiting(self.feed.is_awaited))
 
     def _on_link_event(self, event: Any) -> bool:

@@ -123,8 +123,8 @@ class Feed:
             self._wake(prefix, after, history.page(after, prefix))
 
     async def next_page(self, after: int, prefix: str) -> Page:
-        """The next changes of keys that begin with `prefix`. The page is empty if none came for
-        `EMPTY_PAGE_S`.
+        """The next changes of keys that begin with `prefix`. If none come, the page is empty,
+        after at most `EMPTY_PAGE_S`.
 
         Errors: Compacted; Refused("not-quorate") if this replica has ended.
         """

@@ -23,8 +23,8 @@ Additions of each version:
   0  the first
   1  `Raise`, `DeletePrefix`
   2  `Transaction`, `Renew`, `EndLease`
-  3  fields of `Program`: see `programs.program_records.NEEDED`; entries of agents; the Raft frame
-     `Awaiting`, which a node sends to each peer whose hello names this version
+  3  fields of `Program`: see `programs.program_records.NEEDED`; entries of agents
+  4  the Raft frame `Awaiting`, which a node sends to each peer whose hello names this version
 
 etcd and CockroachDB also use the minimum of all versions, but etcd cannot hold it back.
 """

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from muster_protocol.ground.wire.hello import Purpose
 
 REDIAL_S: Final = 2.0
-"""Time between attempts to dial a member. What it misses meanwhile is repeated."""
+"""How often a node looks for members to dial. What they miss meanwhile is repeated."""
 
 REFUSED_MAX_S: Final = 60.0
 """If a member refuses the purpose, the pause doubles up to this time. Its agent may be restarting,

@@ -235,7 +235,7 @@ class RaftCore:
         return has_more and not self._must_wait_for_disk()
 
     def _must_wait_for_disk(self) -> bool:
-        is_alone = len(self.guard.peers.configuration.voters) <= 1
+        is_alone = self.guard.peers.configuration.majority == 1
         return is_alone and self.journal.durable_lsn < self.journal.lsn
 
     def _propose(self, batches: list[bytes]) -> None:

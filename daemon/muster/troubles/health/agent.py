@@ -19,7 +19,7 @@ from muster.ground.vitals.kernel import Growth
 from muster.ground.vitals.links import Clocks, Losses
 from muster.runtime.actions import ActionContext, action
 from muster.runtime.agent import Agent
-from muster.runtime.sensors import every
+from muster.runtime.sensors import at_looks
 from muster.runtime.supervisor import AgentSpec
 from muster.troubles.health.checks import Checks
 from muster.troubles.health.recovery import Recovery
@@ -149,7 +149,7 @@ class HealthMonitor(Agent):
         self.readings = {
             "NodeVitalsSensor": action(name="MonitorClusterHealth", params=Reading)(self._judge)
         }
-        self.sensors = (every(READ_S, "NodeVitalsSensor", read),)
+        self.sensors = (at_looks(READ_S, "NodeVitalsSensor", read),)
         super().__init__()
         self.cluster = cluster
         self.published: Alarms = {}

@@ -233,7 +233,7 @@ class Awaiting(msgspec.Struct, frozen=True, array_like=True, tag=14):
     is_awaiting: bool
 
 
-AWAITING_MINOR: Final = 3
+AWAITING_MINOR: Final = 4
 
 RaftFrame = (
     Append

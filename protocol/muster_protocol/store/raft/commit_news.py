@@ -16,6 +16,8 @@ import math
 from collections.abc import Callable, Collection
 from typing import Final
 
+import msgspec
+
 from muster_protocol.ground.wire.raft import Append
 from muster_protocol.store.raft.events import LogView, SendFrame
 from muster_protocol.types import NodeId
@@ -23,6 +25,14 @@ from muster_protocol.types import NodeId
 TELL_S: Final = 0.02
 """A client that writes without a pause takes much less for a write, so it causes no empty appends,
 and seldom wakes the timer. Stale reads on a follower are older by at most this time."""
+
+
+class _Sent(msgspec.Struct, frozen=True):
+    """What an append has told a follower."""
+
+    term: int
+    last_index: int
+    commit_index: int
 
 
 class CommitNews:
@@ -34,9 +44,8 @@ class CommitNews:
         """When all followers should get an append."""
         self._told_index = 0
         """The commit index that all followers have got."""
-        self._awaiting: dict[NodeId, tuple[int, int, int] | None] = {}
-        """The nodes on which somebody waits. For each, the term, the last index and the commit
-        index of the last append that it got since it said so."""
+        self._awaiting: dict[NodeId, _Sent | None] = {}
+        """The nodes on which somebody waits, each with its last append since it said so."""
 
     @property
     def is_untold(self) -> bool:
@@ -51,11 +60,12 @@ class CommitNews:
             self._awaiting.pop(peer, None)
 
     def sent(self, peer: NodeId, append: Append) -> None:
-        """The engine sends this append. It sends one to each follower in the same call."""
+        """The engine sends this append. In the same call, it sends one to each follower that can
+        take one. The others get the commit index when they go on."""
         self._told_index, self.deadline = append.commit_index, math.inf
         if peer in self._awaiting:
             end = append.previous_index + len(append.entries)
-            self._awaiting[peer] = (append.term, end, append.commit_index)
+            self._awaiting[peer] = _Sent(append.term, end, append.commit_index)
 
     def all_told(self) -> None:
         """The engine is about to send all followers an append."""
@@ -79,7 +89,8 @@ class CommitNews:
         for peer in filter(self._awaiting.__contains__, followers()):
             got = self._awaiting[peer]
             # A follower that lacks entries gets the news with them.
-            if got is None or (got[:2] == (term, last) and got[2] < committed):
-                self._awaiting[peer] = (term, last, committed)
+            has_all = got is None or (got.term, got.last_index) == (term, last)
+            if has_all and (got is None or got.commit_index < committed):
+                self._awaiting[peer] = _Sent(term, last, committed)
                 frames.append(SendFrame(peer, append))
         return tuple(frames)
