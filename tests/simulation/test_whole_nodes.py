@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import itertools
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -529,18 +528,10 @@ async def test_a_node_may_stop_while_it_installs_a_snapshot(
     monkeypatch.setattr(VOTER_SNAPSHOTS, SnapshotPolicy(every_entries=50, keep_entries=10))
     async with node_cluster(3) as cluster:
         _, behind = await a_follower_left_behind(cluster)
+        behind.host.durations_s["snapshot"] = 0.5
         await cluster.start(behind)
         await cluster.until(lambda: behind.agents.consistency.voter is not None)
         voter = behind.agents.consistency.voter
-        offload = voter._offload
-
-        class Slow:
-            async def run(self, work: Callable[[], Any], *, kind: str) -> Any:
-                with trio.CancelScope(shield=True):  # as a thread is
-                    await trio.sleep(0.5 if kind == "snapshot" else 0.0)
-                    return await offload.run(work, kind=kind)
-
-        voter._offload = Slow()
         await cluster.until(lambda: voter._store_in_use.locked())
         await trio.sleep(0.3)
         assert voter.compaction.installed == 0
