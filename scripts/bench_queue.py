@@ -94,6 +94,7 @@ with muster.Client() as cluster, ThreadPoolExecutor(8) as pool:
 """
 DURABLE: Final = ("--appendonly", "yes", "--appendfsync", "always")
 END_WITHIN_S: Final = 300.0
+JOB_S_MAX: Final = 1.0
 
 
 def start(command: list[str], **environment: str) -> subprocess.Popen[bytes]:
@@ -161,7 +162,7 @@ def put(node: LocalNode, numbers: range, chance: random.Random) -> None:
         for number in numbers:
             while True:
                 try:
-                    queue.put(chance.uniform(0.0, 1.0), id=f"job-{number}")
+                    queue.put(chance.uniform(0.0, JOB_S_MAX), id=f"job-{number}")
                     break
                 except MusterError as error:
                     print(f"job {number} is put again: {error}", file=sys.stderr)
@@ -203,7 +204,8 @@ def kill_all(cluster: LocalCluster, ledger: Path, arguments: argparse.Namespace)
                 counts = queue.view(limit=0).counts
                 return counts["done"] + counts["failed"] == sum(counts.values())
 
-            wait_for(has_ended, END_WITHIN_S, "some jobs do not end")
+            work_s = arguments.jobs * JOB_S_MAX / 2 / (PER_HOST * cluster.size)
+            wait_for(has_ended, END_WITHIN_S + work_s, "some jobs do not end")
 
 
 def judge(ledger: Path, jobs: int) -> bool:
