@@ -64,7 +64,9 @@ class Leases:
         while True:
             with contextlib.suppress(TimeoutError):
                 told, now = self._manager.heard(), time.monotonic()
-                left_s = float(told.get("WATCHDOG_USEC", 0)) / 1e6
+                if "WATCHDOG_USEC" not in told:  # such as the daemon's status
+                    continue
+                left_s = float(told["WATCHDOG_USEC"]) / 1e6
                 if left_s > LEASE_S:  # it runs nothing, so it has no lease
                     until = 0.0
                 elif now + left_s > until + SAMPLE_S:  # else the same end is told again
@@ -165,7 +167,7 @@ def measure(node: LocalNode, leases: dict[str, Leases], mib: int, pictures: int)
           f"worst {max(pauses.values()):.3f} s")  # fmt: skip
     row = data(node)
     assert row is not None
-    left_s = leases[row.node].left_s[1:]  # the first one is from before the program's start
+    left_s = leases[row.node].left_s
     print(f"{len(left_s)} renewals of the lease; at least {min(left_s):.1f} of {LEASE_S:.0f} s "
           "were left each time")  # fmt: skip
     return 0 if min(left_s) > 0 else 1
