@@ -133,7 +133,8 @@ async def test_a_leader_with_a_slow_disk_is_named_and_hands_over_which_helps(
     slow = replace(FULL, sign="sync", severity=WARNING, begins=0.25, ends=0.1)
     monkeypatch.setattr(sign_rules, "RULES", (slow,))
     monkeypatch.setattr(recovery, "PATIENCE_S", 15.0)
-    for name, seconds in (("HOLD_S", 0.0), ("REST_S", 25.0), ("WINDOW_S", 10.0)):
+    # A window of 10 s would be empty until the reading of these 10 s has come.
+    for name, seconds in (("HOLD_S", 0.0), ("REST_S", 25.0), ("WINDOW_S", 20.0)):
         monkeypatch.setattr(advice, name, seconds)
     async with node_cluster(3, health__recovery=("hand-over",)) as cluster:
         await cluster.start()
