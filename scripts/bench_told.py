@@ -273,7 +273,7 @@ FAULTS: Final[dict[str, Fault]] = {
                  lambda s: s.network.cut(5), lambda s: s.network.heal(5)),
     "killed": Fault("away", "`musterd` is killed", r"\bn4\b",
                     lambda s: s.node(4).kill(), lambda s: s.boot(4)),
-    "worker": Fault("away", "a worker is killed", "its worker",
+    "worker": Fault("away", "a worker is killed", "its worker|runs programs again",
                     lambda s: s.node(3).worker.kill(), lambda s: s.node(3).start_host()),
     "stopped": Fault("settings", "a host is stopped, and does not come back", r"\bn3\b",
                      lambda s: s.node(3).stop(), lambda s: s.boot(3)),
