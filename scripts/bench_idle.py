@@ -76,7 +76,7 @@ def main() -> int:
 
 
 def one_round(release: Path, seconds: float) -> dict[str, Figures]:
-    """What a node of each side costs while no client asks for anything: the mean of its three."""
+    """Measure each side while no client asks for anything. Each figure is the mean of its nodes."""
     with (
         tempfile.TemporaryDirectory(prefix="muster-bench-") as directory,
         serf_cluster(Path(directory), "127.0.82") as agents,

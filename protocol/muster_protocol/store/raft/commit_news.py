@@ -28,7 +28,7 @@ and seldom wakes the timer. Stale reads on a follower are older by at most this 
 
 
 class _Sent(msgspec.Struct, frozen=True):
-    """What an append has told a follower."""
+    """The leader has sent a follower an append with these numbers."""
 
     term: int
     last_index: int
@@ -36,7 +36,7 @@ class _Sent(msgspec.Struct, frozen=True):
 
 
 class CommitNews:
-    """What the followers of one leader have heard of its commits."""
+    """Decides when a leader tells each follower of its commits."""
 
     def __init__(self, log: LogView) -> None:
         self._log = log
