@@ -20,10 +20,10 @@ sys.stdout.buffer.write(encode(FRAMES.decode(sys.stdin.buffer.read())))
 """Code of the previous release: it reads messages, and sends them as it knows them."""
 
 
-def test_the_previous_release_reads_all_but_entries(previous: Path) -> None:
+def test_the_previous_release_reads_all_but_the_new_fields(previous: Path) -> None:
     sent = (
         OpenAgent("shop", 7, "a", ("x.*",), with_entries=True),
-        SaveState("shop", 7, 3, b"state", entries={"a": b"1"}),
+        SaveState("shop", 7, 3, b"state", entries={"a": b"1"}, wall=9.0),
         AgentOpened("shop", 7, 3, b"state", keeps_entries=True),
     )
     passed_on = subprocess.run(

@@ -17,6 +17,10 @@ def test_a_run_with_copies_or_keys_holds(program: str) -> None:
     AgentsRun(next(drawn for drawn in map(draw, range(100)) if program in drawn.programs)).run()
 
 
+def test_a_step_goes_on_although_the_clock_was_set_back_while_its_save_waited() -> None:
+    AgentsRun(draw(16_224_019)).run()
+
+
 def test_draws_have_all_faults() -> None:
     assert {kind for seed in range(1, 30) for kind in draw(seed).faults} == set(FAULTS)
 

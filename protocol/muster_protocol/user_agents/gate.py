@@ -56,11 +56,12 @@ class Output(msgspec.Struct, frozen=True):
 
 class Save(Effect, msgspec.Struct, frozen=True):
     """Write this value if the agent's key still has the revision `expected`, and with it these
-    entries; b"" deletes one."""
+    entries; b"" deletes one. `wall`: as in `link.SaveState`."""
 
     expected: int
     value: bytes
     entries: dict[str, bytes] = {}
+    wall: float = 0.0
 
 
 class _HeldOutput(msgspec.Struct, frozen=True):
@@ -103,6 +104,8 @@ class Gate:
         self._is_dirty = must_save
         self._is_alone = False
         self._building: SavedState | None = None
+        self._wall = 0.0
+        """The wall time of the last event: the newest timers are set by that clock."""
 
     @property
     def is_settled(self) -> bool:
@@ -157,7 +160,7 @@ class Gate:
     ) -> tuple[Any, ...]:
         """The agent has handled an event. `state`, `timers`: as they are now. Returns what may
         leave at once, and perhaps a `Save`."""
-        newest = self._newest
+        newest, self._wall = self._newest, wall
         has_changed = state != newest.state or timers != newest.timers
         has_changed |= self._entries.kept != self._entries_kept
         self._entries_kept = self._entries.kept
@@ -188,7 +191,7 @@ class Gate:
         )
         self._number += 1
         self._is_saving, self._is_dirty, self._fresh = True, False, {}
-        return (Save(self._revision, encode(self._building), self._entries.take()),)
+        return (Save(self._revision, encode(self._building), self._entries.take(), self._wall),)
 
     @property
     def is_blank(self) -> bool:
@@ -231,6 +234,7 @@ class Gate:
         self._newest, self._is_saving, self._is_dirty = self._saved, False, False
         self._answers, self._fresh = dict(self._saved.answers), {}
         self._forgotten = self._saved.forgotten
+        self._wall = 0.0  # these timers have followed the clock, so the daemon's time fits them
         return self._saved, dropped
 
     # --- answers ------------------------------------------------------------------------------

@@ -91,7 +91,7 @@ class SaveSessions:
             session=session.id,
             request=session.request,
             since=max(write.expected, self._newest),
-            wall=wall,
+            wall=write.wall or wall,
             operation=_operation(write),
         )
 

@@ -335,8 +335,8 @@ class AgentRun:
         if isinstance(step, Alone):
             self._alone_since = self._clock.wall() - ALONE_S
         if isinstance(step, Save):
-            agent, epoch = self.start.agent, self.start.epoch
-            self._send(SaveState(agent, epoch, step.expected, step.value, entries=step.entries))
+            saved = self.start.agent, self.start.epoch, step.expected, step.value
+            self._send(SaveState(*saved, entries=step.entries, wall=step.wall))
         elif isinstance(step, ReadState):
             self.connected()
         elif isinstance(step, GiveUp):

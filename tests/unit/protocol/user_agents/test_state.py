@@ -6,6 +6,7 @@ from muster_protocol.ground.wire.framing import encode
 from muster_protocol.programs.program_records import STATES
 from muster_protocol.store.commands import Command, KeyValue, Put
 from muster_protocol.store.registry import Registry
+from muster_protocol.user_agents.gate import Gate
 from muster_protocol.user_agents.link import SaveState, StateSaved
 from muster_protocol.user_agents.state import SavedState, SavedTimer, SaveSessions, due_times
 
@@ -31,3 +32,15 @@ def test_a_sleeping_agent_wakes_at_once_if_the_clock_was_ahead_when_it_was_saved
     entry = KeyValue(f"{STATES}cart/17/anna", saved, 1, 1, 1, wall=8e8)
     assert due_times([entry], wall=8.5e8) == {"anna": 9e8}
     assert due_times([entry], wall=5e8) == {"anna": 0.0}
+
+
+def test_a_save_is_dated_by_the_clock_of_its_timers():
+    """Somebody sets the clock back by an hour while one save is under way and the next one waits.
+    With the new time on a save, the next holder would wait an hour for its timers."""
+    gate, saves = Gate(SavedState(1, "a", b""), revision=0), SaveSessions(lambda: "session")
+    (first,) = gate.handled(b"one", (SavedTimer(3_700.0, "Charge"),), (), wall=3_690.0)
+    gate.handled(b"two", (SavedTimer(3_700.0, "Charge"),), (), wall=3_691.0)
+    (second,) = gate.done(1, wall=92.0)
+    assert (first.wall, second.wall) == (3_690.0, 3_691.0)
+    assert saves.begin(SaveState("shop", 1, 1, b"two", wall=3_691.0), wall=92.0).wall == 3_691.0
+    assert saves.begin(SaveState("shop", 1, 1, b"two"), wall=92.0).wall == 92.0, "from 80e3efab"
