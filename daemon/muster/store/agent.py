@@ -28,7 +28,8 @@ from muster.runtime.actions import NoParams, action
 from muster.runtime.agent import Agent, Every, first_looks
 from muster.runtime.directives import Schedule
 from muster.store.disk.state_replacement import CLUSTER_NAME, read_cluster
-from muster.store.forwarding import RETRY_S, Forwarder, ForwardServer
+from muster.store.forward_server import ForwardServer
+from muster.store.forwarding import RETRY_S, Forwarder
 from muster.store.journal_lifecycle import Founding
 from muster.store.leadership import Leadership
 from muster.store.proposals import ChangeOutcome, PendingChange, ResultOrError

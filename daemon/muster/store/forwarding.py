@@ -1,20 +1,13 @@
-"""Requests between nodes: on their way to the leader, and answered there.
+"""Brings the requests of a node that does not lead to the leader.
 
-A put comes from `requests` on a node that does not lead, and goes to `voter` on the leader.
+A put comes from `requests`, and goes to `forward_server` on the leader.
 
-**`Forwarder`** runs on every node. It keeps one stream to the node that it takes for the leader,
-and matches replies to requests by number. A voter knows who leads. A node without a journal asks
+`Forwarder` runs on every node. It keeps one stream (`forward_stream`) to the node that it takes for
+the leader, and one timer for all deadlines. A voter knows who leads. A node without a journal asks
 any voter that it can reach, and a voter that does not lead answers who does.
 
 If a request fails before it was handed to the stream, trying again is harmless. After that, the
 leader may have proposed it, so its outcome is unknown.
-
-**`ForwardServer`** runs on every voter. It hands requests on to the voter if that leads, and
-otherwise answers who leads.
-
-A frame costs more than the requests in it. So requests that are made in one turn of the event loop
-leave in one frame, and so do replies. A waiting request is not a task either: its reply arrives by
-a function call, and one timer looks after all deadlines.
 """
 
 from __future__ import annotations
@@ -24,12 +17,11 @@ import math
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-import msgspec
 import trio
 
 from muster.runtime.timer import DeadlineTimer
+from muster.store.forward_stream import ForwardCall, ForwardChannel
 from muster.store.proposals import (
-    ChangeOutcome,
     OnAttemptDone,
     PendingChange,
     ResultOrError,
@@ -44,185 +36,16 @@ from muster_protocol.store import commands
 from muster_protocol.types import NodeId
 
 if TYPE_CHECKING:
-    from muster.ground.net.peers import PeerConnection
-    from muster.ground.world import Clock
-    from muster.store.agent import ConsistencyManager
-    from muster.store.voter import Voter
     from muster.store.wiring import Ports
 
 RETRY_S: Final = 0.05
 """Time between two attempts while there is no leader: a fraction of a failover (1.3 s)."""
 
 DIAL_S: Final = 1.0
-SILENCE_S: Final = 3.0
-"""After this time without any reply, new requests go over a new stream. Links between voters use
-the same time (`links`). No error reports a cut cable or a leader that lost its power, and data that
-was sent into such a stream arrives minutes later, if at all."""
-
 CHECK_LEADER_S: Final = 0.25
 """How often a waiting request checks whether another node leads by now. A leader sends heartbeats
 as often. The old leader may have died without closing the stream. The request can then be sent to
 the new one: it carries the same number, and takes effect only once."""
-
-SERVED_AT_ONCE_MAX: Final = 256
-"""The most requests of one stream that this voter handles at a time, until their replies have left.
-It reads no further ones meanwhile."""
-
-UNREAD_S: Final = 10.0
-"""How long a reply may stay unread before the stream is closed."""
-
-WITHIN_S_MAX: Final = 300.0
-"""The most time that a forwarded request may wait, even if its sender asks for more."""
-
-IDLE_S: Final = 600.0
-"""A stream without requests for this time is closed; a node that still needs it dials again. A host
-that lost its power never closes its streams, and each of its starts would leave another one
-behind."""
-
-
-class _Outbox(msgspec.Struct, eq=False):
-    """Encoded messages that wait for a stream. Those of one turn of the loop share a frame."""
-
-    connection: PeerConnection
-    clock: Clock
-    waiting: list[bytes] = []
-
-    def send_at_once(self) -> bool:
-        """Send the messages without a task, which saves two turns of the loop. False: a task has to
-        call `send`, for the messages that still wait or for the rest of their frame."""
-        first, *others = commands.frames_of(self.waiting)
-        try:
-            if others or not self.connection.send_nowait(first):
-                return False
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
-            return False  # `send` meets the same error, and ends the stream
-        self.waiting = []
-        return not self.connection.has_unsent
-
-    async def send(self, *, within_s: float, unread: str) -> None:
-        """Send the messages. Errors: as `PeerConnection.send`; RemoteError(`unread`) if the other
-        side does not read a frame in time."""
-        connection, frames, self.waiting = self.connection, commands.frames_of(self.waiting), []
-        while frames or connection.has_unsent:
-            with self.clock.move_on_after(within_s) as sending:
-                await (connection.send(frames.pop(0)) if frames else connection.flush())
-            if sending.cancelled_caught:
-                raise RemoteError("forward", unread)
-
-
-# --- on any node: towards the leader --------------------------------------------------------------
-
-
-class _Call(msgspec.Struct, eq=False):
-    """A request that waits for its reply."""
-
-    answered: Callable[[commands.ForwardMessage | None], None]
-    """Called once with the reply, or with None if there will be none."""
-    deadline: float
-    ends_with_leader: bool
-    """Stop waiting as soon as another node leads."""
-
-
-class _Channel:
-    """One open stream to a voter, with the calls that wait on it."""
-
-    def __init__(self, connection: PeerConnection, clock: Clock) -> None:
-        self._connection = connection
-        self._clock = clock
-        self._calls: dict[int, _Call] = {}
-        self._number = 0
-        self._unanswered_since: float | None = None
-        self._outbox = _Outbox(connection, clock)
-        self._wake = trio.Event()
-        self.is_open = True
-
-    @property
-    def is_silent(self) -> bool:
-        """Whether a request has waited for `SILENCE_S` without any reply on this stream."""
-        since = self._unanswered_since
-        return since is not None and self._clock.now() >= since + SILENCE_S
-
-    @property
-    def is_waited_for(self) -> bool:
-        """Whether there is a call without a reply."""
-        return bool(self._calls)
-
-    def retire(self) -> None:
-        """Accept no more calls. The waiting ones may still get their replies; the stream closes
-        after the last one."""
-        self.is_open = False
-        self._wake.set()
-
-    async def run(self) -> None:
-        """Send calls and match replies to them, until the stream ends, or until a retired one has
-        no calls left. Calls that still wait then end without a reply."""
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._write, nursery.cancel_scope)
-                await self._read()
-                nursery.cancel_scope.cancel()
-        except* (RemoteError, trio.BrokenResourceError, trio.ClosedResourceError):
-            pass  # the waiting calls end below
-        finally:
-            self.is_open = False
-            calls, self._calls = self._calls, {}
-            for call in calls.values():
-                call.answered(None)
-            with trio.CancelScope(shield=True):
-                await self._connection.aclose()
-
-    async def _read(self) -> None:
-        while data := await self._connection.receive():
-            for reply in commands.decode_forward(data):
-                self._unanswered_since = None
-                call = self._calls.pop(reply.number, None)
-                if call is not None:
-                    call.answered(reply)
-            if not self.is_open:
-                self._wake.set()
-
-    async def _write(self, scope: trio.CancelScope) -> None:
-        """Send the calls. Errors: as `PeerConnection.send`; RemoteError if the other side does not
-        read."""
-        while self.is_open or self._calls:
-            await self._outbox.send(within_s=SILENCE_S, unread="requests are not read")
-            has_more = self._outbox.waiting or self._connection.has_unsent
-            if not has_more and (self.is_open or self._calls):
-                self._wake = trio.Event()
-                await self._wake.wait()
-                await self._clock.sleep(0)  # requests of the same turn join the frame
-        scope.cancel()
-
-    def call(self, make: Callable[[int], bytes], call: _Call) -> None:
-        """Add the request `make(number)`. Call `send` after the last one."""
-        self._number += 1
-        self._calls[self._number] = call
-        if self._unanswered_since is None:
-            self._unanswered_since = self._clock.now()
-        self._outbox.waiting.append(make(self._number))
-
-    def send(self) -> None:
-        """Send the added requests: at once, unless earlier ones wait for their replies. Under such
-        a load, more will come in this turn."""
-        waiting = len(self._outbox.waiting)
-        if waiting and not (waiting == len(self._calls) and self._outbox.send_at_once()):
-            self._wake.set()
-
-    def end_overdue(self, now: float, *, is_outdated: bool) -> float:
-        """End the calls whose deadline has passed and, if another node leads (`is_outdated`), those
-        that only a leader can answer. Returns the earliest deadline of the others."""
-        earliest = math.inf
-        over = []
-        for number, call in self._calls.items():
-            if call.deadline <= now or (is_outdated and call.ends_with_leader):
-                over.append(number)
-            else:
-                earliest = min(earliest, call.deadline)
-        for number in over:
-            self._calls.pop(number).answered(None)
-        if over and not self.is_open:
-            self._wake.set()
-        return earliest
 
 
 class Forwarder:
@@ -241,8 +64,8 @@ class Forwarder:
         self._me, self._clock = ports.me, ports.world.clock
         self._leader = leader
         self._learned = learned
-        self._channels: dict[NodeId, _Channel] = {}
-        self._retired: list[tuple[NodeId, _Channel]] = []
+        self._channels: dict[NodeId, ForwardChannel] = {}
+        self._retired: list[tuple[NodeId, ForwardChannel]] = []
         """Silent streams on which calls still wait."""
         self._dialling = trio.Lock()
         self._hint: NodeId | None = None
@@ -290,7 +113,7 @@ class Forwarder:
         if target is None:
             return None
         command, data = commands.checked_command(command)
-        channel: _Channel | None = None
+        channel: ForwardChannel | None = None
         self._reserve(len(data))
         try:
             with self._clock.move_on_at(deadline):
@@ -304,7 +127,10 @@ class Forwarder:
         return await attempt(functools.partial(self._send, channel), command, deadline=deadline)
 
     def _send(
-        self, channel: _Channel, changes: Sequence[PendingChange], on_attempt_done: OnAttemptDone
+        self,
+        channel: ForwardChannel,
+        changes: Sequence[PendingChange],
+        on_attempt_done: OnAttemptDone,
     ) -> None:
         for change in changes:
             try:
@@ -317,7 +143,7 @@ class Forwarder:
                 self._call(channel, change)
         channel.send()
 
-    def _call(self, channel: _Channel, change: PendingChange) -> None:
+    def _call(self, channel: ForwardChannel, change: PendingChange) -> None:
         def answered(reply: commands.ForwardMessage | None) -> None:
             self._release(len(change.encoded))
             on_done, change.on_attempt_done = change.on_attempt_done, None
@@ -326,7 +152,7 @@ class Forwarder:
 
         self.forwarded += 1
         within_s = change.deadline - self._clock.now()
-        call = _Call(answered, change.deadline, ends_with_leader=True)
+        call = ForwardCall(answered, change.deadline, ends_with_leader=True)
         channel.call(lambda number: commands.encode_forward(number, within_s, change.encoded), call)
         self._alarm.at(min(change.deadline, self._clock.now() + CHECK_LEADER_S))
 
@@ -416,7 +242,7 @@ class Forwarder:
             channel = await self._channel(voter)
             if channel is None:
                 return None
-            channel.call(make, _Call(answered, deadline, ends_with_leader))
+            channel.call(make, ForwardCall(answered, deadline, ends_with_leader))
             channel.send()
             self._alarm.at(min(deadline, self._clock.now() + CHECK_LEADER_S))
             await done.wait()
@@ -458,7 +284,7 @@ class Forwarder:
         others.sort(key=lambda voter: voter == self._unreached)
         return others[0] if others else self._unreached
 
-    async def _channel(self, target: NodeId) -> _Channel | None:
+    async def _channel(self, target: NodeId) -> ForwardChannel | None:
         """The stream to `target`, dialled if need be; None if it cannot be reached."""
         async with self._dialling:
             channel = self._channels.get(target)
@@ -479,156 +305,16 @@ class Forwarder:
             except (RemoteError, OSError, trio.BrokenResourceError):
                 return None  # the streams count refusals
             self._channels = {node: held for node, held in self._channels.items() if held.is_open}
-            channel = _Channel(connection, self._clock)
+            channel = ForwardChannel(connection, self._clock)
             if not self._start_reading(channel):
                 await connection.aclose()
                 return None
             self._channels[target] = channel
             return channel
 
-    def _start_reading(self, channel: _Channel) -> bool:
+    def _start_reading(self, channel: ForwardChannel) -> bool:
         """False if the forwarder ended while the stream was dialled."""
         if self._nursery is None:
             return False
         self._nursery.start_soon(channel.run)
         return True
-
-
-# --- on a voter: requests of other nodes ----------------------------------------------------------
-
-
-class ForwardServer(msgspec.Struct, eq=False):
-    """Answers the requests that other nodes forward to this voter."""
-
-    manager: ConsistencyManager
-    voter: Voter
-    clock: Clock
-
-    async def serve(self, connection: PeerConnection) -> None:
-        """Answer one stream until it ends. Errors: RemoteError for an invalid request."""
-        replies = _Replies(_Outbox(connection, self.clock))
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(replies.run)
-            nursery.start_soon(self._close_when_idle, replies, nursery.cancel_scope)
-            while data := await connection.receive():
-                changes = []
-                for message in commands.decode_forward(data):
-                    replies.taken += 1
-                    replies.expected += 1
-                    if isinstance(message, commands.AskConfiguration):
-                        replies.add(self._electorate(message.number))
-                    elif isinstance(message, commands.ChangeSeats):
-                        nursery.start_soon(self._answer_seats, replies, message)
-                    elif not isinstance(message, commands.Forward):
-                        raise RemoteError("forward", "a reply where a request was expected")
-                    elif commands.is_read(_checked(message).operation):
-                        nursery.start_soon(self._answer_read, replies, message)
-                    else:  # a change: those of one frame are proposed together
-                        changes.append(self._change(replies, message))
-                if changes:
-                    self.manager.propose_forwarded(changes)
-                await replies.wait_for_room()
-            nursery.cancel_scope.cancel()
-
-    def _electorate(self, number: int) -> commands.ConfigurationIs:
-        electorate, leader = self.voter.committed_configuration, self.manager.leader()
-        return commands.ConfigurationIs(number, electorate, leader or "")
-
-    async def _close_when_idle(self, replies: _Replies, scope: trio.CancelScope) -> None:
-        heard = -1
-        while replies.taken != heard or replies.expected:
-            heard = replies.taken
-            await self.clock.sleep(IDLE_S)
-        scope.cancel()
-
-    async def _answer_seats(self, replies: _Replies, message: commands.ChangeSeats) -> None:
-        try:
-            deadline = self._deadline(message.within_s)
-            await self.manager.change_seats_here(message.request, deadline=deadline)
-        except (Refused, UsageError, OutcomeUnknown) as error:
-            replies.add(self._reply(message.number, error))
-        else:
-            replies.add(commands.SeatsChanged(message.number))
-
-    def _change(self, replies: _Replies, message: commands.Forward) -> PendingChange:
-        def settle(_: PendingChange, outcome: ChangeOutcome) -> None:
-            assert not callable(outcome), "a forwarded request is not forwarded again"
-            replies.add(self._reply(message.number, outcome))
-
-        return PendingChange(message.command, self._deadline(message.within_s), settle)
-
-    def _deadline(self, within_s: float) -> float:
-        """When to give up a request. `within_s` may be any number. NaN counts as 0, because `max`
-        keeps its first argument unless the second one is greater."""
-        return self.clock.now() + min(max(0.0, within_s), WITHIN_S_MAX)
-
-    async def _answer_read(self, replies: _Replies, message: commands.Forward) -> None:
-        outcome: ResultOrError
-        try:
-            operation, deadline = message.command.operation, self._deadline(message.within_s)
-            outcome = await self.manager.read_forwarded(operation, deadline=deadline)
-        except (Refused, UsageError) as error:
-            outcome = error
-        replies.add(self._reply(message.number, outcome))
-
-    def _reply(self, number: int, outcome: ResultOrError) -> commands.ForwardMessage:
-        if isinstance(outcome, Refused):
-            if outcome.reason != "not-leader":
-                return commands.Declined(number, outcome.reason, str(outcome))
-            return commands.NotLeader(number, self.manager.leader() or "")
-        if isinstance(outcome, UsageError):
-            return commands.Declined(number, "usage", str(outcome))
-        if isinstance(outcome, Exception):
-            assert isinstance(outcome, OutcomeUnknown), outcome
-            return commands.NotConfirmed(number)
-        return commands.Committed(number, outcome)
-
-
-class _Replies(msgspec.Struct, eq=False):
-    """The replies that must still be sent on one stream."""
-
-    outbox: _Outbox
-    _filled: trio.Event = msgspec.field(default_factory=trio.Event)
-    _sent: trio.lowlevel.ParkingLot = msgspec.field(default_factory=trio.lowlevel.ParkingLot)
-    taken: int = 0
-    """Requests since the stream began."""
-    expected: int = 0
-    """Requests whose replies have not left yet."""
-
-    def add(self, reply: commands.ForwardMessage) -> None:
-        """Send a reply: at once if no other one can join it."""
-        self.outbox.waiting.append(encode(reply))
-        count = len(self.outbox.waiting)
-        if not (count == self.expected and self.outbox.send_at_once()):
-            self._filled.set()
-        if not self.outbox.waiting:  # the connection has taken them, if only into its buffer
-            self._have_left(count)
-
-    async def wait_for_room(self) -> None:
-        while self.expected >= SERVED_AT_ONCE_MAX:
-            await self._sent.park()
-
-    async def run(self) -> None:
-        """Send the replies that are added, until cancelled. Replies of one turn of the loop leave
-        together. Errors: RemoteError if the other side does not read; as `PeerConnection.send` if
-        it is gone."""
-        while True:
-            await self._filled.wait()
-            self._filled = trio.Event()
-            count = len(self.outbox.waiting)
-            await self.outbox.send(within_s=UNREAD_S, unread="replies are not read")
-            self._have_left(count)
-
-    def _have_left(self, count: int) -> None:
-        self.expected -= count
-        self._sent.unpark_all()
-
-
-def _checked(message: commands.Forward) -> commands.Command:
-    """The command of a request. Errors: RemoteError if our own forwarder never sends such a
-    request."""
-    try:
-        commands.check_operation(message.command.operation)
-    except UsageError as error:
-        raise RemoteError("forward", str(error)) from error
-    return message.command

@@ -1,6 +1,6 @@
 """A voter's shell: connects the Raft core to the disk, the network and the clients.
 
-A put comes from `requests` on this node, or from `forwarding` on another one, and goes to
+A put comes from `requests` on this node, or from `forward_server` for another one, and goes to
 `proposals`.
 
 `raft.core` decides, and never waits. `Voter` does everything that waits:

@@ -218,9 +218,9 @@ class SaveState(msgspec.Struct, frozen=True, array_like=True, tag=8):
     """Save an agent's state, if its key still has the revision `expected`. `value`: b"" deletes the
     state of an agent with a key. `is_apart`: `value` is an encoded `Apart`, which has a key of its
     own. An earlier release writes nothing then, because the agent's key has another revision.
-    `entries`: those that have changed; b"" deletes one. `wall`: the time by which the state's timers
-    are set; 0 from an earlier release. The next holder compares it with its own clock. The daemon's
-    time would mislead that holder if somebody sets the clock while the save is on its way."""
+    `entries`: those that have changed; b"" deletes one. `wall`: the time of the clock by which the
+    timers are set; 0 from an earlier release. The next holder compares it with its own clock. The
+    daemon's time would mislead it if somebody sets the clock while the save is on its way."""
 
     agent: AgentName
     epoch: UInt

@@ -15,17 +15,15 @@ import trio.testing
 
 from muster.ground.net.frames import FrameStream
 from muster.ground.world import TrioClock
-from muster.store.forwarding import (
+from muster.store.forward_server import (
     IDLE_S,
     SERVED_AT_ONCE_MAX,
-    SILENCE_S,
     UNREAD_S,
     WITHIN_S_MAX,
-    Forwarder,
     ForwardServer,
-    _Call,
-    _Channel,
 )
+from muster.store.forward_stream import SILENCE_S, ForwardCall, ForwardChannel
+from muster.store.forwarding import Forwarder
 from muster.store.proposals import PendingChange, ResultOrError
 from muster_protocol.errors import OutcomeUnknown, Refused, RemoteError, UsageError
 from muster_protocol.ground.wire.framing import encode
@@ -89,7 +87,7 @@ class Busy:
 class StuckConnection(Busy):
     def __init__(self) -> None:
         self.stream = StuckStream()
-        self._frames = FrameStream(self.stream, bytes_max=1000)  # type: ignore[arg-type]
+        self._frames = FrameStream(self.stream, bytes_max=1000)
 
     @property
     def is_cut(self) -> bool:
@@ -109,9 +107,9 @@ async def test_a_channel_whose_frames_are_not_read_ends_and_tells_all(
     autojump_clock: object,
 ) -> None:
     connection = StuckConnection()
-    channel = _Channel(connection, TrioClock())  # type: ignore[arg-type]
+    channel = ForwardChannel(connection, TrioClock())
     told: list[ForwardMessage | None] = []
-    ask = _Call(told.append, math.inf, ends_with_leader=False)
+    ask = ForwardCall(told.append, math.inf, ends_with_leader=False)
     channel.call(lambda number: encode(AskConfiguration(number)), ask)
     started = trio.current_time()
     await channel.run()
@@ -121,11 +119,11 @@ async def test_a_channel_whose_frames_are_not_read_ends_and_tells_all(
 
 async def test_who_gives_up_leaves_the_channel_as_it_is(autojump_clock: object) -> None:
     connection = StuckConnection()
-    channel = _Channel(connection, TrioClock())  # type: ignore[arg-type]
+    channel = ForwardChannel(connection, TrioClock())
     told: list[ForwardMessage | None] = []
     now = trio.current_time()
     for deadline in (now + 0.1, math.inf):
-        ask = _Call(told.append, deadline, ends_with_leader=False)
+        ask = ForwardCall(told.append, deadline, ends_with_leader=False)
         channel.call(lambda number: encode(AskConfiguration(number)), ask)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(channel.run)
@@ -215,7 +213,7 @@ class SilentLines:
     async def dial(self, *_: object) -> Line:
         line = Line(lambda number: Committed(number, RESULT))
         if not self.dialled:
-            line.send = self._swallow  # type: ignore[method-assign]
+            line.send = self._swallow
         self.dialled.append(line)
         return line
 
@@ -293,7 +291,7 @@ async def test_changes_of_one_turn_leave_in_one_frame_and_each_is_told(
         sent += 1
         await Line.send(line, data)
 
-    line.send = send  # type: ignore[method-assign]
+    line.send = send
     told: list[ResultOrError | None] = []
 
     def settle(change: PendingChange, outcome: object) -> None:
@@ -388,7 +386,7 @@ async def serve(
     )
     voter: Any = SimpleNamespace(committed_configuration=Configuration(()))
     server = ForwardServer(manager, voter, TrioClock())
-    await server.serve(connection)  # type: ignore[arg-type]  # as much of one as is used
+    await server.serve(connection)
     return deadlines
 
 
@@ -470,17 +468,17 @@ async def test_a_request_leaves_at_once_unless_others_are_under_way(
 ) -> None:
     connection = Quick()
     connection.keeps_a_rest = keeps_a_rest
-    channel = _Channel(connection, TrioClock())  # type: ignore[arg-type]
+    channel = ForwardChannel(connection, TrioClock())
     nursery.start_soon(channel.run)
     for _ in range(2):
         await trio.sleep(0.1)
         assert not connection.has_unsent
-        ask = _Call(lambda _: None, math.inf, ends_with_leader=False)
+        ask = ForwardCall(lambda _: None, math.inf, ends_with_leader=False)
         channel.call(lambda number: encode(AskConfiguration(number)), ask)
         channel.send()
         assert heard(connection.sent) == [AskConfiguration(1)]
     later = Requests()
-    connection.send = later.send  # type: ignore[method-assign]
+    connection.send = later.send
     await trio.sleep(0.1)
     assert heard(later.sent) == [AskConfiguration(2)]
 

@@ -1,0 +1,180 @@
+"""Answers the requests that other nodes forward to this voter.
+
+A put comes from `forwarding` on another node. It goes to `voter` if this node leads. Otherwise, the
+reply says who leads.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import trio
+
+from muster.store.forward_stream import Outbox
+from muster.store.proposals import (
+    ChangeOutcome,
+    PendingChange,
+    ResultOrError,
+)
+from muster_protocol.errors import OutcomeUnknown, Refused, RemoteError, UsageError
+from muster_protocol.ground.wire.framing import encode
+from muster_protocol.store import commands
+
+if TYPE_CHECKING:
+    from muster.ground.net.peers import PeerConnection
+    from muster.ground.world import Clock
+    from muster.store.agent import ConsistencyManager
+    from muster.store.voter import Voter
+
+SERVED_AT_ONCE_MAX: Final = 256
+"""The most requests of one stream that this voter handles at a time, until their replies have left.
+It reads no further ones meanwhile."""
+
+UNREAD_S: Final = 10.0
+"""How long a reply may stay unread before the stream is closed."""
+
+WITHIN_S_MAX: Final = 300.0
+"""The most time that a forwarded request may wait, even if its sender asks for more."""
+
+IDLE_S: Final = 600.0
+"""A stream without requests for this time is closed; a node that still needs it dials again. A host
+that lost its power never closes its streams, and each of its starts would leave another one
+behind."""
+
+
+class ForwardServer(msgspec.Struct, eq=False):
+    """Answers the requests that other nodes forward to this voter."""
+
+    manager: ConsistencyManager
+    voter: Voter
+    clock: Clock
+
+    async def serve(self, connection: PeerConnection) -> None:
+        """Answer one stream until it ends. Errors: RemoteError for an invalid request."""
+        replies = _Replies(Outbox(connection, self.clock))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(replies.run)
+            nursery.start_soon(self._close_when_idle, replies, nursery.cancel_scope)
+            while data := await connection.receive():
+                changes = []
+                for message in commands.decode_forward(data):
+                    replies.taken += 1
+                    replies.expected += 1
+                    if isinstance(message, commands.AskConfiguration):
+                        replies.add(self._electorate(message.number))
+                    elif isinstance(message, commands.ChangeSeats):
+                        nursery.start_soon(self._answer_seats, replies, message)
+                    elif not isinstance(message, commands.Forward):
+                        raise RemoteError("forward", "a reply where a request was expected")
+                    elif commands.is_read(_checked(message).operation):
+                        nursery.start_soon(self._answer_read, replies, message)
+                    else:  # a change: those of one frame are proposed together
+                        changes.append(self._change(replies, message))
+                if changes:
+                    self.manager.propose_forwarded(changes)
+                await replies.wait_for_room()
+            nursery.cancel_scope.cancel()
+
+    def _electorate(self, number: int) -> commands.ConfigurationIs:
+        electorate, leader = self.voter.committed_configuration, self.manager.leader()
+        return commands.ConfigurationIs(number, electorate, leader or "")
+
+    async def _close_when_idle(self, replies: _Replies, scope: trio.CancelScope) -> None:
+        heard = -1
+        while replies.taken != heard or replies.expected:
+            heard = replies.taken
+            await self.clock.sleep(IDLE_S)
+        scope.cancel()
+
+    async def _answer_seats(self, replies: _Replies, message: commands.ChangeSeats) -> None:
+        try:
+            deadline = self._deadline(message.within_s)
+            await self.manager.change_seats_here(message.request, deadline=deadline)
+        except (Refused, UsageError, OutcomeUnknown) as error:
+            replies.add(self._reply(message.number, error))
+        else:
+            replies.add(commands.SeatsChanged(message.number))
+
+    def _change(self, replies: _Replies, message: commands.Forward) -> PendingChange:
+        def settle(_: PendingChange, outcome: ChangeOutcome) -> None:
+            assert not callable(outcome), "a forwarded request is not forwarded again"
+            replies.add(self._reply(message.number, outcome))
+
+        return PendingChange(message.command, self._deadline(message.within_s), settle)
+
+    def _deadline(self, within_s: float) -> float:
+        """When to give up a request. `within_s` may be any number. NaN counts as 0, because `max`
+        keeps its first argument unless the second one is greater."""
+        return self.clock.now() + min(max(0.0, within_s), WITHIN_S_MAX)
+
+    async def _answer_read(self, replies: _Replies, message: commands.Forward) -> None:
+        outcome: ResultOrError
+        try:
+            operation, deadline = message.command.operation, self._deadline(message.within_s)
+            outcome = await self.manager.read_forwarded(operation, deadline=deadline)
+        except (Refused, UsageError) as error:
+            outcome = error
+        replies.add(self._reply(message.number, outcome))
+
+    def _reply(self, number: int, outcome: ResultOrError) -> commands.ForwardMessage:
+        if isinstance(outcome, Refused):
+            if outcome.reason != "not-leader":
+                return commands.Declined(number, outcome.reason, str(outcome))
+            return commands.NotLeader(number, self.manager.leader() or "")
+        if isinstance(outcome, UsageError):
+            return commands.Declined(number, "usage", str(outcome))
+        if isinstance(outcome, Exception):
+            assert isinstance(outcome, OutcomeUnknown), outcome
+            return commands.NotConfirmed(number)
+        return commands.Committed(number, outcome)
+
+
+class _Replies(msgspec.Struct, eq=False):
+    """The replies that must still be sent on one stream."""
+
+    outbox: Outbox
+    _filled: trio.Event = msgspec.field(default_factory=trio.Event)
+    _sent: trio.lowlevel.ParkingLot = msgspec.field(default_factory=trio.lowlevel.ParkingLot)
+    taken: int = 0
+    """Requests since the stream began."""
+    expected: int = 0
+    """Requests whose replies have not left yet."""
+
+    def add(self, reply: commands.ForwardMessage) -> None:
+        """Send a reply: at once if no other one can join it."""
+        self.outbox.waiting.append(encode(reply))
+        count = len(self.outbox.waiting)
+        if not (count == self.expected and self.outbox.send_at_once()):
+            self._filled.set()
+        if not self.outbox.waiting:  # the connection has taken them, if only into its buffer
+            self._have_left(count)
+
+    async def wait_for_room(self) -> None:
+        while self.expected >= SERVED_AT_ONCE_MAX:
+            await self._sent.park()
+
+    async def run(self) -> None:
+        """Send the replies that are added, until cancelled. Replies of one turn of the loop leave
+        together. Errors: RemoteError if the other side does not read; as `PeerConnection.send` if
+        it is gone."""
+        while True:
+            await self._filled.wait()
+            self._filled = trio.Event()
+            count = len(self.outbox.waiting)
+            await self.outbox.send(within_s=UNREAD_S, unread="replies are not read")
+            self._have_left(count)
+
+    def _have_left(self, count: int) -> None:
+        self.expected -= count
+        self._sent.unpark_all()
+
+
+def _checked(message: commands.Forward) -> commands.Command:
+    """The command of a request. Errors: RemoteError if our own forwarder never sends such a
+    request."""
+    try:
+        commands.check_operation(message.command.operation)
+    except UsageError as error:
+        raise RemoteError("forward", str(error)) from error
+    return message.command
