@@ -218,15 +218,17 @@ class Action:
     """The type of the answer of a method."""
     asyncio: bool = False
     """It runs with asyncio (`asyncio_actions`), not with trio."""
+    is_effectful: bool = field(init=False, repr=False, compare=False)
+    """Its function is `async`."""
+
+    def __post_init__(self) -> None:
+        is_async = inspect.iscoroutinefunction(inspect.unwrap(self.function))
+        object.__setattr__(self, "is_effectful", is_async)  # each call asks, so look only once
 
     @property
     def expected(self) -> tuple[type[Exception], ...]:
         """Errors that the action may raise without a bug. A nursery raises them as a group."""
         return (*self.errors, *self.retry_on, ExceptionGroup)
-
-    @property
-    def is_effectful(self) -> bool:
-        return inspect.iscoroutinefunction(inspect.unwrap(self.function))
 
     def __call__(self, state: Any, params: Any, context: ActionContext) -> Any:
         return self.function(state, params, context)
