@@ -137,3 +137,9 @@ async def test_without_its_library_the_thread_syncs_in_python_and_says_why(
     assert why in syncer.way
     await done(syncer, append(b"all the same"))
     assert (tmp_path / "log").read_bytes() == b"all the same"
+
+
+@NEEDS_COMPILER
+def test_a_value_of_the_variable_that_means_nothing_is_named(monkeypatch):
+    monkeypatch.setenv(syncing.VARIABLE, "Python")
+    assert SyncThread("test").way == "in C: MUSTER_SYNC is neither 'python' nor 'c'"

@@ -64,7 +64,8 @@ class _Job(ctypes.Structure):
 
 def _load() -> tuple[Any, str]:
     """The function in C, or None, and `Syncer.way`."""
-    if os.environ.get(VARIABLE) == "python":
+    wanted = os.environ.get(VARIABLE) or "c"
+    if wanted == "python":
         return None, f"in Python, as {VARIABLE} says"
     if not LIBRARY.exists():
         return None, "in Python, which is slower: the library in C was not built"
@@ -73,7 +74,7 @@ def _load() -> tuple[Any, str]:
     except (OSError, AttributeError) as error:
         return None, f"in Python, which is slower: {error}"
     serve.restype = ctypes.c_char_p
-    return serve, "in C"
+    return serve, "in C" if wanted == "c" else f"in C: {VARIABLE} is neither 'python' nor 'c'"
 
 
 class SyncThread:
