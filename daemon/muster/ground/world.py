@@ -209,6 +209,7 @@ class ThreadOffload:
     def __init__(self) -> None:
         self._limiter = trio.CapacityLimiter(self.THREADS_MAX)
         self._syncs: SyncThread | None = None
+        """It gets only work in Python. The journal has a thread of its own (`World.syncer`)."""
         self._lock = trio.Lock()
 
     async def run(self, work: Callable[[], T], *, kind: str) -> T:

@@ -74,7 +74,7 @@ class Beat(msgspec.Struct, frozen=True):
     turns: int
     """The number of turns in this life."""
 
-    life: int = 0
+    life: object = 0
     """Changes with each restart of the loop."""
 
     within_s: float = LOOP_S
@@ -90,7 +90,7 @@ class StalledLoop(msgspec.Struct, frozen=True):
 
 
 class _Loop(msgspec.Struct, frozen=True):
-    mark: tuple[int, int]
+    mark: tuple[object, int]
     still_s: float
 
 
@@ -225,14 +225,14 @@ def beats_of(node: Node, control: ControlStatistics) -> Iterator[Beat]:
     if consistency is not None and (voter := consistency.voter) is not None:
         # A learner has no timers, and neither has a suspended voter.
         loop, is_timed = voter.loop(), voter.deadline is not None
-        yield Beat("raft", loop.turns, id(voter), has_work=is_timed or loop.has_work)
+        yield Beat("raft", loop.turns, voter, has_work=is_timed or loop.has_work)
     yield Beat("control", control.rounds)
 
 
 def _agent_beat(host: AgentHost, within_s: float) -> Beat:
     loop = host.loop()
     name = "gossip" if host.name == "failure" else host.name
-    return Beat(name, loop.turns, id(host), within_s, host.name in PERIODIC or loop.has_work)
+    return Beat(name, loop.turns, host, within_s, host.name in PERIODIC or loop.has_work)
 
 
 def status_line(status: StatusResult, still: tuple[StalledLoop, ...] = ()) -> str:

@@ -75,8 +75,17 @@ class PeriodicSensor(Sensor):
     pass during a reading are skipped. A reading of None is not reported.
     """
 
-    def __init__(self, name: str, period_s: float, read: Read, surroundings: Surroundings) -> None:
-        """`read` takes nothing and returns the reading, or an awaitable of it."""
+    def __init__(
+        self,
+        name: str,
+        period_s: float,
+        read: Read,
+        surroundings: Surroundings,
+        *,
+        at_looks: bool = False,
+    ) -> None:
+        """`read` takes nothing and returns the reading, or an awaitable of it. `at_looks`: see the
+        function of this name."""
         assert period_s > 0
         self.name = name
         self._period_s = period_s
@@ -85,6 +94,8 @@ class PeriodicSensor(Sensor):
         # The first instant is random, so that agents that start together do not read together.
         rng = surroundings.entropy.stream(f"{surroundings.agent}/{name}")
         self._due = self._clock.now() + period_s * rng.random()
+        if at_looks:
+            self._due = next_look(self._due, 1.0)  # the node wakes once in each second
 
     async def next(self) -> Any:
         """The next reading."""
@@ -107,10 +118,4 @@ def every(period_s: float, name: str, read: Read) -> SensorMaker:
 def at_looks(period_s: float, name: str, read: Read) -> SensorMaker:
     """As `every`, for the daemon's own sensors: they read when the node wakes for its looks anyway
     (`ground.looks`). Users may have thousands of agents, which should not read together."""
-
-    def make(surroundings: Surroundings) -> Sensor:
-        sensor = PeriodicSensor(name, period_s, read, surroundings)
-        sensor._due = next_look(sensor._due, 1.0)  # noqa: SLF001 (of this module)
-        return sensor
-
-    return make
+    return lambda surroundings: PeriodicSensor(name, period_s, read, surroundings, at_looks=True)

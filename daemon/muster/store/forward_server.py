@@ -145,7 +145,8 @@ class _Replies(msgspec.Struct, eq=False):
         """Send a reply: at once if no other one can join it."""
         self.outbox.waiting.append(encode(reply))
         count = len(self.outbox.waiting)
-        if not (count == self.expected and self.outbox.send_at_once()):
+        is_sent = count == self.expected and self.outbox.send_at_once()
+        if not is_sent:
             self._filled.set()
         if not self.outbox.waiting:  # the connection has taken them, if only into its buffer
             self._have_left(count)

@@ -148,9 +148,12 @@ class ForwardChannel:
     def send(self) -> None:
         """Send the added requests: at once, unless earlier ones wait for their replies. Under such
         a load, more will come in this turn."""
-        waiting = len(self._outbox.waiting)
-        if waiting and not (waiting == len(self._calls) and self._outbox.send_at_once()):
-            self._wake.set()
+        if not self._outbox.waiting:
+            return
+        are_alone = len(self._outbox.waiting) == len(self._calls)
+        if are_alone and self._outbox.send_at_once():
+            return
+        self._wake.set()
 
     def end_overdue(self, now: float, *, is_outdated: bool) -> float:
         """End the calls whose deadline has passed and, if another node leads (`is_outdated`), those

@@ -237,7 +237,8 @@ class Voter:
     def _apply(self, data: bytes, index: int) -> None:
         # A follower hears of a commit with the next entry. The disk takes that one meanwhile.
         # This may happen within a call of the engine: the journal buffers only whole records, and
-        # nothing that the core sees changes before the sync has ended.
+        # nothing that the core sees changes before the sync has ended. After a disk's error,
+        # `begin` does nothing, so it does not raise here.
         self.commits.begin()
         self.replica.apply(data, index)
 

@@ -38,6 +38,7 @@ class GroupCommit:
         self._room = room
         self._on_durable = on_durable
         self._may_begin = False
+        """`run` runs, and the thread has no work. After a final error, it stays False."""
         self._ended_at = 0.0
         self._needs_mark = trio.Event()
         self.seconds = Histogram()

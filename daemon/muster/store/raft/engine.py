@@ -61,10 +61,6 @@ class PeerNode(Node):  # type: ignore[misc]  # the library has no types
         return isinstance(other, PeerNode) and self.id == other.id
 
 
-_peer: Final = functools.lru_cache(maxsize=256)(PeerNode)
-"""The same object for the same id, which the engine's tables find without a call of `__eq__`."""
-
-
 class _EngineTransport(Transport):  # type: ignore[misc]  # the library has no types
     """Hands every message to `on_send`; guard and streams do the rest."""
 
@@ -104,8 +100,10 @@ class Engine(pysyncobj.SyncObj):  # type: ignore[misc]  # the library has no typ
     ) -> None:
         """The engine takes its electorate from `journal`."""
         self._me = me
+        self._peer = functools.lru_cache(maxsize=256)(PeerNode)
+        """The same object for the same id: the engine's tables find it without `__eq__`."""
         self._voters, self._learners = _seats(journal.configuration, me)
-        peers = [_peer(node) for node in self._voters]
+        peers = [self._peer(node) for node in self._voters]
         self._peer_transport = _EngineTransport(on_send)
         self._on_apply = on_apply
         rebound.register_journal(me, journal)
@@ -160,15 +158,15 @@ class Engine(pysyncobj.SyncObj):  # type: ignore[misc]  # the library has no typ
     def receive(self, peer: NodeId | None, message: Mapping[str, Any]) -> None:
         """Take a message that the guard has let through. `peer` None: the guard has made it
         itself."""
-        node = None if peer is None else _peer(peer)
+        node = None if peer is None else self._peer(peer)
         # The library's own transports call these private methods, and there are no public ones.
         self._peer_transport._onMessageReceived(node, message)  # noqa: SLF001 (see above)
 
     def open_gate(self, peer: NodeId) -> None:
-        self._peer_transport._onNodeConnected(_peer(peer))  # noqa: SLF001 (see `receive`)
+        self._peer_transport._onNodeConnected(self._peer(peer))  # noqa: SLF001 (see `receive`)
 
     def shut_gate(self, peer: NodeId) -> None:
-        self._peer_transport._onNodeDisconnected(_peer(peer))  # noqa: SLF001 (see `receive`)
+        self._peer_transport._onNodeDisconnected(self._peer(peer))  # noqa: SLF001 (see `receive`)
 
     def reconfigure(self, configuration: Configuration) -> None:
         """Make this the electorate. The gates to new nodes stay shut at first.
@@ -181,14 +179,14 @@ class Engine(pysyncobj.SyncObj):  # type: ignore[misc]  # the library has no typ
         voters, learners = _seats(configuration, self._me)
         for node, generation in self._learners.items():
             if learners.get(node) != generation:
-                self._peer_transport._onReadonlyNodeDisconnected(_peer(node))  # noqa: SLF001 (see `receive`)
+                self._peer_transport._onReadonlyNodeDisconnected(self._peer(node))  # noqa: SLF001 (see `receive`)
         for node, generation in self._voters.items():
             if voters.get(node) != generation:
                 self.shut_gate(node)
-                self._SyncObj__doChangeCluster(["rem", node, _peer(node)])
+                self._SyncObj__doChangeCluster(["rem", node, self._peer(node)])
         for node, generation in voters.items():
             if self._voters.get(node) != generation:
-                self._SyncObj__doChangeCluster(["add", node, _peer(node)])
+                self._SyncObj__doChangeCluster(["add", node, self._peer(node)])
         for node, generation in learners.items():
             if self._learners.get(node) != generation:
                 self._attach(node)
@@ -198,16 +196,16 @@ class Engine(pysyncobj.SyncObj):  # type: ignore[misc]  # the library has no typ
         """Forget what this peer has acknowledged, as if it had just got its seat."""
         if peer in self._voters:
             self.shut_gate(peer)
-            self._SyncObj__doChangeCluster(["rem", peer, _peer(peer)])
-            self._SyncObj__doChangeCluster(["add", peer, _peer(peer)])
+            self._SyncObj__doChangeCluster(["rem", peer, self._peer(peer)])
+            self._SyncObj__doChangeCluster(["add", peer, self._peer(peer)])
         else:
-            self._peer_transport._onReadonlyNodeDisconnected(_peer(peer))  # noqa: SLF001 (see `receive`)
+            self._peer_transport._onReadonlyNodeDisconnected(self._peer(peer))  # noqa: SLF001 (see `receive`)
             self._attach(peer)
 
     def _attach(self, learner: NodeId) -> None:
         """Attach a learner with its gate shut. The library opens the gate by itself, and has only
         this one gate for all purposes."""
-        self._peer_transport._onReadonlyNodeConnected(_peer(learner))  # noqa: SLF001 (see `receive`)
+        self._peer_transport._onReadonlyNodeConnected(self._peer(learner))  # noqa: SLF001 (see `receive`)
         self.shut_gate(learner)
 
     def campaign(self) -> None:

@@ -24,7 +24,7 @@ from muster_protocol.types import NodeId
 
 TELL_S: Final = 0.02
 """A client that writes without a pause takes much less for a write, so it causes no empty appends,
-and seldom wakes the timer. Stale reads on a follower are older by at most this time."""
+and seldom wakes the timer. It adds this time to the age of stale reads on a follower."""
 
 
 class _Sent(msgspec.Struct, frozen=True):
