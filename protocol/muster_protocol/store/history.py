@@ -75,8 +75,8 @@ class History:
         self._bytes = 0
         self._changes: list[StoreChange] = []
         self._forgotten = 0
-        """How many of `_changes`, from the first on, count no more. A list is cut rarely, because
-        that moves all that follows."""
+        """How many of `_changes`, from the first on, count no more. They still take memory, but
+        a cut moves all that follows. So the list is cut when they are an eighth of it."""
 
     def add(self, revision: int, key: str, entry: KeyValue | None) -> None:
         """Note that the store has changed a key. Of muster's own keys, the history keeps only the
@@ -98,7 +98,7 @@ class History:
             self._bytes -= _size(change)
             at += 1
         self._forgotten = at
-        if 2 * at > count:
+        if 8 * at > count:
             del changes[:at]
             self._forgotten = 0
 

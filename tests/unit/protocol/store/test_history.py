@@ -62,3 +62,11 @@ def test_a_page_ends_where_a_revision_ends() -> None:
     assert (page.revision, len(page.changes)) == (3, 4)
     assert history.page(3) == Page(4, history.page(0, "c").changes)
     assert history.page(0, "none") == Page(4), "a watcher of quiet keys can resume from there, too"
+
+
+def test_forgotten_changes_take_little_memory() -> None:
+    history, most = History(0, bytes_max=700 * (CHANGE_BYTES + 1)), 0
+    for number in range(1, 3_000):
+        history.add(number, "a", None)
+        most = max(most, len(history._changes))
+    assert 700 <= most <= 800
