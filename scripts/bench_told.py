@@ -335,7 +335,7 @@ FAULTS: Final[dict[str, Fault]] = {
                       "--once", "--", "sh", "-c", "echo bad row; exit 1"),
     "loop": Fault("jobs", "an agent runs an endless loop", r"\bloop\b",
                   lambda s: s.call("loop", "PlanSpin"), lambda s: s.run("rm", "loop")),
-    "planned": Fault("jobs", "a planned action of an agent fails", r"\bplanned\b",
+    "planned": Fault("jobs", "a planned action of an agent fails", r"(?<!its )(?<!has )\bplanned\b",
                      lambda s: s.call("planned", "PlanSend"), lambda s: s.run("rm", "planned")),
     "address": Fault("jobs", "an address is on two hosts", r"\bshop\b|10\.77\.0\.100",
                      lambda s: s.share_address(), lambda s: s.run("rm", "shop")),

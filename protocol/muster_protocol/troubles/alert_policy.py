@@ -330,7 +330,7 @@ class AlertPolicy:
             key: word
             for key, record in self._records.items()
             if (word := self._word(record, name, now))
-        }
+        } or self._trial(name, way, now)
         if not words:
             way.due = None
             return []
@@ -349,6 +349,19 @@ class AlertPolicy:
             lasted_s = (record.over or now) - record.alarm.since
             news.append(News(word, record.alarm, lasted_s))
         return [Send(name, compose(self._label, news))]
+
+    def _trial(self, name: str, way: _Way, now: float) -> dict[str, Word]:
+        """The news for a way that has failed, if nothing else is left to say: that it works again.
+        Only a message can show that, so its alarm would otherwise last until the next one."""
+        if not way.failures or way.is_refused:
+            return {}
+        return {
+            key: "over"
+            for key, record in self._records.items()
+            if record.alarm.key == f"alerts:{name}"
+            and not record.over
+            and not silence_of(record.alarm, self._silences, wall=now)
+        }
 
     def _word(self, record: AlarmRecord, way: str, now: float) -> Word | None:
         """The news that the readers of this way lack about an alarm, if any."""
