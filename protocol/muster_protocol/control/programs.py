@@ -511,6 +511,12 @@ class DataRow(Result, frozen=True, kw_only=True):
     rules: DataRules
     hosts: list[HostDataRow]
     was_empty: bool = False
+    more_directories: list[str] = []
+
+    @property
+    def directories(self) -> list[str]:
+        """All directories of the volume: `directory`, then `more_directories`."""
+        return [self.directory, *self.more_directories]
 
 
 class DataResult(Result, frozen=True, kw_only=True):

@@ -212,6 +212,13 @@ class Task(Record, frozen=True, kw_only=True):
     stop in the other."""
     limit_s: Seconds = 0.0
     """A job that runs for longer is ended, and has failed. 0: it has no limit."""
+    more_data: tuple[str, ...] = ()
+    """Further directories of the volume. Each snapshot shows all of them at one moment."""
+
+    @property
+    def volume(self) -> tuple[str, ...]:
+        """All directories that move with the program: `data`, then `more_data`."""
+        return (self.data, *self.more_data) if self.data else ()
 
     @property
     def is_mount(self) -> bool:

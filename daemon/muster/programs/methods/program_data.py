@@ -50,6 +50,7 @@ def data_row(overview: Overview, name: str, names: Mapping[NodeId, str]) -> Data
         rules=program.data or DataRules(),
         hosts=sorted(hosts, key=lambda host: host.mark, reverse=True),
         was_empty=place.origin is not None and not (place.origin.base.term or place.origin.wall),
+        more_directories=list(program.task.more_data),
     )
 
 
