@@ -10,13 +10,21 @@ import posixpath
 import re
 import shlex
 from collections.abc import Mapping
+from itertools import combinations
 from typing import Final
 
 from msgspec.structs import replace
 
 from muster_protocol.errors import UsageError
 from muster_protocol.ground.addresses import parse_place
-from muster_protocol.programs.program_records import DataRules, Health, Program, Task, record_bytes
+from muster_protocol.programs.program_records import (
+    DIRECTORIES_MAX,
+    DataRules,
+    Health,
+    Program,
+    Task,
+    record_bytes,
+)
 from muster_protocol.programs.schedule import delay_of, next_run, why_no_step
 from muster_protocol.types import parse_interface
 
@@ -54,6 +62,8 @@ OF_THE_HOST: Final = re.compile(
 )
 """Directories that belong to the host, or to many programs."""
 
+CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
+
 SET_IN_ITS_FILE: Final = (
     "user",
     "directory",
@@ -87,6 +97,7 @@ def completed(program: Program, *, name: str, files: tuple[str, ...], size: int)
             once=task.once or bool(program.cron) or program.at_boot,
             may_overlap=task.may_overlap or (program.everywhere and task.agent is None),
             data=posixpath.normpath(task.data) if task.data else "",
+            more_data=tuple(map(posixpath.normpath, task.more_data)),
         ),
         data=program.data or (DataRules() if task.data else None),
         cron=NICKNAMES.get(program.cron, program.cron),
@@ -116,11 +127,13 @@ def with_choice(wanted: Program, before: Program | None, *, has_data: bool, wall
     """With the time at which the user has chosen a host's directory. A declaration does that for
     the first start only: somebody may repeat it when that host has old data. `has_data`: the
     program has run with its directory. Errors: UsageError if it would lose that."""
-    if before is not None and has_data and wanted.task.data != before.task.data:
-        why = (
-            f"its data are in {before.task.data}: keep that directory, or remove the program first"
+    kept = before.task.volume if before is not None and has_data else ()
+    if wanted.task.volume[: len(kept)] != kept:
+        which = "these directories, in this order," if kept[1:] else "that directory"
+        raise UsageError(
+            f"its data are in {', '.join(kept)}: keep {which} before any new one, or remove the "
+            "program first"
         )
-        raise UsageError(why)
     rules, former = wanted.data, before.data if before is not None else None
     if rules is not None and former is not None and (has_data or rules.use in ("", former.use)):
         rules = replace(rules, use=former.use, use_wall=former.use_wall)
@@ -140,9 +153,15 @@ def check_apart(name: str, programs: Mapping[str, Program], before: Program | No
         theirs, is_elsewhere = program.task, on and program.on and on.isdisjoint(program.on)
         if (same := new & _units(theirs)) and not is_elsewhere:
             raise UsageError(f"{min(same)} is already kept by {other}")
-        paths = mine.data, theirs.data
-        if all(paths) and posixpath.commonpath(paths) in paths:
-            raise UsageError(f"{other} has its data in {theirs.data}: name another directory")
+        for directory in theirs.volume:
+            if any(overlap(directory, each) for each in mine.volume):
+                raise UsageError(f"{other} has its data in {directory}: name another directory")
+
+
+def overlap(one: str, other: str) -> bool:
+    """Whether two directories are the same, or one is inside the other."""
+    first, second = (f"{posixpath.normpath(path).strip('/')}/" for path in (one, other))
+    return first.startswith(second) or second.startswith(first)
 
 
 def _units(task: Task) -> set[str]:
@@ -215,7 +234,7 @@ def changes(before: Program, after: Program) -> list[str]:
     pairs = ((before, after), (before.task, after.task))
     ours = ("task", "version", "is_wanted", "declared_wall", "asked_wall", "alike_since")
     found = [
-        name
+        "data" if name == "more_data" else name
         for old, new in pairs
         for name in old.__struct_fields__
         if name not in ours and getattr(old, name) != getattr(new, name)
@@ -257,6 +276,7 @@ def _why_never(program: Program, size: int) -> str:
             "only a single service without preferred hosts moves to one with less load",
         ),
         (program.data and not task.data, "these rules are about a directory: name that as `data`"),
+        (task.more_data and not task.data, "`more_data` follows a first directory: name `data`"),
         (task.data and (task.agent or task.where), "only a command or a unit has `data`"),
         (task.data and not is_single, "`data` is for a single copy, which ends without the quorum"),
         (
@@ -300,7 +320,7 @@ def _why_no_member(task: Task) -> str:
 def _why_no_task(task: Task) -> str:
     command, environment = task.command, task.environment
     texts = (*command, *task.where, task.user, *environment, *environment.values())
-    paths = (task.directory or "/", task.data or "/", *task.mounts)
+    paths = (task.directory or "/", *task.volume, *task.mounts)
     program = command[0] if command else ""
     is_relative = "/" in program and not program.startswith("/") and task.container is None
     return _first(
@@ -308,7 +328,7 @@ def _why_no_task(task: Task) -> str:
         (any(not name or "=" in name for name in environment), "a variable's name is wrong"),
         (command and not program.strip(), "the command is empty: give it a value"),
         (not all(path.startswith("/") for path in paths), "a path must begin with /"),
-        (task.data and OF_THE_HOST.fullmatch(task.data), f"{task.data} belongs to the whole host"),
+        (why_no_volume := _why_no_volume(task), why_no_volume),
         (
             is_relative and not task.directory,
             f"{program}: give the whole path, because any host may run it",
@@ -338,6 +358,24 @@ def _why_no_task(task: Task) -> str:
             "a health check is a URL such as http://127.0.0.1:8000/, HOST:PORT, or a command",
         ),
     ) or (_why_no_address(task.address) if task.address else "")
+
+
+def _why_no_volume(task: Task) -> str:
+    if len(task.volume) > DIRECTORIES_MAX:
+        return f"a program has at most {DIRECTORIES_MAX} directories as `data`"
+    for path in task.volume:
+        if CONTROL_CHARACTER.search(path):
+            return f"{path!r} has a control character: name another directory"
+        if OF_THE_HOST.fullmatch(path):
+            return f"{path} belongs to the whole host"
+        if task.container is not None and ":" in path:
+            return f"Podman cannot mount {path}: name a directory without a colon"
+    for outer, inner in combinations(sorted(task.volume, key=len), 2):
+        if outer == inner:
+            return f"{outer} is named twice as `data`"
+        if overlap(outer, inner):
+            return f"{inner} is inside {outer}, and moves with it: leave it out"
+    return ""
 
 
 def _first(*rules: tuple[object, str]) -> str:

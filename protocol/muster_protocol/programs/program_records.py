@@ -78,6 +78,9 @@ PROGRAMS_MAX: Final = 1_000
 
 REPLICAS_MAX: Final = 100
 
+DIRECTORIES_MAX: Final = 16
+"""Directories in one volume. Each snapshot walks all of them while the program is frozen."""
+
 NAME: Final = r"^[A-Za-z0-9][A-Za-z0-9._@-]{0,62}\Z"
 ProgramName = Annotated[str, msgspec.Meta(pattern=NAME)]
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
@@ -213,7 +216,8 @@ class Task(Record, frozen=True, kw_only=True):
     limit_s: Seconds = 0.0
     """A job that runs for longer is ended, and has failed. 0: it has no limit."""
     more_data: tuple[str, ...] = ()
-    """Further directories of the volume. Each snapshot shows all of them at one moment."""
+    """Further directories of the volume. Each snapshot shows all of them at one moment. The program
+    finds them in MUSTER_DATA_2, MUSTER_DATA_3 and so on."""
 
     @property
     def volume(self) -> tuple[str, ...]:
@@ -323,6 +327,11 @@ class Program(Record, frozen=True, kw_only=True):
         return self.task.agent is not None and (has_copies or self.keyed)
 
     @property
+    def has_more_data(self) -> bool:
+        """Its volume has several directories."""
+        return bool(self.task.more_data)
+
+    @property
     def needs_new_worker(self) -> bool:
         """The worker of release 0.3.0 would drop a part of its task, or mix the states of its
         agents."""
@@ -345,7 +354,7 @@ NEEDED: Final[Mapping[str, int]] = dict.fromkeys(
         "alike_since",
     ),
     3,
-)
+) | {"has_more_data": 5}
 """These wait for a cluster version: an older release would drop them."""
 
 

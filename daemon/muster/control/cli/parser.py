@@ -19,6 +19,9 @@ VALUE_OPTIONS = ("--socket", "--timeout")
 
 HELP_WIDTH = 96
 
+GIVEN: Final = "_given"
+"""The entry of a parser's result that has the options with one value which the user has given."""
+
 
 class Misused(UsageError):
     """The command line is wrong. `hint` suggests a correction, or names the help to read."""
@@ -53,12 +56,22 @@ class Parser(argparse.ArgumentParser):
         self._takes_command = False
         self.usual_verb = ""
         """The verb before a first word that is none: `muster data wiki` shows wiki."""
+        self.given: dict[str, Any] = {}
+        """The values of the options that take only one, so far. The verbs' parsers share it."""
 
     def add_command(self, **kwargs: Any) -> None:
         """Take a command, which follows `--`. argparse itself finds it only if no option stands
         between it and the words before."""
         self.add_argument("command", nargs="*", metavar="-- COMMAND", **kwargs)
         self._takes_command = True
+
+    def parse_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """As argparse has it. The options of an earlier result, `namespace`, count as given."""
+        self.given.clear()
+        self.given.update(getattr(namespace, GIVEN, {}))
+        found = super().parse_args(args, namespace)
+        setattr(found, GIVEN, dict(self.given))
+        return found
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         """As argparse has it, but a command's own words are never options."""
@@ -87,10 +100,15 @@ class Parser(argparse.ArgumentParser):
 
     def _get_values(self, action: argparse.Action, arg_strings: list[str]) -> Any:
         """As argparse has it, but no option is empty. An empty one usually comes from an unset
-        variable, and would change the meaning: `--on "$NODE"` would allow every host."""
+        variable, and would change the meaning: `--on "$NODE"` would allow every host. And an
+        option with one value gets no other one: argparse would drop the first without a word."""
         if action.option_strings and "" in arg_strings:
             raise argparse.ArgumentError(action, "it is empty: give it a value, or leave it out")
-        return super()._get_values(action, arg_strings)
+        value = super()._get_values(action, arg_strings)
+        takes_one = action.option_strings and type(action) is self._registry_get("action", "store")
+        if takes_one and self.given.setdefault(action.dest, value) != value:
+            raise argparse.ArgumentError(action, "it takes one value, and got two: keep one")
+        return value
 
     def format_help(self) -> str:
         """Summary, examples, and then what argparse makes."""
@@ -115,6 +133,11 @@ class Parser(argparse.ArgumentParser):
         choices = re.findall(r"'([^']*)'", choice[2])
         hint = f"{suggestion(choice[1], choices)} choices: {', '.join(choices)}".lstrip()
         raise Misused(f"{self.prog}: unknown value {choice[1]!r}", hint)
+
+
+def values_of(found: argparse.Namespace) -> dict[str, Any]:
+    """A parser's result, by the long names of the options without their leading dashes."""
+    return {name.replace("_", "-"): value for name, value in vars(found).items() if name != GIVEN}
 
 
 def suggestion(word: str, words: Iterable[str]) -> str:
@@ -143,6 +166,7 @@ class Verbs:
 
     def __init__(self, parser: Parser, *, required: bool = True) -> None:
         self._prog = parser.prog
+        self._given = parser.given
         self._actions = parser.add_subparsers(
             dest="verb", metavar="VERB", required=required, parser_class=Parser
         )
@@ -152,6 +176,7 @@ class Verbs:
         parser: Parser = self._actions.add_parser(
             name, help=summary, summary=summary, examples=examples, prog=f"{self._prog} {name}"
         )
+        parser.given = self._given
         add_global_options(parser)
         return parser
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from muster.control.cli.parser import Misused, Parser, count, pair, seconds, suggestion
+from muster.control.cli.parser import Misused, Parser, count, pair, seconds, suggestion, values_of
 from muster.user_agents.commands import packing
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.program_records import (
@@ -88,7 +88,7 @@ def _options(table: Mapping[str, Any], *, of_a_group: bool = False) -> argparse.
     parser = Parser(prog="muster run")
     add_options(parser)
     options = parser.parse_args([])
-    flags = {name.replace("_", "-"): value is False for name, value in vars(options).items()}
+    flags = {name: value is False for name, value in values_of(options).items()}
     for key, value in table.items():
         if key not in flags:
             meant = suggestion(key, flags)
@@ -190,7 +190,8 @@ def _add_what(parser: Parser) -> None:
          "with --address alone: put it on the host on which this succeeds"),
     ))  # fmt: skip
     _add(parser, "what it takes along (a copy is no backup)", (
-        ("--data", "DIR", str, None, "its directory, $MUSTER_DATA, with a copy on another host"),
+        ("--data", "DIR", str, [],
+         "a directory that moves with it; repeat it for more: $MUSTER_DATA, $MUSTER_DATA_2 ..."),
         ("--data-every", "T", seconds, None, "copy it so often (default: 30s)"),
         ("--data-copies", "N", count, None,
          "on so many hosts (default: 1); 0: it stays where it is"),
@@ -319,7 +320,8 @@ def _task(args: argparse.Namespace) -> Task:
         stop_within_s=args.stop_after or (UNIT_STOP_S if args.unit else STOP_S),
         once=args.once,
         may_overlap=args.when_alone == "keep",
-        data=args.data or "",
+        data=args.data[0] if args.data else "",
+        more_data=tuple(args.data[1:]),
         container=_container(args),
         **({"limit_s": args.time_limit} if args.time_limit else {}),
     )

@@ -102,7 +102,7 @@ def _rm(args: argparse.Namespace, context: Context) -> int:
             told += " out there, and reload muster-worker"
         if row := data.get(name):
             hosts = ", ".join(host.node for host in row.hosts)
-            told += f"; its data stay in {row.directory}{hosts and f' on {hosts}'}"
+            told += f"; its data stay in {', '.join(row.directories)}{hosts and f' on {hosts}'}"
         return told
 
     return end_each(context, "programs.remove", args.names, done)

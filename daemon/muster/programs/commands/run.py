@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from muster.control.cli import render
 from muster.control.cli.context import Command, Exit
-from muster.control.cli.parser import Misused
+from muster.control.cli.parser import Misused, values_of
 from muster.programs.commands import program_views as views
 from muster.programs.commands.declaring import add_options, declared, from_table
 from muster.user_agents.commands import packing
@@ -91,7 +91,7 @@ def _agent_name(args: argparse.Namespace) -> str:
 
 def _refuse_late_options(args: argparse.Namespace) -> None:
     """Errors: Misused if the command has an option of ours, unless `--` comes before it."""
-    ours = {f"--{name.replace('_', '-')}" for name in vars(args).keys() - {"command"}}
+    ours = {f"--{name}" for name in values_of(args) if name != "command"}
     words = [word.partition("=")[0] for word in args.command]
     late = next((word for word in words if word in ours or word == "--"), "--")
     if late != "--":

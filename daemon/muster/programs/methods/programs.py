@@ -274,6 +274,10 @@ class ProgramMethods(Methods):
         for field, version in NEEDED.items():
             if getattr(wanted, field):
                 await until_known(self._node, version)
+        have, needed = self._node.cluster_version(), NEEDED["has_more_data"]
+        if wanted.has_more_data and have < needed:  # a downgrade would leave directories behind
+            why = f"several directories need cluster version {needed}, but the cluster uses {have}"
+            raise Refused("unsupported", f"{why}: see muster upgrade")
 
     def _need_member(self, name: str) -> None:
         """Errors: Refused("not-found") if no member has this name. One that is down counts."""

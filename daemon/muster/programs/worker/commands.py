@@ -169,9 +169,8 @@ class Commands:
             **task.environment,
             "MUSTER_PROGRAM": name,
             "MUSTER_NODE": self.node,
+            **data_variables(task, below=self.data_below),
         }
-        if task.data:
-            environment["MUSTER_DATA"] = self.data_below + task.data
         return ProcessSpec(
             name=name,
             words=words,
@@ -205,6 +204,14 @@ class Commands:
             yield str(directory) if run.secrets else ""
         finally:
             shutil.rmtree(directory, ignore_errors=True)  # usually there is none
+
+
+def data_variables(task: Task, *, below: str = "") -> dict[str, str]:
+    """MUSTER_DATA, MUSTER_DATA_2 and so on: the directories of a task's volume."""
+    return {
+        "MUSTER_DATA" if number == 1 else f"MUSTER_DATA_{number}": below + directory
+        for number, directory in enumerate(task.volume, start=1)
+    }
 
 
 def write_secrets(directory: Path, secrets: Mapping[str, bytes], account: Account) -> None:

@@ -23,7 +23,7 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from muster.programs.worker.commands import Accounts, Commands, ProcessSpec
+from muster.programs.worker.commands import Accounts, Commands, ProcessSpec, data_variables
 from muster.programs.worker.copies import NOT_STARTED, CannotStart, not_allowed
 from muster.programs.worker.leftovers import LABEL, PODMAN_S, REMOVALS, REMOVE
 from muster.programs.worker.processes import Processes
@@ -119,7 +119,7 @@ class Containers:
                 "MUSTER_NODE": self._commands.node,
                 "MUSTER_EPOCH": str(run.epoch),
                 "MUSTER_SLOT": run.slot,
-                **({"MUSTER_DATA": run.task.data} if run.task.data else {}),
+                **data_variables(run.task),
                 **({"MUSTER_SECRETS": SECRETS} if secrets else {}),
             }
             file.writelines(
@@ -134,9 +134,8 @@ class Containers:
                 *(f"--env={key}={value}" for key, value in variables.items() if "\n" in value),
                 *([f"--volume={secrets}:{SECRETS}:ro,U"] if secrets else []),
             ]
-            if run.task.data:
-                data = self._commands.data_below + run.task.data
-                options.append(f"--volume={data}:{run.task.data}")
+            below = self._commands.data_below
+            options += [f"--volume={below}{path}:{path}" for path in run.task.volume]
             try:
                 yield replace(
                     self.command(*RUN, *options, *words_of(run.task)),

@@ -19,6 +19,7 @@ a disk wait until nobody uses them, because another host could mount the same di
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -28,6 +29,7 @@ import trio
 
 from muster.ground.mounts import mounts
 from muster.programs.worker import systemctl
+from muster.programs.worker.commands import data_variables
 from muster.programs.worker.copies import (
     NOT_STARTED,
     CannotStart,
@@ -189,8 +191,9 @@ async def start_unit(
     try:
         before = await trio.to_thread.run_sync(systemctl.show, unit)
         held.parent.mkdir(exist_ok=True)
-        data = f"MUSTER_DATA={run.task.data}\n" if run.task.data else ""
-        held.write_text(f"MUSTER_EPOCH={run.epoch}\n{data}")
+        variables = {"MUSTER_EPOCH": str(run.epoch), **data_variables(run.task)}
+        # systemd reads quotes and backslashes in this file as a shell does.
+        held.write_text("".join(f"{key}={shlex.quote(text)}\n" for key, text in variables.items()))
         # It may have failed too often for systemd. The leader decides how often it starts.
         if not run.task.is_mount or before["ActiveState"] == "failed":  # systemd may forget mounts
             await trio.to_thread.run_sync(systemctl.ask, "reset-failed", unit)

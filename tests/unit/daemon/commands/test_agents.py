@@ -247,6 +247,12 @@ def test_the_common_options_may_follow_the_file(daemon: FakeDaemon, here: Path) 
     assert outcome.json["outcome"] == "created"
 
 
+def test_an_option_after_the_file_does_not_replace_one_before_it(here: Path) -> None:
+    Path("counter.py").touch()
+    outcome = muster("run", "--replicas", "1", "counter.py", "--replicas", "2")
+    assert "--replicas: it takes one value" in outcome.stderr
+
+
 def test_run_says_what_is_no_agent(here: Path) -> None:
     Path("jobs").mkdir()
     assert "missing.py: there is no such file" in muster("run", "missing.py").stderr

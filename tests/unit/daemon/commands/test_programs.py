@@ -234,6 +234,8 @@ def test_a_taken_name_is_a_conflict_with_a_way_out(at: Muster) -> None:
         (("--name", "web", "--on", ",", "serve"), "',' names no node"),
         (("--name", "web", "--secret", "a=", "serve"), "--secret a=: name its file"),
         (("--name", "web", "--cron", "*/90 * * * *", "serve"), "a step of the minute is at most"),
+        (("--name", "web", "-u", "a", "--user", "b", "serve"), "--user: it takes one value"),
+        (("--name", "web", "--replicas", "1", "--replicas=2", "serve"), "it takes one value"),
         (("--nam", "web", "serve"), "unrecognized arguments: --nam"),
         (("--name", "web", "serve", "--on=h1"), "--on comes after the command, so serve would"),
         (("--name", "web", "--health", "https", "serve"), "a health check is a URL"),
@@ -307,6 +309,19 @@ def test_every_option_reaches_the_record(at: Muster, daemon: FakeDaemon, tmp_pat
     )
     assert (program.on, program.prefer) == (("h0", "h1", "h2"), ("h1",))
     assert (program.labels, program.replicas) == ({"disk": "ssd"}, 2)
+
+
+def test_each_data_directory_reaches_the_record(at: Muster) -> None:
+    at("run", "-d", "--name", "web", "--data", "/srv/b", "--data=/srv/a", "serve")
+    assert at("ps", "--json").json["programs"][0]["program"]["task"]["more_data"] == ["/srv/a"]
+    assert b"its data stay in /srv/b, /srv/a" in at("rm", "web").stdout
+
+
+def test_an_option_may_repeat_its_value_but_not_change_it(at: Muster) -> None:
+    assert at("run", "-d", "--name", "web", "-m", "1G", "--memory", "1024M", "serve").code == 0
+    refused = at("--timeout", "3", "kv", "get", "colour", "--timeout", "4")
+    assert refused.code == 2
+    assert "--timeout: it takes one value, and got two" in refused.stderr
 
 
 def test_a_unit_has_more_time_to_stop(at: Muster, daemon: FakeDaemon) -> None:
@@ -838,6 +853,8 @@ def test_a_file_is_shown_and_confirmed_before_it_changes_anything(at: Muster, fi
             "address = '192.0.2.9/24'\n[web]\ncommand = 'x'\naddress = '192.0.2.9/32'",
             "[good]: 192.0.2.9 belongs to web: an address can be on one host only",
         ),
+        ("[web]\ncommand = 'x'\nuser = ['a', 'b']", "[web]: user: it takes one value"),
+        ("[web]\ncommand = 'x'\ndata = ['/a', '/a/b']", "[web]: /a/b is inside /a"),
         ("[web]\ncommand = 'x'\non = 'h9'", "[web]: there is no member 'h9'"),
         ('[web]\ncommand = "it\'s"', "[web]: command: No closing quotation"),
         ("[web]\ncommand = 'x > /tmp/y'", "no shell reads the command: use sh -c 'x > /tmp/y'"),

@@ -101,6 +101,17 @@ async def test_receivers_of_email_wait_for_a_release_that_keeps_them(
         await put(daemon, "db", email_to=("dba@example.org",))
 
 
+@pytest.mark.parametrize("newest", [4, 5], ids=["older release", "version held back"])
+async def test_several_directories_wait_for_the_cluster_version(
+    daemon: ProgramsDaemon, newest: int
+) -> None:
+    daemon.node.cluster_version = lambda: 4
+    daemon.node.running.agents.consistency.configuration = None
+    daemon.node.speakers = lambda _: [Speaker("h1", newest), Speaker("h2", None)]
+    with pytest.raises(Refused, match="cluster version 5, but the cluster uses 4"):
+        await put(daemon, task__data="/srv/a", task__more_data=("/srv/b",))
+
+
 async def test_a_program_runs_and_is_shown(daemon: ProgramsDaemon) -> None:
     assert (await put(daemon)).outcome == "created"
     daemon.run(5.0)

@@ -61,6 +61,17 @@ def of(*command: str, **more: object) -> Program:
         (of("server", data="srv/wiki"), "a path must begin with /"),
         (of("server", data="/srv/../etc/"), "/etc belongs to the whole host"),
         (of("server", data="/"), "/ belongs to the whole host"),
+        (of("server", data="/srv/a\nB=1"), "has a control character"),
+        (of("server", more_data=("/srv/b",)), "follows a first directory"),
+        (of("server", data="/srv/a", more_data=("b",)), "a path must begin with /"),
+        (of("server", data="/srv/a", more_data=("",)), "a path must begin with /"),
+        (of("server", data="/srv/a", more_data=("/srv/../etc",)), "/etc belongs to the whole host"),
+        (of("server", data="/srv/a", more_data=("/srv/b\r",)), "has a control character"),
+        (of("server", data="/srv/a", more_data=("/srv/a/",)), "/srv/a is named twice"),
+        (of("server", data="/srv/a/b", more_data=("/srv/a",)), "/srv/a/b is inside /srv/a"),
+        (of("server", data="//srv/a", more_data=("//srv/a/b",)), "is inside"),
+        (of("server", data="/a", more_data=tuple(f"/b{n}" for n in range(16))), "at most 16"),
+        (of(container=Container(image="db"), data="/srv/a:b"), "without a colon"),
         (of("server", data="/srv/wiki", may_overlap=True), "which ends without the quorum"),
         (replace(of("server", data="/srv/wiki"), replicas=2), "for a single copy"),
         (replace(of("server", data="/srv/wiki"), everywhere=True), "for a single copy"),
@@ -359,3 +370,23 @@ def test_agents_never_lose_sight_of_their_states(wanted: Program) -> None:
         with pytest.raises(UsageError, match="would not find their states"):
             changed(before, after, **how)
     assert changed(single, replace(single, replicas=2), **how).replicas == 2
+
+
+def with_volume(first: str, *more: str) -> Program:
+    return complete(of("wiki", data=first, more_data=more))
+
+
+def test_a_volume_gains_directories_only_at_its_end() -> None:
+    before, grown = with_volume("/a", "/b", "/c"), with_volume("/a", "/b/", "/c", "/d")
+    assert with_choice(grown, before, has_data=True, wall=9.0) == grown
+    assert changes(before, grown) == ["data"]
+    for volume in (("/a", "/b"), ("/b", "/a", "/c"), ("/a", "/c", "/b"), ("/a", "/d", "/b", "/c")):
+        with pytest.raises(UsageError, match="its data are in /a, /b, /c: keep these"):
+            with_choice(with_volume(*volume), before, has_data=True, wall=9.0)
+
+
+@pytest.mark.parametrize("volume", [("/srv/b",), ("/srv/c", "/srv/b/x"), ("/srv/c", "//srv/b")])
+def test_no_directory_of_a_volume_meets_one_of_another_program(volume: tuple[str, ...]) -> None:
+    programs = {"wiki": with_volume("/srv/a", "/srv/b"), "blog": with_volume(*volume)}
+    with pytest.raises(UsageError, match="wiki has its data in /srv/b"):
+        check_apart("blog", programs, None)

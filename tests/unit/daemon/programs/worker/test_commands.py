@@ -60,7 +60,9 @@ def test_a_program_gets_its_variables_and_not_the_workers(commands: Commands) ->
 
 
 def test_a_program_and_its_health_check_find_their_directory(commands: Commands) -> None:
-    check = commands.make("web", Task(command=("serve",), data="/srv/web"), ("check",))
+    task = Task(command=("serve",), data="/srv/web", more_data=("/srv/uploads",))
+    check = commands.make("web", task, ("check",))
+    assert check.environment["MUSTER_DATA_2"] == "/dev/n1/srv/uploads"
     assert check.environment["MUSTER_DATA"] == "/dev/n1/srv/web"
 
 

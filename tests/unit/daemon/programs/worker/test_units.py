@@ -102,10 +102,10 @@ async def end_of(copy: RunningCopy) -> ExitStatus:
 async def test_a_unit_starts_only_while_this_host_holds_it(systemd: Systemd) -> None:
     systemd.by_hand("start", DB)
     assert not systemd.pid()
-    copy = await started(run_of(data="/srv/db"))
+    copy = await started(run_of(data="/srv/db", more_data=("/srv/a\\b ",)))
     await systemd.until(systemd.pid)
     variables = (systemd.directory / "held" / DB).read_text()
-    assert variables == "MUSTER_EPOCH=7\nMUSTER_DATA=/srv/db\n"
+    assert variables == "MUSTER_EPOCH=7\nMUSTER_DATA=/srv/db\nMUSTER_DATA_2='/srv/a\\b '\n"
     copy.ask_to_stop()
     assert await end_of(copy) == ExitStatus(-signal.SIGTERM)
     systemd.by_hand("start", DB)
