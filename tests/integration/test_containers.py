@@ -85,7 +85,8 @@ class Podman:
                 link = tarfile.TarInfo(f"bin/{name}")
                 link.type, link.linkname = tarfile.SYMTYPE, "busybox"
                 tar.addfile(link)
-        self("import", "--change=STOPSIGNAL SIGQUIT", str(archive), IMAGE)
+        self.archive = str(archive)
+        self("import", "--change=STOPSIGNAL SIGQUIT", self.archive, IMAGE)
 
     def __call__(self, *words: str) -> str:
         done = subprocess.run(["podman", *words], capture_output=True, text=True, check=False)
@@ -172,6 +173,34 @@ def test_a_container_has_the_surroundings_of_its_program(
         "[ended with exit code 5]",
     ]  # fmt: skip
     wait_for(lambda: not podman.known(), WITHIN_S, "Podman forgets the container")
+
+
+def test_a_container_keeps_what_it_writes_into_the_volumes_of_its_image(
+    worker: Worker, podman: Podman, tmp_path: Path
+) -> None:
+    """The image has a user, and a VOLUME above, at, below and beside the new directories."""
+    first, second, image = tmp_path / "top/db", tmp_path / "top/files", f"{IMAGE}-db"
+    volumes = (tmp_path / "top", first, first / "a/b", "/var/db/rows", "/cache")
+    changes = [f"--change=VOLUME {path}" for path in volumes]
+    podman("import", "--change=USER 999:998", *changes, podman.archive, image)
+    container = Container(image=image, network="none", volumes=(f"{second}:/var/db",))
+    text = "for at in $MUSTER_DATA $MUSTER_DATA/a/b $MUSTER_DATA_2 /var/db/rows /cache; do\n"
+    text += "echo $MUSTER_EPOCH >>$at/log || exit 1; done; cat /cache/log"
+    more = {"data": str(first), "more_data": (str(second),), "once": True}
+    task = Task(command=("sh", "-c", text), container=container, **more)
+    leader = worker.lead()
+    for epoch in (7, 8):
+        leader.order(RunCopy("shop", "0", epoch, 1, task))
+        assert leader.state(epoch, Phase.ENDED).code == 0, worker.output("shop")
+        if epoch == 7:
+            (first / "other").touch()
+    for folder in (first, first / "a/b", second, second / "rows"):
+        assert (folder / "log").read_text() == "7\n8\n"
+        assert (folder.stat().st_uid, folder.stat().st_gid) == (999, 998)
+    assert (first / "other").stat().st_uid == 0
+    output = worker.output("shop")
+    assert [line for line in output if line.isdecimal()] == ["7", "8"]
+    assert "[the image's VOLUME /cache is not in --data: each start finds it new]" in output
 
 
 def test_a_killed_container_starts_again(worker: Worker, podman: Podman, group: Path) -> None:

@@ -25,6 +25,7 @@ from muster_protocol.programs.exchange import (
     MESSAGES,
     CheckProgram,
     CopyState,
+    DataStreamWanted,
     Order,
     Phase,
     Poke,
@@ -92,6 +93,8 @@ class Leader:
         """Answer renewals until one of them is as it should be."""
         while payload := self._connection.receive():
             renew = MESSAGES.decode(payload)
+            if isinstance(renew, DataStreamWanted):
+                continue  # no other host answers
             assert isinstance(renew, WorkerRenewal)
             digest = digest_of(self._orders)
             orders = None if digest == renew.seen else self._orders

@@ -160,8 +160,13 @@ def check_apart(name: str, programs: Mapping[str, Program], before: Program | No
 
 def overlap(one: str, other: str) -> bool:
     """Whether two directories are the same, or one is inside the other."""
-    first, second = (f"{posixpath.normpath(path).strip('/')}/" for path in (one, other))
-    return first.startswith(second) or second.startswith(first)
+    return _is_in(one, other) or _is_in(other, one)
+
+
+def _is_in(path: str, directory: str) -> bool:
+    """Whether an absolute path is this directory, or below it."""
+    inner, outer = (f"{posixpath.normpath(each).strip('/')}/" for each in (path, directory))
+    return path.startswith("/") and inner.startswith(outer)
 
 
 def _units(task: Task) -> set[str]:
@@ -375,7 +380,25 @@ def _why_no_volume(task: Task) -> str:
             return f"{outer} is named twice as `data`"
         if overlap(outer, inner):
             return f"{inner} is inside {outer}, and moves with it: leave it out"
+    mounts = mounts_of(task)
+    kept = [at for at, source in mounts.items() if any(_is_in(source, d) for d in task.volume)]
+    kept += task.volume  # also if another mount has the same path
+    for target, source in mounts.items():
+        if not source and any(_is_in(target, each) for each in kept):
+            return f"the anonymous volume {target} would hide a part of its `data`: leave it out"
     return ""
+
+
+def mounts_of(task: Task) -> dict[str, str]:
+    """The mounts of a task's container, by their paths inside. The value is a path of the host, the
+    name of a Podman volume, or "" for an anonymous one."""
+    if task.container is None:
+        return {}
+    mounts = {directory: directory for directory in task.volume}
+    for volume in task.container.volumes:
+        source, target, *_ = volume.split(":") if ":" in volume else ("", volume)
+        mounts[posixpath.normpath(target)] = source and posixpath.normpath(source)
+    return mounts
 
 
 def _first(*rules: tuple[object, str]) -> str:

@@ -65,7 +65,9 @@ class Parser(argparse.ArgumentParser):
         self.add_argument("command", nargs="*", metavar="-- COMMAND", **kwargs)
         self._takes_command = True
 
-    def parse_args(self, args: Any = None, namespace: Any = None) -> Any:
+    def parse_args(  # type: ignore[override]
+        self, args: Any = None, namespace: argparse.Namespace | None = None
+    ) -> argparse.Namespace:
         """As argparse has it. The options of an earlier result, `namespace`, count as given."""
         self.given.clear()
         self.given.update(getattr(namespace, GIVEN, {}))

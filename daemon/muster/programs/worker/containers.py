@@ -18,12 +18,15 @@ import shutil
 import signal
 from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import Final
 
+import msgspec
 import trio
 from msgspec.structs import replace
 
 from muster.programs.worker.commands import Accounts, Commands, ProcessSpec, data_variables
+from muster.programs.worker.container_mounts import Mounts, prepare_mounts
 from muster.programs.worker.copies import NOT_STARTED, CannotStart, not_allowed
 from muster.programs.worker.leftovers import LABEL, PODMAN_S, REMOVALS, REMOVE
 from muster.programs.worker.processes import Processes
@@ -44,6 +47,20 @@ RUN: Final = (
     "--sdnotify=ignore",  # the worker's socket is not for programs
 )
 
+INSPECT: Final = (
+    "signal={{.Config.StopSignal}};\nuser={{.Config.User}};\n"
+    "{{range $path, $_ := .Config.Volumes}}volume={{$path}};\n{{end}}"
+)
+"""Each fact is a line with an end: Podman's warnings come with them, and the answer may be cut."""
+
+
+class Image(msgspec.Struct, frozen=True):
+    """What an image says about its containers."""
+
+    stop_signal: int
+    user: str
+    volumes: tuple[str, ...]
+
 
 class Containers:
     """The containers of this host, and their images."""
@@ -55,8 +72,8 @@ class Containers:
         self._commands = commands
         self._processes = processes
         self._environment = {**environ, "HOME": "/root"}  # logins to registries are there
-        self._stop_signals: dict[str, int] = {}
-        """By image, for those that are here."""
+        self._images: dict[str, Image] = {}
+        """By name, for those that are here."""
         self._pulls: dict[str, str] = {}
         """Why the last attempt to pull an image has failed; "" at first."""
         self._pulling: set[str] = set()
@@ -78,12 +95,11 @@ class Containers:
             return "containers need a worker under systemd, and control groups of version 2 alone"
         if shutil.which(PODMAN, path=self._environment.get("PATH")) is None:
             return "Podman is missing: apt install podman"
-        inspect = ("image", "inspect", "--format", "{{.Config.StopSignal}}", image)
-        code, said = await self._ask(*inspect)
+        code, said = await self._ask("image", "inspect", "--format", INSPECT, image)
         if code == NOT_STARTED:
             return said
         if not code:
-            self._stop_signals[image] = _signal(said)
+            self._images[image] = _image(said)
             return ""
         if image not in self._pulling:
             self._pulling.add(image)
@@ -97,15 +113,19 @@ class Containers:
 
     # --- containers ---------------------------------------------------------------------------
 
-    async def prepare(self, image: str, name: str, allowed: Sequence[str]) -> None:
+    async def prepare(self, task: Task, name: str, allowed: Sequence[str]) -> Mounts:
         """Wait until the container `name` can start. Errors: CannotStart."""
-        if why := await self.why_not(image, allowed):
+        assert task.container is not None
+        if why := await self.why_not(task.container.image, allowed):
             raise CannotStart(why)
         while name in self._removing:
             await self._removing[name].wait()
+        image, below = self._images[task.container.image], self._commands.data_below
+        prepare = partial(prepare_mounts, task, image.volumes, user=image.user, below=below)
+        return await trio.to_thread.run_sync(prepare, abandon_on_cancel=True)
 
     @contextlib.contextmanager
-    def of_copy(self, run: RunCopy, name: str) -> Iterator[ProcessSpec]:
+    def of_copy(self, run: RunCopy, name: str, mounts: Mounts) -> Iterator[ProcessSpec]:
         """The command that runs the container `name`. Errors: CannotStart."""
         assert run.task.container is not None
         account = Accounts(["root"]).find("")
@@ -133,9 +153,8 @@ class Containers:
                 f"--env-file=/dev/fd/{file.fileno()}",
                 *(f"--env={key}={value}" for key, value in variables.items() if "\n" in value),
                 *([f"--volume={secrets}:{SECRETS}:ro,U"] if secrets else []),
+                *mounts.options,
             ]
-            below = self._commands.data_below
-            options += [f"--volume={below}{path}:{path}" for path in run.task.volume]
             try:
                 yield replace(
                     self.command(*RUN, *options, *words_of(run.task)),
@@ -143,7 +162,7 @@ class Containers:
                     memory_bytes_max=run.task.memory_bytes_max,
                     cpus_max=run.task.cpus_max,
                     kept=(file.fileno(),),
-                    stop_signal=self._stop_signals.get(run.task.container.image, signal.SIGTERM),
+                    stop_signal=self._images[run.task.container.image].stop_signal,
                 )
             finally:
                 self._removing[name] = trio.Event()
@@ -196,6 +215,16 @@ def container_name(*names: str) -> str:
 
 def _last_line(code: int, said: str) -> str:
     return said.rpartition("\n")[2].removeprefix("Error: ") or f"exit code {code}"
+
+
+def _image(said: str) -> Image:
+    """Read the answer to `INSPECT`."""
+    facts = re.findall(r"^(signal|user|volume)=(.*);$", said, re.MULTILINE)
+    return Image(
+        stop_signal=_signal(dict(facts).get("signal", "")),
+        user=dict(facts).get("user", ""),
+        volumes=tuple(value for key, value in facts if key == "volume"),
+    )
 
 
 def _signal(said: str) -> int:

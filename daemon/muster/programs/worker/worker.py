@@ -72,7 +72,6 @@ from muster_protocol.programs.exchange import (
     TryFit,
     WorkerReloaded,
 )
-from muster_protocol.programs.program_records import Task
 from muster_protocol.programs.worker_machine import WorkerMachine
 
 LAST_OUTPUT_S: Final = 1.0
@@ -113,6 +112,8 @@ class Worker:
         self._leased_until = 0.0
         self._copies: dict[int, OrderedCopy] = {}
         """By the epoch of their start."""
+        self._with_address: list[RunCopy] = []
+        """The instances that hold an address now. One with a volume outlives its processes."""
         self._starting = trio.Lock()
         """One start in each turn of the loop: after the death of a host, a thousand may be due, and
         meanwhile the lease must be renewed."""
@@ -235,11 +236,11 @@ class Worker:
         if until is None:
             return
         self._leased_until = until
-        for copy in self._copies.values():
+        for run in self._with_address:
             try:
-                self._hold_address(copy.run.task)
+                self._hold_address(run.task.address)
             except CannotStart as error:  # the kernel deletes the address at the old time
-                self.logger.warning("address.not-renewed", name=copy.run.name, why=str(error))
+                self.logger.warning("address.not-renewed", name=run.name, why=str(error))
 
     async def _try(self, check: CheckProgram) -> None:
         if checked := await self._fits.check(check):
@@ -264,7 +265,7 @@ class Worker:
 
     async def _run_to_end(self, copy: OrderedCopy, log: CopyLog) -> ExitStatus:
         try:
-            with self._address(copy.run.task):
+            with self._address(copy.run):
                 return await self._run(copy, log)
         except CannotStart as error:
             return ExitStatus(NOT_STARTED, str(error))
@@ -290,12 +291,14 @@ class Worker:
         if task.agent is not None:
             return await self._run_agent(copy, log)
         if task.container is not None:
-            image, name = task.container.image, _container_name(copy)
+            name = _container_name(copy)
             with copy.preparing:
-                await self.containers.prepare(image, name, self._fits.section.images)
+                mounts = await self.containers.prepare(task, name, self._fits.section.images)
             if copy.preparing.cancelled_caught:
                 return ExitStatus(NOT_STARTED, "it had to stop before it started")
-            with self.containers.of_copy(run, name) as command:
+            for path in mounts.anonymous:
+                log.note(f"the image's VOLUME {path} is not in --data: each start finds it new")
+            with self.containers.of_copy(run, name, mounts) as command:
                 return await self._run_command(copy, command, log)
         with self.commands.of_copy(run) as command:
             return await self._run_command(copy, command, log)
@@ -411,26 +414,30 @@ class Worker:
             log.note(f"cannot ask for other owners of {address}: {error.strerror}")
 
     @contextlib.contextmanager
-    def _address(self, task: Task) -> Iterator[None]:
-        """Hold the address of a copy from before its start until after its end. Errors:
-        CannotStart."""
-        allowed = self._fits.section.addresses
-        if task.address and (why := self.addresses.why_not(task.address, allowed)):
+    def _address(self, run: RunCopy) -> Iterator[None]:
+        """Hold the address of an instance from before its start until its processes have ended.
+        Programs of an earlier release may share one. Errors: CannotStart."""
+        address = run.task.address
+        if not address:
+            yield
+            return
+        if why := self.addresses.why_not(address, self._fits.section.addresses):
             raise CannotStart(why)
+        self._with_address.append(run)
         try:
-            self._hold_address(task)
+            self._hold_address(address)
             yield
         finally:
-            if task.address:
-                self.addresses.drop(task.address)
+            self._with_address.remove(run)
+            if all(other.task.address != address for other in self._with_address):
+                self.addresses.drop(address)
 
-    def _hold_address(self, task: Task) -> None:
+    def _hold_address(self, address: str) -> None:
         """Errors: CannotStart."""
         try:
-            if task.address:
-                self.addresses.hold(task.address, self._leased_until)
+            self.addresses.hold(address, self._leased_until)
         except OSError as error:
-            raise CannotStart(f"cannot get address {task.address}: {error.strerror}") from error
+            raise CannotStart(f"cannot get address {address}: {error.strerror}") from error
 
 
 def _container_name(copy: OrderedCopy) -> str:

@@ -72,6 +72,8 @@ def of(*command: str, **more: object) -> Program:
         (of("server", data="//srv/a", more_data=("//srv/a/b",)), "is inside"),
         (of("server", data="/a", more_data=tuple(f"/b{n}" for n in range(16))), "at most 16"),
         (of(container=Container(image="db"), data="/srv/a:b"), "without a colon"),
+        (of(container=Container(image="db", volumes=("/a/b",)), data="/a"), "would hide a part"),
+        (of(container=Container(image="db", volumes=("/a:/v", "/v/b")), data="/a"), "would hide"),
         (of("server", data="/srv/wiki", may_overlap=True), "which ends without the quorum"),
         (replace(of("server", data="/srv/wiki"), replicas=2), "for a single copy"),
         (replace(of("server", data="/srv/wiki"), everywhere=True), "for a single copy"),

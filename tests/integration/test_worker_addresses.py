@@ -1,0 +1,97 @@
+"""When a real worker, in a network of its own, has the addresses of its programs."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from integration.test_worker import POLITE, Leader, Worker, run
+from muster_protocol.programs.exchange import DataOrder, Phase, StopCopy
+from muster_protocol.types import NodeId
+from testkit.namespaces import can_make_namespaces
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.quick,
+    pytest.mark.root,
+    pytest.mark.skipif(not can_make_namespaces(), reason="needs root and network namespaces"),
+]
+
+ADDRESS = "10.77.0.100/24"
+NETWORK = """
+ip link add eth0 type veth peer name eth1
+ip address add 10.77.0.1/24 dev eth0
+ip link set eth0 up
+ip link set eth1 up
+exec "$@"
+"""
+
+
+@pytest.fixture
+def worker(tmp_path: Path) -> Iterator[Worker]:
+    made = Worker(tmp_path, None)
+    with made.config.open("a") as file:
+        file.write(f'addresses = ["{ADDRESS}"]\ndata = ["{tmp_path}"]\n')
+    made.start("unshare", "--net", "sh", "-ec", NETWORK, "sh")
+    yield made
+    made.close()
+
+
+def has_address(worker: Worker) -> bool:
+    assert worker.process is not None
+    command = ["nsenter", f"--target={worker.process.pid}", "--net", "ip", "address"]
+    return "10.77.0.100" in subprocess.check_output(command, text=True)
+
+
+def renew_twice(leader: Leader, *orders: object) -> list[Phase]:
+    """Let the worker get a longer lease. Returns the phases of its instances."""
+    for _ in range(3):
+        leader.order(*orders)
+        renew = leader.until(lambda renew: True)
+    return [state.phase for state in renew.states]
+
+
+def test_no_renewal_brings_an_address_back_during_the_last_snapshot(
+    worker: Worker, tmp_path: Path
+) -> None:
+    leader, replica = worker.lead(), DataOrder(to=(NodeId("b" * 32),))
+    web = replace(run(7, POLITE, address=ADDRESS, data=f"{tmp_path}/web"), data=replica)
+    other = replace(run(8, POLITE), name="other")  # without any process, a worker needs no lease
+    leader.order(web, other)
+    leader.state(7, Phase.RUNNING)
+    worker.wrote("web", "web 7")
+    assert has_address(worker)
+    stop = StopCopy("web", "0", 7)
+    leader.order(stop, other)
+    leader.until(lambda renew: "bye" in worker.output("web"))
+    assert Phase.STOPPING in renew_twice(leader, stop, other), "it still waits for the other host"
+    assert not has_address(worker)
+
+
+def test_a_shared_address_leaves_with_its_last_program(worker: Worker) -> None:
+    leader = worker.lead()
+    web, mail = run(7, POLITE, address=ADDRESS), run(8, POLITE, address=ADDRESS)
+    mail = replace(mail, name="mail")
+    leader.order(web, mail)
+    for epoch in (7, 8):
+        leader.state(epoch, Phase.RUNNING)
+    assert worker.process is not None
+    watch = ["nsenter", f"--target={worker.process.pid}", "--net", "ip", "-4", "monitor", "address"]
+    with subprocess.Popen(watch, stdout=subprocess.PIPE, text=True) as monitor:
+        try:
+            renew_twice(leader, web, mail)
+            leader.order(StopCopy("web", "0", 7), mail)
+            leader.state(7, Phase.ENDED)
+            renew_twice(leader, mail)
+        finally:
+            monitor.terminate()
+        changes = monitor.communicate()[0]
+    assert "10.77.0.100" in changes
+    assert "Deleted" not in changes
+    leader.order(StopCopy("mail", "0", 8))
+    leader.state(8, Phase.ENDED)
+    assert not has_address(worker)
