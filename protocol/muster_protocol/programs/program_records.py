@@ -20,6 +20,7 @@ that does not know them.
     undo/NAME            the `Program` of that version
     apart/AGENT          its state on a host without the quorum (`user_agents.state.Apart`)
     data/NAME            the newest copy of a program's directory, written by the leader alone
+    removed/DIGEST       `RemovedVolume`: the hosts with a removed program's newest data
     cluster              the id of the cluster in which these programs run
     resume               the id of another one in which an operator lets them run
 
@@ -69,6 +70,7 @@ BEFORE: Final = "\0before/"
 UNDO: Final = "\0undo/"
 APART: Final = "\0apart/"
 DATA: Final = "\0data/"
+REMOVED: Final = "\0removed/"
 FENCES: Final = "\0fences/"
 CLUSTER: Final = "\0cluster"
 RESUME: Final = "\0resume"
@@ -432,6 +434,14 @@ class NewestCopy(Record, frozen=True, kw_only=True):
     """When the program was last known to run. At most `program_data.SEEN_S` behind."""
     term: UInt = 0
     """The newest start that took place: its host has reported a directory of this term."""
+
+
+class RemovedVolume(Record, frozen=True, kw_only=True):
+    """One directory of the removed program `name`. Each of the `nodes` has its newest data."""
+
+    name: str
+    directory: str
+    nodes: tuple[str, ...]
 
 
 class WorkerSession(Record, frozen=True, kw_only=True):

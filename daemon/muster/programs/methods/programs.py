@@ -21,6 +21,7 @@ from muster.programs.methods.moves import moves_result
 from muster.programs.methods.program_data import data_row, is_safe, place_of
 from muster.programs.methods.program_logs import ProgramLogs
 from muster.programs.methods.program_rows import ProgramRows, copies_here, hosting_of
+from muster.programs.methods.removed_volumes import check_removed, remember_volume
 from muster.store.methods.stored_records import NEW, StoredRecords, until_known
 from muster.user_agents.methods.agent_code import code_of, forget_code
 from muster_protocol.control import programs as p
@@ -208,11 +209,12 @@ class ProgramMethods(Methods):
             code = replace(wanted.task.agent, digest=hashlib.sha256(params.code).hexdigest())
             wanted = replace(wanted, task=replace(wanted.task, agent=code))
         if wanted.task.address or wanted.task.data or wanted.task.units:
-            programs = (await self._overview()).programs
-            together = {**programs, name: wanted}
+            overview = await self._overview()
+            programs, together = overview.programs, {**overview.programs, name: wanted}
             if not params.takes_address:
                 check_address(name, together, programs.get(name))
             declare.check_apart(name, together, programs.get(name))
+            await check_removed(self._node, records, overview, name, wanted)
         files = await self._new_files(records, name, secrets)
         while True:
             revision, before = await _read(records, name)
@@ -370,6 +372,7 @@ class ProgramMethods(Methods):
         name, records = params.name, StoredRecords(self._node)
         self._audit.command(caller, "rm", {"program": name})
         needed = await code_of(records, name)
+        await remember_volume(records, name)
         was_there = await records.write(PROGRAMS + name, None)
         await _forget_files(records, name, but=())
         for prefix in (STATES, BEFORE, UNDO, APART, DATA):
