@@ -27,6 +27,12 @@ def oldest(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="session")
+def before_volumes(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The first release with programs. It has no volumes, votes or entries of agents."""
+    return release(RELEASES[1], tmp_path_factory)
+
+
+@pytest.fixture(scope="session")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The release before this one."""
     return release(RELEASES[-1], tmp_path_factory)

@@ -17,10 +17,10 @@ from muster_protocol.agents.link import FRAMES
 from muster_protocol.ground.wire.framing import encode
 sys.stdout.buffer.write(encode(FRAMES.decode(sys.stdin.buffer.read())))
 """
-"""Code of the previous release: it reads messages, and sends them as it knows them."""
+"""Code of that release: it reads messages, and sends them as it knows them."""
 
 
-def test_the_previous_release_reads_all_but_the_new_fields(previous: Path) -> None:
+def test_an_earlier_release_reads_all_but_the_new_fields(before_volumes: Path) -> None:
     sent = (
         OpenAgent("shop", 7, "a", ("x.*",), with_entries=True),
         SaveState("shop", 7, 3, b"state", entries={"a": b"1"}, wall=9.0),
@@ -29,7 +29,7 @@ def test_the_previous_release_reads_all_but_the_new_fields(previous: Path) -> No
     passed_on = subprocess.run(
         [sys.executable, "-c", PASS_ON],
         input=encode(sent),
-        env=environment(previous),
+        env=environment(before_volumes),
         capture_output=True,
         check=True,
     )

@@ -93,12 +93,12 @@ def today(tmp_path: Path) -> Path:
 
 @pytest.mark.timeout(600)
 def test_programs_run_on_through_an_upgrade_and_the_way_back(
-    make_cluster: Callable[..., LocalCluster], previous: Path, today: Path, tmp_path: Path
+    make_cluster: Callable[..., LocalCluster], before_volumes: Path, today: Path, tmp_path: Path
 ) -> None:
     cluster, upgrade = make_cluster(), Upgrade()
     for node in cluster.nodes:
         rewrite(node.config_path, r"data = .*\ndata_below = .*\n", "")  # it knows no such settings
-        environ = upgrade.install(node, previous)
+        environ = upgrade.install(node, before_volumes)
         node.start(environ)
         node.worker = launch("muster.worker", node.config_path, environ=environ)
     cluster.wait_for_leader()
@@ -125,7 +125,7 @@ def test_programs_run_on_through_an_upgrade_and_the_way_back(
 
     wait_for(shows_all, IN_TIME_S, "the new worker does not show what the old one has kept")
 
-    upgrade.run(cluster, previous)
+    upgrade.run(cluster, before_volumes)
     assert muster(first, "call", "counter", "Add") == "3\n", "it has its state"
     back = in_state(first, "running")
     starts = (tmp_path / "told").read_text().split()

@@ -165,7 +165,7 @@ def test_what_a_version_adds_waits_for_the_last_member_and_then_shuts_older_rele
 
 
 def test_the_status_of_each_node_is_read_by_the_earlier_releases(
-    make_cluster: MakeCluster, oldest: Path, previous: Path
+    make_cluster: MakeCluster, oldest: Path, before_volumes: Path, previous: Path
 ) -> None:
     """Their command `muster` reads the status with the same client as other programs. One of the
     nodes has no seat."""
@@ -173,15 +173,16 @@ def test_the_status_of_each_node_is_read_by_the_earlier_releases(
     cluster.start()
     cluster.wait_for_leader()
     for node in cluster.nodes:
-        for release in (oldest, previous):
+        for release in (oldest, before_volumes, previous):
             wait_for(functools.partial(reads_status, node, release), IN_TIME_S, "it is not read")
 
 
 def reads_status(node: LocalNode, release: Path) -> bool:
     """Whether the release's `muster status` succeeds. It exits with 4 while the node knows no
     leader."""
+    main = "muster.cli.main" if (release / "muster/cli").exists() else "muster.control.cli.main"
     done = subprocess.run(
-        [sys.executable, "-m", "muster.cli.main", "--socket", str(node.socket), "status"],
+        [sys.executable, "-m", main, "--socket", str(node.socket), "status"],
         env={**os.environ, **environment(release)},
         capture_output=True, text=True, timeout=90, check=False,
     )  # fmt: skip
@@ -198,11 +199,11 @@ def lead(cluster: LocalCluster, wanted: LocalNode) -> bool:
 
 
 def test_muster_doctor_looks_at_all_releases_from_each(
-    make_cluster: MakeCluster, oldest: Path, previous: Path
+    make_cluster: MakeCluster, oldest: Path, before_volumes: Path
 ) -> None:
     cluster = make_cluster(settings=UNKNOWN)
     for node, environ in zip(
-        cluster.nodes, (environment(oldest), environment(previous), {}), strict=True
+        cluster.nodes, (environment(oldest), environment(before_volumes), {}), strict=True
     ):
         node.start(environ)
     cluster.wait_for_leader()
@@ -218,13 +219,13 @@ def test_muster_doctor_looks_at_all_releases_from_each(
 
 @pytest.mark.thorough
 def test_an_older_release_abstains_and_drains_without_a_vote(
-    make_cluster: MakeCluster, previous: Path
+    make_cluster: MakeCluster, before_volumes: Path
 ) -> None:
     cluster = make_cluster(settings=UNKNOWN)
     first, second, old = cluster.nodes
     first.start()
     second.start()
-    old.start(dict(environment(previous)))
+    old.start(dict(environment(before_volumes)))
     cluster.wait_for_leader()
     with first.client(IN_TIME_S) as client:
         told = wait_for(lambda: client.vote("restart", need=0), IN_TIME_S, "no result")

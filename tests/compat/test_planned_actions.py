@@ -1,4 +1,4 @@
-"""The previous release takes an agent over, saves its state anew, and drops nothing of what this
+"""An earlier release takes an agent over, saves its state anew, and drops nothing of what this
 one knows of planned actions."""
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ for at, event in ((0.0, Started()), (1.0, Saved(2)), (1e6, DeadlineReached()), (
         value = effect.value
 sys.stdout.buffer.write(value)
 """
-"""Code of the previous release: a new holder of the state saves it, also weeks later."""
+"""Code of that release: a new holder of the state saves it, also weeks later."""
 
 
-def test_the_previous_release_keeps_what_was_tried(previous: Path) -> None:
+def test_an_earlier_release_keeps_what_was_tried(before_volumes: Path) -> None:
     payments = [plan("shop", "Pay", {"n": n}, 1_000.0 + n, ()) for n in range(4)]
     begun, unknown, failed, step = payments
     planned = [
@@ -59,7 +59,7 @@ def test_the_previous_release_keeps_what_was_tried(previous: Path) -> None:
     taken = subprocess.run(
         [sys.executable, "-c", TAKE_OVER],
         input=encode(state),
-        env=environment(previous),
+        env=environment(before_volumes),
         capture_output=True,
         check=True,
     )

@@ -1,4 +1,4 @@
-"""The previous release takes a variable over, and goes on with what this one has learned."""
+"""An earlier release takes a variable over, and goes on with what this one has learned."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ async def scenario():
 
 simulate(scenario)
 """
-"""Code of the previous release."""
+"""Code of that release."""
 
 
 class Level(muster.Variable):
     values = muster.Number(1, 9)
 
 
-def test_the_previous_release_keeps_what_a_variable_has_learned(previous: Path) -> None:
+def test_an_earlier_release_keeps_what_a_variable_has_learned(before_volumes: Path) -> None:
     states: list[Any] = []
 
     async def scenario() -> None:
@@ -53,7 +53,7 @@ def test_the_previous_release_keeps_what_a_variable_has_learned(previous: Path) 
     taken = subprocess.run(
         [sys.executable, "-c", TAKE_OVER],
         input=encode(states[0]),
-        env=environment(previous),
+        env=environment(before_volumes),
         capture_output=True,
         check=False,
     )
