@@ -18,7 +18,7 @@ from muster.ground.vitals.load import shown
 from muster.programs.worker.cgroups import mib
 from muster.programs.worker.copies import CannotStart
 from muster.programs.worker.health import try_once
-from muster.programs.worker.units import runs_unasked, why_not_unit
+from muster.programs.worker.units import runs_unasked, why_not_unit, why_not_volume
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.exchange import CheckProgram, Fit
 from muster_protocol.programs.program_records import Task
@@ -88,7 +88,7 @@ class Fits(msgspec.Struct, eq=False):
             # Look for the unit even if it may not run here. If it runs all the same, no other host
             # may start it.
             why, runs_unit = await self.worker.offload.run(
-                partial(self._look_at, task.unit), kind="unit"
+                partial(self._look_at, task.unit, task.volume), kind="unit"
             )
         why = why or self._why_not_here(task)
         if task.data:  # also if the program cannot run here: it may have run here before
@@ -118,10 +118,13 @@ class Fits(msgspec.Struct, eq=False):
             why = await self.worker.agents.check(check)
         return why
 
-    def _look_at(self, unit: str) -> tuple[str, bool]:
+    def _look_at(self, unit: str, volume: Sequence[str]) -> tuple[str, bool]:
         """Why this host cannot run a unit, and whether it runs it already. Blocks."""
         try:
-            return why_not_unit(unit, self.section.units), runs_unasked(unit)
+            why = why_not_unit(unit, self.section.units)
+            if volume and not why:
+                why = why_not_volume(unit, volume)
+            return why, runs_unasked(unit)
         except LocalError as error:
             return str(error), False
 

@@ -26,7 +26,7 @@ SHOWN: Final = (
     "Id", "LoadState", "ActiveState", "SubState", "Job", "InvocationID",
     "ControlGroup", "MainPID", "ControlPID", "Result", "ExecMainCode", "ExecMainStatus",
     "RemainAfterExit", "KillMode", "ConsistsOf", "TriggeredBy", "UnitFileState", "User",
-    "What", "Where",
+    "What", "Where", "DynamicUser", "StateDirectory", "CacheDirectory", "LogsDirectory",
 )  # fmt: skip
 
 

@@ -40,6 +40,7 @@ from muster.programs.worker.copies import (
 )
 from muster.programs.worker.leftovers import HELD
 from muster_protocol.errors import LocalError
+from muster_protocol.programs.declare import overlap
 from muster_protocol.programs.exchange import RunCopy
 
 T = TypeVar("T")
@@ -85,6 +86,13 @@ EXITED, KILLED, DUMPED = "1", "2", "3"
 
 SAID_BY_CODE: Final = ("success", "exit-code", "signal", "core-dump")
 """The values of `Result` that add nothing to the exit code."""
+
+MANAGED: Final = {
+    "StateDirectory": "/var/lib",
+    "CacheDirectory": "/var/cache",
+    "LogsDirectory": "/var/log",
+}
+"""Where systemd makes a unit's directories."""
 
 
 def guard_starts(units: Sequence[str]) -> None:
@@ -135,6 +143,24 @@ def why_not_unit(unit: str, allowed: Sequence[str]) -> str:
         return _why_not_kept(unit)
     except LocalError as error:
         return str(error)
+
+
+def why_not_volume(unit: str, volume: Sequence[str]) -> str:
+    """Why a unit would not keep its files in these directories; "" if it may. For a dynamic user,
+    systemd moves them at the first start, and leaves a link. Blocks for some 10 ms.
+
+    Errors: LocalError with systemd's message.
+    """
+    shown = systemctl.show(unit)
+    if shown["DynamicUser"] != "yes":
+        return ""
+    for setting, top in MANAGED.items():
+        managed = [f"{top}/{name}" for name in shown[setting].split()]
+        for directory in volume:
+            if any(overlap(directory, each) for each in managed):
+                private = directory.replace(top, f"{top}/private", 1)
+                return f"{unit} has DynamicUser=yes, so its files are elsewhere: --data {private}"
+    return ""
 
 
 def _why_not_kept(unit: str) -> str:

@@ -99,6 +99,15 @@ async def end_of(copy: RunningCopy) -> ExitStatus:
         return await copy.wait()
 
 
+def test_the_volume_of_a_dynamic_user_is_where_systemd_keeps_it(systemd: Systemd) -> None:
+    systemd.has(StateDirectory="other db")
+    assert units.why_not_volume(DB, ["/var/lib/db"]) == ""
+    systemd.has(StateDirectory="other db", DynamicUser="yes")
+    assert units.why_not_volume(DB, ["/var/lib/private/db", "/var/lib/db2"]) == ""
+    why = units.why_not_volume(DB, ["/srv/db", "/var/lib/db/rows"])
+    assert why.endswith("--data /var/lib/private/db/rows")
+
+
 async def test_a_unit_starts_only_while_this_host_holds_it(systemd: Systemd) -> None:
     systemd.by_hand("start", DB)
     assert not systemd.pid()
