@@ -83,7 +83,8 @@ async def _newest_hosts(records: StoredRecords, name: str) -> tuple[str, ...]:
     entry = await records.read(DATA + name)
     newest = DECODERS[DATA].decode(entry.value) if entry is not None else NewestCopy()
     is_final = newest.mark == Mark(place.ended.epoch, LIVE)
-    return (place.ended.node, *(newest.nodes if is_final else ()))
+    nodes = (place.ended.node, place.node, *(newest.nodes if is_final else ()))
+    return tuple(dict.fromkeys(nodes))  # `place.node` differs if it has moved while it was stopped
 
 
 async def check_removed(
