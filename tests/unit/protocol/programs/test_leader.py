@@ -516,6 +516,28 @@ def test_a_unit_does_not_start_with_a_directory_that_no_host_has() -> None:
     assert cluster._stored().places
 
 
+@pytest.mark.parametrize(
+    ("refusing", "use", "why"),
+    [
+        ("a", "", "a: no such user; no other host has files in /srv/web"),
+        ("ab", "", "a, b: no such user"),
+        ("ab", "b", "b: no such user; it waits for b, whose data somebody has chosen"),
+    ],
+)
+def test_a_host_that_may_not_look_for_the_files_of_a_unit_is_named_first(
+    refusing: str, use: str, why: str
+) -> None:
+    cluster = Cluster()
+    for event in ("hosts a b", "leader", *(f"{host} cannot web" for host in refusing)):
+        cluster.play(event, 0.0)
+    task = Task(unit="web.service", data="/srv/web")
+    rules = DataRules(use=use, use_wall=MIDNIGHT * bool(use))
+    cluster._put("web", Program(task=task, version=1, data=rules))
+    cluster.wait(5.0)
+    assert cluster._director is not None
+    assert list(cluster._director.notes.values()) == [why]
+
+
 def test_the_shares_of_a_class_are_spread_evenly_and_only_the_surplus_moves() -> None:
     cluster, at, before = Cluster(), 0.0, {}
 

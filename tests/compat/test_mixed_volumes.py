@@ -1,0 +1,57 @@
+"""A volume moves between this release and the previous one, which cannot verify it."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from compat.test_mixed_programs import hosts
+from compat.test_mixed_releases import assert_nothing_was_skipped, lead
+from muster.node.commands.local_cluster import WORKER, LocalCluster, launch, wait_for
+from testkit.daemons import IN_TIME_S, muster
+from testkit.releases import environment
+
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("compat")]
+
+WRITER = """
+cd "$MUSTER_DATA"
+mkdir -p "run $MUSTER_EPOCH/empty"
+head -c 300000 /dev/urandom >"run $MUSTER_EPOCH/random"
+ln -sfn "run $MUSTER_EPOCH" newest
+trap 'echo $MUSTER_NODE >>ends; cp -a . "$ENDED/$MUSTER_NODE"; exit' TERM
+while :; do sleep 0.1; done
+"""
+FOUND = 'cp -a "$MUSTER_DATA" "$FOUND/$MUSTER_NODE"'
+"""The program saves its files as it finds them, and as it leaves them."""
+
+
+def test_a_volume_moves_to_the_previous_release_and_back(
+    make_cluster: Callable[..., LocalCluster], previous: Path, tmp_path: Path
+) -> None:
+    cluster = make_cluster()
+    new, other, old = cluster.nodes
+    for node in (new, other):
+        node.start_host()
+    old.start(environment(previous))
+    old.worker = launch(WORKER, old.config_path, environ=environment(previous))
+    wait_for(lambda: lead(cluster, new), IN_TIME_S, "this release does not lead")
+    wait_for(lambda: hosts(new) == 3, IN_TIME_S, "not all hosts run programs")
+    found, ended = tmp_path / "found", tmp_path / "ended"
+    for folder in (found, ended):
+        folder.mkdir()
+    run = ("run", "--name", "app", "--data", "/srv/app", f"-eFOUND={found}", f"-eENDED={ended}")
+    refused = muster(new, *run, "--data", "/srv/more", "--", "true", code=1)
+    assert f"{old.name} runs an older release" in refused
+    muster(new, *run, "--data-from", new.name, "--", "sh", "-c", FOUND + WRITER)
+    (found / new.name).rmdir()  # it began empty
+
+    for source, target in ((new, old), (old, new)):
+        muster(new, "move", "app", "--to", target.name)
+        assert (found / target.name / "ends").read_text().split()[-1] == source.name
+        compare = ["diff", "-r", "--no-dereference", ended / source.name, found / target.name]
+        subprocess.run(compare, check=True)
+    assert muster(new, "events").count("not verified") == 2
+    assert_nothing_was_skipped(cluster)
