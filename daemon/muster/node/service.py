@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING
 import trio
 
 from muster import __version__
+from muster.backups.methods.backups import BackupMethods
+from muster.backups.methods.volumes import VolumeMethods
 from muster.control.http import HttpServer
 from muster.control.requests import (
     CONNECTIONS_MAX,
@@ -77,6 +79,7 @@ async def serve_host(
             )
             nursery.start_soon(audit.run)
             nursery.start_soon(node.loop_lag.run)
+            nursery.start_soon(BackupMethods(node, audit).serve_members)
             control = _control_server(node, audit, nursery, feed, reload, connections_max)
             if listener is not None:
                 pages_server = HttpServer(
@@ -153,10 +156,12 @@ def answering_objects(
     reload: Reload | None = None,
 ) -> tuple[object, ...]:
     """The objects whose functions answer the requests (`control.requests.handler_of`)."""
+    programs = ProgramMethods(node, audit, nursery)
     return (
         AdminMethods(node, audit, reload),
         AgentMethods(node, audit),
         AlertMethods(node, audit),
+        BackupMethods(node, audit),
         ClusterMethods(node, audit),
         DiscoveryMethods(node, audit),
         DoctorMethods(node),
@@ -164,7 +169,7 @@ def answering_objects(
         LockMethods(node, audit, nursery),
         LogMethods(node, feed),
         NameMethods(node, audit),
-        ProgramMethods(node, audit, nursery),
+        programs,
         RaftMethods(node, audit),
         SharedMethods(node, audit),
         SignalMethods(node, audit),
@@ -172,6 +177,7 @@ def answering_objects(
         StoreMethods(node, audit),
         TopologyMethods(node, audit),
         TransactionMethods(node, audit),
+        VolumeMethods(node, audit, programs),
         VoteMethods(node, audit),
         WatchMethods(node, nursery),
     )

@@ -19,7 +19,7 @@ import trio
 from muster.ground.files import write_atomically
 from muster.ground.records import encode_record, record_at, record_opening, sound_records
 from muster_protocol.effects import Notify
-from muster_protocol.errors import RemoteError
+from muster_protocol.errors import RemoteError, StorageCorrupt
 from muster_protocol.ground.wire.framing import Decoder, encode
 from muster_protocol.shared.entries import Change, Copy, Piece
 from muster_protocol.types import ClusterId, Severity
@@ -94,6 +94,26 @@ def fill(copy: Copy, items: Sequence[Change | Piece]) -> bool:
     return True
 
 
+def whole_file(copy: Copy, cluster: ClusterId) -> bytes:
+    """The file for a replica as it is now."""
+    pieces = [encode_record(_DATA_KIND, encode(piece)) for piece in copy.repair({})]
+    header = encode_record(_HEADER_KIND, encode((FORMAT, cluster)))
+    return b"".join((header, *pieces))
+
+
+def whole_copy(data: bytes) -> Copy:
+    """The reverse of `whole_file`, for a backup. Errors: StorageCorrupt unless all is there."""
+    (records, sound_bytes), copy = sound_records(data), Copy()
+    try:
+        version, _ = _HEADER.decode(records[0][1] if records else b"")
+        items = [_DATA.decode(payload) for _, payload in records[1:]]
+    except RemoteError as error:
+        raise StorageCorrupt(f"the shared data are damaged: {error}") from error
+    if version != FORMAT or sound_bytes < len(data) or not fill(copy, items):
+        raise StorageCorrupt("the shared data are incomplete, or have a later format")
+    return copy
+
+
 class SharedFile:
     """Writes the copy. `run` it in a nursery."""
 
@@ -148,7 +168,7 @@ class SharedFile:
         self._waiting.clear()
         if self._wants_whole or size + len(data) > 2 * self._copy_bytes + SMALL_BYTES:
             self._wants_whole = False
-            whole = self._whole()
+            whole = whole_file(self._copy, self._cluster)
             await self._room.patiently(
                 lambda: write_atomically(self._files, NAME, whole), kind="fsync"
             )
@@ -169,8 +189,3 @@ class SharedFile:
         is_repeated: list[bool] = []
         await self._room.patiently(append, kind="fsync")
         self._size = size + len(data)
-
-    def _whole(self) -> bytes:
-        pieces = [encode_record(_DATA_KIND, encode(piece)) for piece in self._copy.repair({})]
-        header = encode_record(_HEADER_KIND, encode((FORMAT, self._cluster)))
-        return b"".join((header, *pieces))

@@ -201,9 +201,12 @@ def recover(files: Files, found: StoredVoter, entropy: Entropy) -> Superblock:
     return new
 
 
-def restore(files: Files, me: NodeId, backup: Backup, entropy: Entropy) -> tuple[Superblock, int]:
+def restore(
+    files: Files, me: NodeId, backup: Backup, entropy: Entropy, *, cluster: str = ""
+) -> tuple[Superblock, int]:
     """Begin a new cluster with the state of a backup, and this node as its only voter. Blocks.
     Returns also the first revision of the new cluster. Older state in the directory is put aside.
+    `cluster`: its new, random id, if the caller needed that before.
 
     Errors: as `state_of`, and as `recover`.
     """
@@ -213,7 +216,7 @@ def restore(files: Files, me: NodeId, backup: Backup, entropy: Entropy) -> tuple
     new = Superblock(
         SUPERBLOCK_FORMAT,
         me,
-        entropy.token_bytes(16).hex(),
+        cluster or entropy.token_bytes(16).hex(),
         entropy.token_bytes(8).hex(),
         entropy.token_bytes(MARK_KEY_BYTES),
     )

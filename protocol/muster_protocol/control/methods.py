@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from muster_protocol.control.alerts import ALERT_METHODS
+from muster_protocol.control.backups import BACKUP_METHODS
 from muster_protocol.control.bases import ChangeParams as ChangeParams
 from muster_protocol.control.bases import DoneResult as DoneResult
 from muster_protocol.control.bases import Method
@@ -698,6 +699,7 @@ METHODS: Final[Mapping[str, Method]] = {
         typed="flight_record",
     ),
     **ALERT_METHODS,
+    **BACKUP_METHODS,
     **HEALTH_METHODS,
     **LOCK_METHODS,
     **PROGRAM_METHODS,

@@ -9,6 +9,7 @@ connections of its own, so that a flood of log lines cannot hold up a lease.
     agents     the worker gives the connection to a process of users' agents (`user_agents.link`)
     data       the daemon sends a `DataStream`, the worker returns it, with `why_not` if it does not
                want this connection. Otherwise, one byte follows, with the socket's descriptor
+    archives   the export or import of a volume (`archives`)
 
 Daemon and worker may have different releases, because an upgrade does not restart the worker. So
 fields are only appended.
@@ -37,7 +38,7 @@ LINES_MAX: Final = 500
 class WorkerHello(msgspec.Struct, frozen=True, array_like=True):
     """The first frame."""
 
-    purpose: Literal["renewals", "logs", "agents", "data"]
+    purpose: Literal["renewals", "logs", "agents", "data", "archives"]
 
 
 class DataStream(msgspec.Struct, frozen=True, array_like=True):

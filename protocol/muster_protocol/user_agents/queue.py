@@ -30,7 +30,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from muster_protocol.errors import Refused, UsageError
+from muster_protocol.errors import Refused, RemoteError, UsageError
 from muster_protocol.ground.wire.framing import Decoder, encode
 from muster_protocol.user_agents.entries import CHANGES_BYTES_MAX, CHANGES_MAX, Entries
 from muster_protocol.user_agents.jobs import EndedJob, JobRow, QueueView, TakenJob
@@ -88,6 +88,15 @@ class _Job(msgspec.Struct, frozen=True, array_like=True):
 
 
 _JOBS: Final[Decoder[_Job]] = Decoder(_Job)
+
+
+def is_unfinished(entry: bytes) -> bool:
+    """Whether this entry of an agent is a job that waits or runs."""
+    try:
+        return _JOBS.decode(entry).phase in (WAITING, RUNNING)
+    except RemoteError:
+        return False  # the agent is no queue
+
 
 _Place = tuple[float, int, str]
 """A job in the order of its kind: when it is due, its number, its id."""

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
 
     from muster.client.aio import AsyncClient
     from muster_protocol.control.alerts import AlertsResult, AlertsTestResult
+    from muster_protocol.control.backups import OriginResult, StreamItem, VolumeHostsResult
     from muster_protocol.control.health import HealthResult, HistoryResult, PerformanceResult
     from muster_protocol.control.methods import (
         AgentsResult,
@@ -146,6 +147,56 @@ class AsyncRequests:
         """Silence the alerts of a node, a program or a kind of problem for `for_s` seconds. 0 ends
         the silence."""
         await self._client.call("alerts.silence", what=what, for_s=for_s, reason=reason)
+
+    def dump_store(self) -> AsyncIterator[BackupItem]:
+        """Iterate over the parts of a backup of the store. A node without a vote asks a voter."""
+        return self._client._items("backup.store")
+
+    def dump_shared(self) -> AsyncIterator[StreamItem]:
+        """Iterate over the parts of a file with this host's replica of the shared data."""
+        return self._client._items("backup.shared")
+
+    async def backup_origin(self) -> OriginResult:
+        """Return the id of the backup from which `muster restore` has made this cluster."""
+        result: OriginResult = await self._client.call("backup.origin")
+        return result
+
+    def export_volume(
+        self, name: str, *, within_s: float = 300.0, stale: bool = False
+    ) -> AsyncIterator[StreamItem]:
+        """Iterate over the parts of a tar archive of a program's volume, from any host. It is whole
+        only after an item with `is_last`."""
+        return self._client._items("volumes.export", name=name, within_s=within_s, stale=stale)
+
+    def import_volume(self, name: str, node: str) -> AsyncIterator[StreamItem]:
+        """Replace the volume of a stopped program on one host. The first item names the `transfer`
+        for `send_piece`. The files are in place after an item with `is_last`."""
+        return self._client._items("volumes.import", name=name, node=node)
+
+    async def send_piece(self, transfer: str, at: int, data: bytes) -> None:
+        """Send up to 256 KiB of the tar archive for `import_volume`, after its first `at` bytes.
+        Empty `data` ends the archive."""
+        await self._client.call("volumes.piece", transfer=transfer, at=at, data=data)
+
+    async def volume_hosts(self, name: str) -> VolumeHostsResult:
+        """Ask each member whether it could run a program, and how much space it has for its
+        volume."""
+        result: VolumeHostsResult = await self._client.call("volumes.hosts", name=name)
+        return result
+
+    async def rehome(
+        self, name: str, on: Sequence[str], prefer: Sequence[str], is_wanted: bool, *, use: str = ""
+    ) -> None:
+        """Give a restored program other hosts, and choose the host that has its volume. No job runs
+        again because of this."""
+        await self._client.call(
+            "programs.rehome",
+            name=name,
+            on=list(on),
+            prefer=list(prefer),
+            is_wanted=is_wanted,
+            use=use,
+        )
 
     async def health(self) -> HealthResult:
         """List all members with their newest vital signs."""

@@ -85,6 +85,13 @@ GROUPS = {
         "leave": ("membership.members", "leave the cluster for good, and stop the daemon"),
         "forget": ("membership.members", "remove a failed member from the list"),
     },
+    "Back up and restore": {
+        "backup": (
+            "backups.backup",
+            "save the store, the shared data and all volumes, or check that",
+        ),
+        "restore": ("node.restore", "bring a backup to new hosts, up to running programs"),
+    },
     "Inspect and repair the cluster": {
         "partition": ("store.partition", "show whether this side of a network split may write"),
         "topology": ("membership.network", "show which members reach each other, and how fast"),
@@ -93,7 +100,7 @@ GROUPS = {
             "show where this node looks for others, and what it found",
         ),
         "raft": ("store.raft", "show the state of Raft, or change the voters"),
-        "store": ("store.store", "back up, restore or check the store"),
+        "store": ("store.store", "back up, restore or check the store alone"),
         "bootstrap": ("store.raft", "withdraw from the creation of a cluster that cannot complete"),
         "agents": (
             "node.node",

@@ -79,7 +79,7 @@ class Parser(argparse.ArgumentParser):
         """As argparse has it, but a command's own words are never options."""
         if self.usual_verb and (place := command_place(args)) < len(args):
             verbs = [each.choices or () for each in self._actions if each.dest == "verb"]
-            if args[place] not in verbs[0] and not args[place].startswith("-"):
+            if args[place] not in verbs[0] and args[place] not in ("-h", "--help"):
                 args = [*args[:place], self.usual_verb, *args[place:]]
         if not self._takes_command:
             return self._with_late_words(*super().parse_known_args(args, namespace))

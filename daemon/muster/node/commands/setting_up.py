@@ -82,9 +82,11 @@ the doctor's advice is right."""
 class NewNode:
     """The node that this host is to become."""
 
-    def __init__(self, config: str | None, context: Context, join: Sequence[str] = ()) -> None:
+    def __init__(
+        self, config: str | None, context: Context, join: Sequence[str] = (), *, is_new: bool = True
+    ) -> None:
         """`config`: the node's configuration file; None for that of the host's service. `join`:
-        where members are.
+        where members are. `is_new`: False for a host that has its settings and its secret.
 
         Errors: Conflict if there is a node already; PermissionError; ConfigInvalid.
         """
@@ -99,11 +101,12 @@ class NewNode:
         self._settings: dict[str, Any] = {"join": list(join)} if join else {}
         if not is_system:  # else systemd hands the secret over
             self._settings["secret_file"] = str(self.secret)
-        self._state = Path(self._load().config.node.state_dir)
+        self.state = Path(self._load().config.node.state_dir)
         self._text = ""
         if self.config.exists():
             self._text = read_text(self.config, bytes_max=FILE_BYTES_MAX)
-        self._check_is_new()
+        if is_new:
+            self._check_is_new()
 
     @property
     def start_command(self) -> str:
@@ -124,10 +127,10 @@ class NewNode:
     def _check_is_new(self) -> None:
         given = tomllib.loads(self._text).get("cluster", {})
         signs = [f"{self.config} sets cluster.{key}" for key in self._settings if key in given]
-        states = (self._state / name for name in (SUPERBLOCK_NAME, CLUSTER_NAME, FOUNDING_NAME))
+        states = (self.state / name for name in (SUPERBLOCK_NAME, CLUSTER_NAME, FOUNDING_NAME))
         signs += [f"{path} exists" for path in (self.secret, *states) if path.exists()]
         if signs:
-            files = f"{self.secret} and {self._state} away, and empty [cluster] in {self.config}"
+            files = f"{self.secret} and {self.state} away, and empty [cluster] in {self.config}"
             raise Conflict(
                 f"this host is set up already: {signs[0]}; nothing changed",
                 f"{self.start_command} starts its node. To begin anew: muster leave, move {files}",
@@ -151,8 +154,7 @@ class NewNode:
     def check(self, secrets: Sequence[bytes], members: Sequence[Address] = ()) -> Address:
         """Check that the node can start, and that it can join one of `members`. Returns the address
         at which others reach it. Errors: NotDone with the reason and a cure; LocalError."""
-        if self._is_service:
-            _systemctl("stop")  # a daemon without a secret has no cluster that would miss it
+        self.stop()  # a daemon without a secret has no cluster that would miss it
         loaded = self._load()
         ring = Keyring(secrets, label=loaded.config.cluster.label)
         targets = [Target(address, "asked") for address in members]
@@ -188,13 +190,19 @@ class NewNode:
             temporary.write_bytes(text.encode())
             temporary.chmod(file.stat().st_mode if file.exists() else 0o644)
             if creates_cluster:
-                _create_cluster(self._state)
+                _create_cluster(self.state)
             temporary.replace(file)
             undo.pop_all()
 
-    def start(self) -> StatusResult | None:
+    def stop(self) -> None:
+        """Stop the service, if this host has one."""
+        if self._is_service:
+            _systemctl("stop")
+
+    def start(self, *, is_restored: bool = False) -> StatusResult | None:
         """Start the service, and wait until the cluster is healthy. Without systemd, the user has
-        to start the node, and this returns None.
+        to start the node, and this returns None. `is_restored`: a quorum is enough, because
+        programs on hold are a problem.
 
         Errors: NotDone if the service does not start, or the cluster does not work in time.
         """
@@ -205,18 +213,19 @@ class NewNode:
             raise NotDone(why, f"journalctl -u musterd says why; then: {self.start_command}")
         try:
             with Client(self._load().config.control.socket) as client:
-                return self._until_healthy(client)
+                return self._until_healthy(client, is_restored=is_restored)
         finally:
             self._context.terminal.progress("")
 
-    def _until_healthy(self, client: Client) -> StatusResult:
+    def _until_healthy(self, client: Client, *, is_restored: bool = False) -> StatusResult:
         """Errors: NotDone after `HEALTHY_S`, unless the cluster works by then. A trouble that
         it had before is no reason to fail."""
         deadline = time.monotonic() + HEALTHY_S
         while True:
             status: StatusResult = client.call("status")
             is_late = time.monotonic() > deadline
-            if status.verdict == "HEALTHY" or (is_late and status.verdict == "DEGRADED"):
+            is_enough = (is_late or is_restored) and status.verdict == "DEGRADED"
+            if status.verdict == "HEALTHY" or is_enough:
                 return status
             if is_late:
                 told = f"{status.word}: {status.reason}"

@@ -120,6 +120,15 @@ muster resume backup       # let a held schedule go on
 muster resume              # once the hosts of the old cluster run none of them any more
 """
 
+VOLUMES_WAIT = (
+    "a program whose volume is on none of these hosts waits: muster restore DIR brings back all "
+    "volumes of a backup, and muster data import NAME FILE one"
+)
+MAY_REPEAT = (
+    "what the old cluster has done since this state may run again: jobs, queued jobs and planned "
+    "actions, also those without retries, of"
+)
+
 
 def _resume_arguments(parser: Parser) -> None:
     parser.add_argument(
@@ -147,6 +156,12 @@ def _resume(args: argparse.Namespace, context: Context) -> int:
     rows = data_of(context, listed) if listed.is_held else []
     for row in rows:
         context.terminal.note(f"{row.name} ran on {row.node or row.last}; copies: {copies(row)}")
+    if rows:
+        context.terminal.note(VOLUMES_WAIT)
+    programs = [(row.name, row.program.task) for row in listed.programs if row.program is not None]
+    again = [name for name, task in programs if task.once or task.agent is not None]
+    if listed.is_held and again:
+        context.terminal.note(f"{MAY_REPEAT} {', '.join(again)}")
     if rows and not args.yes and not context.is_confirmed("Start all programs?"):
         return Exit.FAILED
     context.show(context.ask("programs.resume"), render.done)

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 
+from muster.programs.worker.archives import serve_archive
 from muster.programs.worker.logs import Tail
 from muster.runtime.lines import Frames
 from muster_protocol.errors import LocalError, RemoteError, first_of
@@ -134,6 +135,8 @@ class Server(msgspec.Struct, eq=False):
                 await self.worker.agents.take_connection(stream)
             elif purpose == "data":
                 await self.worker.data.take_connection(frames)
+            elif purpose == "archives":
+                await serve_archive(self.worker, frames)
             else:
                 await self._exchange(frames)
         except* RemoteError as errors:

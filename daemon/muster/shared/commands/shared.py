@@ -237,7 +237,7 @@ def _elements(args: argparse.Namespace, context: Context) -> None:
 
     elements = dict[str, str]()
     for word in args.elements:
-        lines = [word] if word != "-" else map(str.strip, _text(context.stdin.read()).splitlines())
+        lines = [word] if word != "-" else _lines_in(context.stdin.read())
         elements.update(dict.fromkeys(filter(None, lines), ""))
     if not elements:
         context.terminal.note("there are no elements, so nothing changes")
@@ -252,6 +252,11 @@ def _elements(args: argparse.Namespace, context: Context) -> None:
         _show(args, context, result)
         if not changes:
             context.terminal.note(f"{args.key} had none of these elements")
+
+
+def _lines_in(data: bytes) -> list[str]:
+    """The elements in a file. Some editors begin it with a byte order mark."""
+    return [line.strip() for line in _text(data).removeprefix("\ufeff").splitlines()]
 
 
 def _count(args: argparse.Namespace, context: Context) -> None:

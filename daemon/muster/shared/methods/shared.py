@@ -16,6 +16,7 @@ from muster_protocol.shared.entries import Copy, Dot, Entry, Place
 
 if TYPE_CHECKING:
     from muster.control.requests import Caller
+    from muster.node.node import Node
     from muster.shared.agent import SharedData
 
 
@@ -33,22 +34,23 @@ RIVAL_BYTES: Final = 200
 """The size of a rival beside its texts, roughly."""
 
 
+async def shared_of(node: Node) -> SharedData:
+    """The agent, once it has read its copy. Errors: Refused if it is switched off."""
+    data, clock = node.running.agents.shared, node.world.clock
+    with clock.move_on_after(START_S):
+        while data is not None and data.is_starting:
+            await clock.sleep(LOOK_S)
+            data = node.running.agents.shared
+    if data is None:
+        raise Refused("unsupported", "the agent `shared` is switched off on this host")
+    return data
+
+
 class SharedMethods(Methods):
     """Answers requests about shared data, on one node."""
 
-    async def _data(self) -> SharedData:
-        """The agent, once it has read its copy. Errors: Refused if it is switched off."""
-        data, clock = self._node.running.agents.shared, self._node.world.clock
-        with clock.move_on_after(START_S):
-            while data is not None and data.is_starting:
-                await clock.sleep(LOOK_S)
-                data = self._node.running.agents.shared
-        if data is None:
-            raise Refused("unsupported", "the agent `shared` is switched off on this host")
-        return data
-
     async def shared(self, params: s.SharedListParams, _caller: Caller) -> s.SharedListResult:
-        data = await self._data()
+        data = await shared_of(self._node)
         copy, names = data.exchange.copy, self._node.names()
         found = sorted(
             (key, kind)
@@ -68,7 +70,7 @@ class SharedMethods(Methods):
     async def shared_read(
         self, params: s.SharedReadParams, _caller: Caller
     ) -> AsyncGenerator[s.SharedItem]:
-        data = await self._data()
+        data = await shared_of(self._node)
         if params.type:
             values.check_kind(data.exchange.copy, params.type, params.key)
         with data.watching(params.key) as watcher:
@@ -118,7 +120,7 @@ class SharedMethods(Methods):
         params: s.SharedPutParams | s.SharedRemoveParams | s.SharedCountParams,
         write: Callable[[values.Writer, float], None],
     ) -> s.SharedWrittenResult:
-        data = await self._data()
+        data = await shared_of(self._node)
         changes = await data.write(write, soon=params.soon)
         copy = data.exchange.copy
         kinds = values.kinds_of(copy, params.key)
@@ -128,7 +130,7 @@ class SharedMethods(Methods):
     async def shared_rivals(
         self, params: s.SharedRivalsParams, _caller: Caller
     ) -> s.SharedRivalsResult:
-        exchange = (await self._data()).exchange
+        exchange = (await shared_of(self._node)).exchange
         copy = exchange.copy
         if params.key and params.field is not None:
             kind = values.MAP if params.field else values.VALUE

@@ -17,6 +17,7 @@ import msgspec
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Verbs
 from muster.control.cli.render import Block, Styled, size
+from muster.store.backup_contents import LACKS, Contents, contents_of
 from muster.store.commands import recovery
 from muster_protocol.errors import LocalError, UsageError
 
@@ -25,7 +26,8 @@ if TYPE_CHECKING:
 
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
-    from muster.store.disk.backups import BackupFileHeader
+    from muster.ground.files import Files
+    from muster.store.disk.backups import Backup
     from muster_protocol.control.store import BackupHeader, BackupItem
 
 EXAMPLES = """
@@ -59,6 +61,7 @@ class BackupResult(msgspec.Struct, frozen=True, kw_only=True):
     keys: int | None
     bytes: int
     sha256: str
+    contents: Contents
 
 
 class StateResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -87,6 +90,7 @@ class RestoreResult(msgspec.Struct, frozen=True, kw_only=True):
     was: str
     revision: int
     keys: int
+    contents: Contents
 
 
 ENDED: Final = "the daemon stopped before the backup was complete; no file was written"
@@ -98,7 +102,7 @@ STALE: Final = (
 
 def arguments(parser: Parser) -> None:
     verbs = Verbs(parser)
-    backup = verbs.add("backup", "write the whole store to a file")
+    backup = verbs.add("backup", "write the store to a file, without shared data and volumes")
     backup.add_argument("file", metavar="FILE")
     backup.add_argument("--force", action="store_true", help="replace the file if it exists")
     backup.add_argument(
@@ -127,8 +131,6 @@ def run(args: argparse.Namespace, context: Context) -> int:
 
 
 def _backup(args: argparse.Namespace, context: Context) -> None:
-    from muster.store.disk.backups import BACKUP_FORMAT, BackupFileHeader, write_backup
-
     path = Path(args.file)
     if args.file == "-":
         raise UsageError("name the file for the backup")
@@ -140,19 +142,25 @@ def _backup(args: argparse.Namespace, context: Context) -> None:
         raise LocalError(f"{path} is not a regular file: muster does not replace it")
     if path.exists() and not args.force:
         raise LocalError(f"{path} exists: use --force to replace it")
-    items = context.items("store.backup", stale=args.stale)
+    backup = save_store(context.items("store.backup", stale=args.stale), path, replace=args.force)
+    result = _described(path, backup)
+    context.show(result, _written_view)
+    if args.stale:
+        context.terminal.note(STALE)
+
+
+def save_store(items: Iterator[BackupItem], path: Path, *, replace: bool) -> Backup:
+    """Write the answer of a daemon to a file, and read it back. Errors: MusterError, OSError."""
+    from muster.store.disk.backups import BACKUP_FORMAT, BackupFileHeader, read_backup, write_backup
+
     first = next(items, None)
     if first is None:
         raise LocalError(ENDED)
     sent: BackupHeader | None = first.header
     assert sent is not None, "the header comes first"
-    fields = msgspec.structs.asdict(sent)
-    header = BackupFileHeader(format=BACKUP_FORMAT, **fields)
-    sha256 = write_backup(path, header, _slices(items), replace=args.force)
-    result = _described(path, header, sha256, path.stat().st_size, None)
-    context.show(result, _written_view)
-    if args.stale:
-        context.terminal.note(STALE)
+    header = BackupFileHeader(format=BACKUP_FORMAT, **msgspec.structs.asdict(sent))
+    write_backup(path, header, _slices(items), replace=replace)
+    return read_backup(path)
 
 
 def _slices(items: Iterator[BackupItem]) -> Iterator[bytes]:
@@ -166,12 +174,19 @@ def _slices(items: Iterator[BackupItem]) -> Iterator[bytes]:
     raise LocalError(ENDED)
 
 
-def _described(
-    path: Path, header: BackupFileHeader, sha256: str, size_bytes: int, keys: int | None
-) -> BackupResult:
-    fields = msgspec.structs.asdict(header)
+def _described(path: Path, backup: Backup) -> BackupResult:
+    from muster.store.disaster_recovery import state_of
+
+    fields, contents = msgspec.structs.asdict(backup.header), contents_of(state_of(backup))
     del fields["format"], fields["voters"]
-    return BackupResult(file=str(path), keys=keys, bytes=size_bytes, sha256=sha256, **fields)
+    return BackupResult(
+        file=str(path),
+        keys=contents.keys,
+        bytes=backup.size_bytes,
+        sha256=backup.sha256,
+        contents=contents,
+        **fields,
+    )
 
 
 # --- on files alone -------------------------------------------------------------------------------
@@ -206,25 +221,19 @@ def _check(args: argparse.Namespace, context: Context) -> None:
 
 
 def _check_backup(path: Path, context: Context) -> None:
-    from muster.store.disaster_recovery import state_of
     from muster.store.disk.backups import read_backup
 
-    backup = read_backup(path)
-    keys = len(state_of(backup))
-    result = _described(path, backup.header, backup.sha256, backup.size_bytes, keys)
-    context.show(result, _backup_view)
+    context.show(_described(path, read_backup(path)), _backup_view)
 
 
 def _restore(args: argparse.Namespace, context: Context) -> None:
-    from muster.ground.identity import IDENTITY_NAME, load_or_create, read_machine_id
+    from muster.ground.identity import load_or_create, read_machine_id
     from muster.ground.world import SystemEntropy
     from muster.store.disaster_recovery import restore, state_of
     from muster.store.disk.backups import read_backup
-    from muster.store.disk.state_replacement import WITNESS_NAME
-    from muster.store.disk.superblock import read_superblock
 
     backup = read_backup(Path(args.file))
-    keys = len(state_of(backup))
+    contents = contents_of(state_of(backup))
     directory, _ = recovery.state_place(args, context)
     machine = read_machine_id()  # before we are the directory's owner, who may see less than root
     if not directory.is_dir():
@@ -232,20 +241,9 @@ def _restore(args: argparse.Namespace, context: Context) -> None:
             f"{directory} does not exist: create it, owned by the daemon's user and with mode 0700"
         )
     with recovery.opened_state(directory) as files:
-        strange = {*files.names()} - {"lost+found"}
-        if strange and IDENTITY_NAME not in strange:
-            raise LocalError(
-                f"{directory} holds other files, but no node's state: use a directory of its own"
-            )
-        if WITNESS_NAME in strange:
-            raise recovery.NoSeat(
-                "this node is a witness, which keeps no data: restore on another node, "
-                "or move the state directory away and set cluster.witness = false; "
-                "nothing changed"
-            )
-        block = read_superblock(files)
+        former = present_cluster(files, directory)
         if not args.yes:
-            _ask(directory, block.cluster if block is not None else "", context)
+            _ask(directory, former, context)
         entropy = SystemEntropy()
         identity, _ = load_or_create(files, entropy, machine=machine)
         new, revision = restore(files, identity.node_id, backup, entropy)
@@ -255,9 +253,32 @@ def _restore(args: argparse.Namespace, context: Context) -> None:
         cluster=new.cluster,
         was=backup.header.cluster,
         revision=revision,
-        keys=keys,
+        keys=contents.keys,
+        contents=contents,
     )
     context.show(result, _restored_view)
+
+
+def present_cluster(files: Files, directory: Path) -> str:
+    """The cluster of a directory that is about to get a backup; "" if it has none. Errors:
+    LocalError if it cannot take one."""
+    from muster.ground.identity import IDENTITY_NAME
+    from muster.store.disk.state_replacement import WITNESS_NAME
+    from muster.store.disk.superblock import read_superblock
+
+    strange = {*files.names()} - {"lost+found"}
+    if strange and IDENTITY_NAME not in strange:
+        raise LocalError(
+            f"{directory} holds other files, but no node's state: use a directory of its own"
+        )
+    if WITNESS_NAME in strange:
+        raise recovery.NoSeat(
+            "this node is a witness, which keeps no data: restore on another node, "
+            "or move the state directory away and set cluster.witness = false; "
+            "nothing changed"
+        )
+    block = read_superblock(files)
+    return block.cluster if block is not None else ""
 
 
 def _ask(directory: Path, cluster: str, context: Context) -> None:
@@ -276,7 +297,8 @@ def _written_view(result: BackupResult) -> list[Block]:
     return [
         Styled(f"{result.file}: revision {result.revision}, {size(result.bytes)}", "good"),
         f"sha256 of the state: {result.sha256}",
-        "the file holds all keys and values: protect it like the store itself",
+        f"the file holds {result.contents.summary()}: protect it like the store itself",
+        LACKS,
     ]
 
 
@@ -285,10 +307,11 @@ def _backup_view(result: BackupResult) -> list[Block]:
     made = datetime.datetime.fromtimestamp(result.wall, datetime.UTC)
     return [
         Styled(f"{result.file}: whole", "good"),
-        f"{result.keys} keys at revision {result.revision}, {size(result.bytes)}",
+        f"{result.contents.summary()} at revision {result.revision}, {size(result.bytes)}",
         f"made {made:%Y-%m-%d %H:%M:%S} UTC on {result.node} by muster {result.build}",
         f"of cluster {result.cluster} ({result.label}), version {result.version}",
         f"sha256 of the state: {result.sha256}",
+        LACKS,
     ]
 
 
@@ -308,10 +331,12 @@ def _state_view(result: StateResult) -> list[Block]:
 
 def _restored_view(result: RestoreResult) -> list[Block]:
     """The restored state, and the next steps."""
-    state = f"{result.keys} keys; revisions continue from {result.revision}"
+    state = f"{result.contents.summary()}; revisions continue from {result.revision}"
     return [
         Styled(f"{result.directory}: {state}", "good"),
         f"new cluster {result.cluster}, from a backup of {result.was}",
+        LACKS,
+        *result.contents.repeats(),
         (
             "next: start this node's daemon, then the other nodes, each with an empty state "
             "directory"

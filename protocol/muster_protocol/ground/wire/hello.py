@@ -88,6 +88,8 @@ class Purpose(enum.StrEnum):
     """The output of programs (`programs.local`)."""
     PROGRAM_DATA = "program-data"
     """The directories of programs, from one worker to another (`programs.local.DataStream`)."""
+    BACKUP = "backup"
+    """The archive of a volume, or the store, for a backup or a restore (`programs.archives`)."""
     DETOUR = "detour"
     """A way to a member that the dialler does not reach directly (`Onward`)."""
 

@@ -1,86 +1,74 @@
-"""A backup of a program's directory, and its way back, with the real tar."""
+"""The files of `muster data export` and `import`, against a fake daemon."""
 
 from __future__ import annotations
 
-import tarfile
-from functools import partial
+import subprocess
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
-from muster.programs.commands.data_files import bring_back, export
-from muster.programs.data.channel import End, Gone
-from muster.programs.data.copy import keep_picture
-from muster.programs.data.keep import Keep, Kept
-from muster_protocol.control.programs import DataResult, DataRow, HostDataRow
-from muster_protocol.errors import LocalError, UsageError
-from muster_protocol.programs.program_records import LIVE, DataRules, Mark
+from muster.programs.commands.archive_files import parts_of
+from muster_protocol.control.backups import StreamItem
+from muster_protocol.control.connection import Code
+from muster_protocol.errors import LocalError
+from muster_protocol.programs.archives import BROKEN
+from testkit.commandline import Outcome, muster
+from testkit.fake_daemon import HANG_UP, FakeDaemon, Stream, refusal
 
-
-@pytest.fixture
-def data(tmp_path: Path) -> DataResult:
-    """`wiki` has stopped. This host is n2, and has a copy of its directory."""
-    (tmp_path / "srv/wiki/pages").mkdir(parents=True)
-    (tmp_path / "srv/wiki/pages/home").write_text("hello")
-    (tmp_path / "srv/wiki/pages/home").chmod(0o640)
-    keep = Keep(tmp_path / "srv/wiki")
-    with keep.locked():
-        keep.write(Kept(mark=Mark(7, LIVE), wall=5.0))
-    row = DataRow(
-        name="wiki",
-        directory="/srv/wiki",
-        node="",
-        pause_s=0.0,
-        rules=DataRules(),
-        hosts=[HostDataRow(node=node, mark=Mark(7, LIVE)) for node in ("n1", "n2")],
-    )
-    return DataResult(programs=[row], here="n2", below=str(tmp_path))
+BEGUN = [StreamItem(node="n2", wall=1e9), StreamItem(data=b"new")]
+WHOLE = Stream([*BEGUN, StreamItem(is_last=True)])
 
 
-def running(data: DataResult, node: str) -> DataResult:
-    return replace(data, programs=[replace(data.programs[0], node=node)])
+@pytest.fixture(autouse=True)
+def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    (tmp_path / "backups").mkdir()
+    monkeypatch.chdir(tmp_path / "backups")
+    return tmp_path / "backups"
 
 
-def test_a_backup_comes_back_and_the_former_data_are_kept(data: DataResult, tmp_path: Path) -> None:
-    directory, file = tmp_path / "srv/wiki", str(tmp_path / "wiki.tar")
-    with Keep(directory).locked():  # as the process does that receives pictures
-        export(running(data, "n1"), file)
-    assert Path(file).stat().st_mode & 0o777 == 0o600
-    (directory / "pages/home").write_text("changed")
-    bring_back(data, file)
-    home = directory / "pages/home"
-    assert (home.read_text(), home.stat().st_mode & 0o777) == ("hello", 0o640)
-    keep = Keep(directory)
-    assert keep.read() == Kept()
-    (former,) = keep.look().aside
-    assert (Path(former.path) / "pages/home").read_text() == "changed"
+def export(daemon: FakeDaemon, file: str) -> Outcome:
+    return muster("data", "export", "wiki", file, environ={"MUSTER_SOCKET": str(daemon.path)})
 
 
-def test_a_backup_has_the_newest_whole_picture(data: DataResult, tmp_path: Path) -> None:
-    """It may have arrived, and not be in the files yet."""
-    keep, file = Keep(tmp_path / "srv/wiki"), tmp_path / "wiki.tar"
-    keep_picture(keep, [Gone(b"pages")], partial(End, Mark(8, 1), 6.0))
-    export(running(data, "n1"), str(file))
-    with tarfile.open(file) as archive:
-        assert archive.getnames() == ["."]
-    assert keep.read().mark == Mark(8, 1)
+def test_an_export_names_its_file_size_and_moment(daemon: FakeDaemon) -> None:
+    daemon.answers("volumes.export", WHOLE)
+    file = Path("wiki-02:00.tar")
+    file.touch(0o644)
+    assert export(daemon, file.name).out.startswith(f"{file}: 3 B, wiki as of 2001-09-0")
+    assert (file.read_bytes(), file.stat().st_mode & 0o777) == (b"new", 0o600)
 
 
-def test_a_directory_that_a_program_writes_is_no_backup(data: DataResult) -> None:
-    with pytest.raises(UsageError, match=r"run this on n1$"):
-        export(running(data, "n2"), "wiki.tar")
-    (row,) = running(data, "n2").programs
-    alone = replace(data, programs=[replace(row, hosts=row.hosts[1:])])
-    with pytest.raises(UsageError, match="muster stop wiki"):
-        export(alone, "wiki.tar")
-    with pytest.raises(UsageError, match="wiki runs: muster stop wiki"):
-        bring_back(running(data, "n1"), "wiki.tar")
+@pytest.mark.parametrize(
+    "answer", [Stream(BEGUN), Stream([*BEGUN, HANG_UP]), refusal(Code.CONFLICT, "it is stuck")]
+)
+@pytest.mark.parametrize("name", ["wiki.tar", "wiki.tar.gz"])
+def test_a_failed_export_leaves_the_earlier_file(
+    daemon: FakeDaemon, here: Path, answer: object, name: str
+) -> None:
+    daemon.answers("volumes.export", answer)
+    Path(name).write_text("good")
+    assert export(daemon, name).code != 0
+    assert [each.read_text() for each in here.iterdir()] == ["good"]
 
 
-def test_a_file_that_is_no_backup_changes_nothing(data: DataResult, tmp_path: Path) -> None:
-    (tmp_path / "wiki.tar").write_text("no archive")
-    with pytest.raises(LocalError, match="is no whole backup"):
-        bring_back(data, str(tmp_path / "wiki.tar"))
-    assert (tmp_path / "srv/wiki/pages/home").read_text() == "hello"
-    assert Keep(tmp_path / "srv/wiki").read().mark == Mark(7, LIVE)
+def test_an_export_begins_again_if_the_program_takes_its_replica(daemon: FakeDaemon) -> None:
+    daemon.answers("volumes.export", refusal(Code.FAILED, f"n2: {BROKEN}"), WHOLE)
+    assert export(daemon, "wiki.tar").code == 0
+    assert Path("wiki.tar").read_bytes() == b"new"
+
+
+def test_an_export_is_compressed_by_its_name_or_refused(daemon: FakeDaemon) -> None:
+    daemon.answers("volumes.export", WHOLE)
+    assert export(daemon, "wiki.tgz").code == 0
+    assert subprocess.check_output(["zcat", "wiki.tgz"]) == b"new"
+    assert export(daemon, "wiki.zip").code == 2
+
+
+def test_an_import_goes_by_the_bytes_and_needs_all_of_them() -> None:
+    Path("plain.tar.gz").write_bytes(b"new")  # as earlier releases wrote it
+    zipped = subprocess.check_output(["gzip"], input=b"new")
+    Path("zipped.tar").write_bytes(zipped)
+    assert list(parts_of("plain.tar.gz")) == list(parts_of("zipped.tar")) == [b"new"]
+    Path("zipped.tar").write_bytes(zipped[:-4])
+    with pytest.raises(LocalError, match="unexpected end"):
+        list(parts_of("zipped.tar"))

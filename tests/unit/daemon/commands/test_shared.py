@@ -222,3 +222,9 @@ def test_a_command_waits_for_a_daemon_that_starts_later(tmp_path: Path) -> None:
 def test_the_help_says_when_to_use_the_other_store() -> None:
     assert "`muster kv`" in muster("shared", "--help").out
     assert "`muster shared`" in muster("kv", "--help").out
+
+
+def test_a_byte_order_mark_is_no_part_of_the_first_element(daemon: FakeDaemon) -> None:
+    daemon.answers("shared.put", written())
+    at(daemon, "add", "bans", "-", stdin="a\nb\n".encode("utf-8-sig"))
+    assert daemon.params("shared.put")[0].parts == {"a": "", "b": ""}

@@ -1,0 +1,1 @@
+"""Backups of a whole cluster: the store, the shared data and all volumes."""

@@ -1,0 +1,62 @@
+"""Writes the state directory of the first node of a restored cluster. All functions block."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from muster.backups import manifest as m
+from muster.ground.files import Files, write_atomically
+from muster.ground.identity import load_or_create
+from muster.ground.world import SystemEntropy
+from muster.shared import disk
+from muster.store.disaster_recovery import read_voter, restore, state_of
+from muster.store.disk.backups import Backup, read_backup
+from muster_protocol.control.backups import RESTORED
+from muster_protocol.errors import LocalError, StorageCorrupt
+from muster_protocol.shared.entries import Copy
+from muster_protocol.store.commands import Command, Done, Get, Put
+from muster_protocol.types import ClusterId
+
+
+def read_parts(backup: Path, manifest: m.Manifest) -> tuple[Backup, Copy]:
+    """The store, with the id of this backup in it, and the shared data. Errors: StorageCorrupt,
+    LocalError, OSError."""
+    store, shared = read_backup(backup / m.STORE), Copy()
+    if manifest.shared is not None:
+        shared = disk.whole_copy(b"".join(m.verified(backup / m.SHARED, manifest.shared)))
+    state, put = state_of(store), Put(RESTORED, manifest.store.sha256.encode())
+    session = SystemEntropy().token_bytes(16).hex()
+    if not isinstance(
+        state.apply(Command(session, 1, state.revision, store.header.wall, put)), Done
+    ):
+        raise LocalError("the store in this backup is full: restore it with muster store restore")
+    header = replace(store.header, revision=state.revision)
+    return replace(store, header=header, slices=tuple(state.capture().slices())), shared
+
+
+def restored_cluster(files: Files, backup_id: str) -> str:
+    """The id of this directory's cluster, if that was restored from this backup; else ""."""
+    try:
+        found = read_voter(files)
+    except StorageCorrupt:
+        return ""  # a reason to restore
+    if found is None:
+        return ""
+    result = found.registry.read(Get(RESTORED))
+    entry = result.entry if isinstance(result, Done) else None
+    return found.superblock.cluster if entry and entry.value == backup_id.encode() else ""
+
+
+def found_cluster(files: Files, store: Backup, shared: Copy, *, machine: str) -> str:
+    """Begin a new cluster, and return its id. The store comes last, because it marks the step as
+    done. Errors: StorageError."""
+    entropy = SystemEntropy()
+    identity, _ = load_or_create(files, entropy, machine=machine)
+    cluster = ClusterId(entropy.token_bytes(16).hex())
+    if former := files.read(disk.NAME):
+        write_atomically(files, f"aside-{cluster[:16]}.{disk.NAME}", former)
+    write_atomically(files, disk.NAME, disk.whole_file(shared, cluster))
+    restore(files, identity.node_id, store, entropy, cluster=cluster)
+    return cluster

@@ -1,0 +1,128 @@
+"""Connects this daemon with the worker of any host, for the archive of a volume.
+
+See `muster_protocol.programs.archives` for the messages.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncGenerator
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import trio
+
+from muster.ground.net.frames import FrameStream
+from muster.ground.net.peers import GONE, PeerConnection
+from muster_protocol.errors import Refused, RemoteError
+from muster_protocol.ground.wire.framing import encode
+from muster_protocol.ground.wire.hello import Purpose
+from muster_protocol.programs import archives as a
+from muster_protocol.programs.local import WorkerHello
+from muster_protocol.types import NodeId
+
+if TYPE_CHECKING:
+    from muster.node.node import Node
+
+CONNECT_S: Final = 10.0
+
+NO_WORKER: Final = "its service muster-worker is not running"
+OLD_WORKER: Final = "its muster-worker is older: drain that host, and restart muster-worker there"
+OLD_DAEMON: Final = "its musterd is older: upgrade that host"
+
+
+class Transfer(msgspec.Struct, eq=False):
+    """One stream to a host. Errors of all methods: Refused, with the name of the host."""
+
+    node: Node
+    host: str
+    stream: FrameStream | PeerConnection
+    why_ended: str = OLD_WORKER
+    """An older worker closes a connection whose purpose it does not know."""
+
+    async def send(self, message: a.Message | a.ArchiveWanted | a.StoreWanted) -> None:
+        with self.node.world.clock.move_on_after(a.SILENCE_S), contextlib.suppress(*GONE):
+            await self.stream.send(encode(message))
+            return
+        raise self._failed(self.why_ended)
+
+    async def receive(self) -> a.Message:
+        """The next message, unless it is `Failed`."""
+        message: a.Message = a.Failed(f"no answer for {a.SILENCE_S:.0f} s")
+        with self.node.world.clock.move_on_after(a.SILENCE_S):
+            try:
+                message = a.MESSAGES.decode(await self.stream.receive())
+            except GONE:
+                message = a.Failed(self.why_ended)
+        if isinstance(message, a.Failed):
+            raise self._failed(message.why)
+        self.why_ended = a.BROKEN
+        return message
+
+    def _failed(self, why: str) -> Refused:
+        return Refused("failed", f"{self.host}: {why}")
+
+
+@contextlib.asynccontextmanager
+async def transfer(
+    node: Node, to: NodeId, wanted: a.ArchiveWanted | a.StoreWanted
+) -> AsyncGenerator[Transfer]:
+    """Send a request to this host or another one. Errors: Refused."""
+    host, stream = node.names().get(to, to[:8]), None
+    why_not = f"no connection within {CONNECT_S:.0f} s"
+    try:
+        with node.world.clock.move_on_after(CONNECT_S):
+            stream = await (_worker(node) if to == node.running.me else _member(node, to))
+    except GONE as error:
+        is_older = isinstance(error, RemoteError) and error.cause == "purpose"
+        why_not = OLD_DAEMON if is_older else str(error)
+    if stream is None:
+        raise Refused("failed", f"{host}: {why_not}")
+    try:
+        opened = Transfer(node, host, stream)
+        await opened.send(wanted)
+        yield opened
+    finally:
+        await stream.aclose()
+
+
+async def _worker(node: Node) -> FrameStream:
+    """Errors: ConnectionError."""
+    hosting = node.running.agents.hosting
+    if hosting is not None:
+        with contextlib.suppress(OSError, trio.BrokenResourceError):
+            return await hosting.greet_worker(WorkerHello("archives"))
+    raise ConnectionError(NO_WORKER)
+
+
+async def _member(node: Node, to: NodeId) -> PeerConnection:
+    """Errors: `GONE`."""
+    address = next((each.address for each in node.others() if each.id == to), None)
+    if address is None:
+        raise ConnectionError("it is down, or no member")
+    return await node.running.streams.dial(to, address, Purpose.BACKUP)
+
+
+async def relay(node: Node, member: PeerConnection, request: bytes) -> None:
+    """Pass the frames between another node and this host's worker, until one of them ends."""
+    try:
+        worker = await _worker(node)
+    except ConnectionError as error:
+        await member.send(encode(a.Failed(str(error))))
+        return
+
+    async def forward(
+        source: FrameStream | PeerConnection, to: FrameStream | PeerConnection
+    ) -> None:
+        with contextlib.suppress(*GONE):  # the other node sees a stream without its end
+            while data := await source.receive():
+                await to.send(data)
+        nursery.cancel_scope.cancel()
+
+    try:
+        await worker.send(request)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(forward, member, worker)
+            nursery.start_soon(forward, worker, member)
+    finally:
+        await worker.aclose()

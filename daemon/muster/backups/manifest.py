@@ -1,0 +1,208 @@
+"""The files of a backup of a whole cluster. All functions block.
+
+    DIR/2026-05-04T020000Z/       one backup; the name ends with -incomplete if a part is missing
+        manifest.json             what it holds and lacks, with the size and SHA-256 of each file
+        SHA256SUMS                the same digests and that of the manifest, for `sha256sum -c`
+        store                     as `muster store backup` writes it
+        shared                    as in a state directory
+        volumes/NAME.tar          as `muster data export` writes it
+
+A backup is written as `DIR/.partial`, and renamed when all is on the disk. So no file of an earlier
+backup is ever opened for writing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import fcntl
+import hashlib
+import os
+import re
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated, Final
+
+import msgspec
+
+from muster.ground.files import sync_directory
+from muster.store.backup_contents import Contents
+from muster_protocol.errors import LocalError, StorageCorrupt
+from muster_protocol.programs.archives import PIECE_BYTES
+from muster_protocol.programs.program_records import ProgramName
+
+SCHEMA: Final = "muster.backup/1"
+MANIFEST: Final = "manifest.json"
+SUMS: Final = "SHA256SUMS"
+STORE: Final = "store"
+SHARED: Final = "shared"
+VOLUMES: Final = "volumes"
+PARTIAL: Final = ".partial"
+INCOMPLETE: Final = "-incomplete"
+
+_NAME: Final = re.compile(rf"\d{{4}}-\d\d-\d\dT\d{{6}}Z(\.\d+)?({INCOMPLETE})?")
+
+Moment = Annotated[float, msgspec.Meta(ge=0, lt=2**37)]
+"""Seconds since 1970, within the calendar."""
+
+
+class Part(msgspec.Struct, frozen=True, kw_only=True):
+    """One file. `node`: the host that it came from. `wall`: when the data looked like this."""
+
+    bytes: int
+    sha256: str
+    node: str
+    wall: Moment
+
+
+class VolumePart(Part, frozen=True, kw_only=True):
+    """The archive of a volume. `home`: where its program ran last."""
+
+    directories: list[str]
+    home: str = ""
+
+
+class Manifest(msgspec.Struct, frozen=True, kw_only=True):
+    """A backup. `missing`: why a part is not there, by `shared` or `volumes/NAME.tar`. `lacks`:
+    what no backup has, and a restore needs. `hosts`: the members of the cluster."""
+
+    schema: str = SCHEMA
+    is_complete: bool
+    cluster: str
+    label: str
+    build: str
+    revision: int
+    hosts: list[str]
+    contents: Contents
+    store: Part
+    shared: Part | None
+    shared_keys: int
+    volumes: dict[ProgramName, VolumePart]
+    missing: dict[str, str]
+    lacks: list[str]
+
+    def parts(self) -> dict[str, Part]:
+        """All files with data, by their paths."""
+        shared = {SHARED: self.shared} if self.shared is not None else {}
+        volumes = {volume_file(name): part for name, part in self.volumes.items()}
+        return {STORE: self.store, **shared, **volumes}
+
+
+def volume_file(name: str) -> str:
+    """The path of a program's archive in a backup."""
+    return f"{VOLUMES}/{name}.tar"
+
+
+def sums_text(manifest: Manifest, written: bytes) -> bytes:
+    """The file `SUMS`. `written`: the file `MANIFEST`."""
+    sums = {file: part.sha256 for file, part in manifest.parts().items()}
+    sums[MANIFEST] = hashlib.sha256(written).hexdigest()
+    return "".join(f"{digest}  {file}\n" for file, digest in sums.items()).encode()
+
+
+# --- reading --------------------------------------------------------------------------------------
+
+
+def backups_in(directory: Path) -> list[Path]:
+    """The backups in a directory, the oldest first; or itself, if it is one. Errors: OSError."""
+    if (directory / MANIFEST).exists():
+        return [directory]
+    found = [each for each in directory.iterdir() if _NAME.fullmatch(each.name)]
+    return sorted(found, key=lambda each: each.name.removesuffix(INCOMPLETE))
+
+
+def newest_in(directory: Path, *, prefers_complete: bool = False) -> Path:
+    """Errors: LocalError if there is none; OSError."""
+    if directory.is_file():
+        raise LocalError(f"{directory} is a file: for a backup of the store, see muster store")
+    if not (found := backups_in(directory)):
+        raise LocalError(f"{directory} holds no backup: `muster backup {directory}` makes one")
+    complete = [each for each in found if not each.name.endswith(INCOMPLETE)]
+    return (complete if prefers_complete and complete else found)[-1]
+
+
+def read_manifest(backup: Path) -> Manifest:
+    """Errors: StorageCorrupt, OSError."""
+    path = backup / MANIFEST
+    written = path.read_bytes()
+    try:
+        schema = msgspec.json.decode(written, type=dict[str, object]).get("schema")
+        if schema != SCHEMA:
+            raise StorageCorrupt(f"{path} has the format {schema}, but this release reads {SCHEMA}")
+        manifest = msgspec.json.decode(written, type=Manifest)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise StorageCorrupt(f"{path} is damaged: {error}") from error
+    if (backup / SUMS).read_bytes() != sums_text(manifest, written):
+        raise StorageCorrupt(f"{path} does not match {SUMS}: one of them is damaged")
+    return manifest
+
+
+def verified(path: Path, part: Part) -> Iterator[bytes]:
+    """The bytes of a file. Errors: StorageCorrupt in place of their end if they are not those of
+    this part; OSError."""
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        while data := file.read(PIECE_BYTES):
+            digest.update(data)
+            yield data
+    if digest.hexdigest() != part.sha256:
+        raise StorageCorrupt(f"{path} is damaged: its checksum does not match")
+
+
+# --- writing --------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def staged(directory: Path) -> Iterator[Path]:
+    """An empty directory for the next backup. Unless `publish` has taken it, it is removed after
+    the block. Errors: LocalError while another backup goes there; OSError."""
+    if (directory / MANIFEST).exists():
+        raise LocalError(f"{directory} is a backup itself: name the directory above it")
+    directory.mkdir(mode=0o700, exist_ok=True)
+    stage, lock = directory / PARTIAL, os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    with contextlib.ExitStack() as stack:
+        stack.callback(os.close, lock)
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            raise LocalError(f"another backup is being written to {directory}") from error
+        if stage.exists():  # of a backup that was killed
+            shutil.rmtree(stage)
+        stage.mkdir(mode=0o700)
+        stack.callback(shutil.rmtree, stage, ignore_errors=True)
+        (stage / VOLUMES).mkdir()
+        yield stage
+
+
+def publish(stage: Path, manifest: Manifest) -> Path:
+    """Give a staged backup its name. Errors: OSError."""
+    moment = datetime.datetime.fromtimestamp(manifest.store.wall, datetime.UTC)
+    name = first = f"{moment:%Y-%m-%dT%H%M%SZ}"
+    taken = [each.name.removesuffix(INCOMPLETE) for each in backups_in(stage.parent)]
+    while name in taken:
+        name = f"{first}.{int(name.partition('.')[2] or 0) + 1}"
+    backup = stage.rename(stage.with_name(name + INCOMPLETE * (not manifest.is_complete)))
+    sync_directory(backup.parent)
+    sync_directory(backup.parent.absolute().parent)
+    return backup
+
+
+def prune(new: Path, keep: int) -> list[Path]:
+    """Delete the backups beside this one, except for the newest `keep` with it. Returns them. Those
+    of other clusters stay, and an incomplete backup displaces no complete one. Errors: OSError."""
+    manifest, alike, gone = read_manifest(new), [], []
+    for other in backups_in(new.parent):
+        try:
+            theirs = read_manifest(other)
+        except (StorageCorrupt, OSError):
+            continue  # nobody knows whose it is, so it stays
+        if other != new and theirs.cluster == manifest.cluster:
+            if theirs.is_complete == manifest.is_complete:
+                alike.append(other)
+            elif manifest.is_complete:
+                gone.append(other)
+    gone += alike[: max(0, len(alike) - keep + 1)]
+    for other in gone:
+        shutil.rmtree(other.rename(new.with_name(PARTIAL)))  # no half backup keeps its name
+    return gone

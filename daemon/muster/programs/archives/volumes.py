@@ -1,0 +1,83 @@
+"""Exports a volume of this host, or replaces it by an archive. All functions block."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Collection, Iterable, Iterator, Sequence
+
+from muster.ground.files import sync_directory
+from muster.programs.archives.unpack import unpack
+from muster.programs.data import copy
+from muster.programs.data.channel import Directory, File, Record, Symlink
+from muster.programs.data.files import top_of
+from muster.programs.data.keep import Keep, Kept
+from muster.programs.data.messages import Begin
+from muster_protocol.errors import LocalError, StorageCorrupt
+from muster_protocol.programs.program_records import Mark
+
+STAGE = "import"
+"""The directory beside each one of a volume, into which an archive is unpacked."""
+
+
+@contextlib.contextmanager
+def snapshot(keep: Keep, at_least: Mark) -> Iterator[float]:
+    """In this block, the files are one whole snapshot, and no later one reaches them. Yields its
+    moment; 0 if the program ran here last.
+
+    Errors: LocalError if this host has no such snapshot, OSError.
+    """
+    if keep.found() is None:
+        raise LocalError(f"it has no whole replica in {keep.directory}")
+    with keep.opened(), keep.still():
+        kept = keep.read()  # a journal may come at any time, so the files may be newer than this
+        copy.apply(keep)
+        told = keep.look()
+        if told.is_changed:
+            raise LocalError(f"somebody has changed its replica in {keep.directory}")
+        if not told.exists or min(kept.mark, told.mark) < at_least:
+            raise LocalError(f"its replica in {keep.directory} is not the newest one")
+        yield kept.wall
+
+
+def replace_volume(
+    keep: Keep, parts: Iterable[bytes], declared: Sequence[str], begin: Begin
+) -> None:
+    """Unpack an archive beside the volume. If it is whole, set the volume aside, and put the new
+    files in its place. Errors: MusterError, OSError."""
+    with keep.locked():
+        stages = [path / STAGE for path in keep.paths]
+        try:
+            for stage in stages:
+                if stage.exists():  # of an import that was killed
+                    shutil.rmtree(stage)
+                stage.mkdir(mode=0o700)
+            records = unpack(parts, declared, is_numeric=begin.is_numeric)
+            copy.write(stages[0], _accepted(records, begin.users), stages[1:])
+            with contextlib.suppress(StorageCorrupt):  # a damaged replica is a reason to import
+                copy.settle(keep)
+            keep.set_aside()
+            (keep.path / "journal").unlink(missing_ok=True)
+            keep.write(Kept(is_whole=False))  # until all directories are there
+            for stage, directory in zip(stages, keep.directories, strict=True):
+                stage.rename(directory)
+                sync_directory(directory.parent)
+            keep.write(Kept())
+        finally:
+            for stage in stages:
+                shutil.rmtree(stage, ignore_errors=True)  # the first error says more
+
+
+def _accepted(records: Iterable[Record], users: Collection[str]) -> Iterator[Record]:
+    """The same records. `users`: see `Begin`. Errors: LocalError for the file of another user."""
+    for record in records:
+        is_checked = users and os.geteuid() == 0
+        if is_checked and isinstance(record, Directory | File | Symlink):
+            user, path = record.facts.user, os.fsdecode(record.path)
+            # Packages leave the top directory to root.
+            is_top = record.path == top_of(record.path) and user == "root"
+            if user not in users and not is_top:
+                why = f"it takes no files of user {user}, who owns {path!r} in the archive"
+                raise LocalError(f"{why}: add {user} to [worker] users")
+        yield record

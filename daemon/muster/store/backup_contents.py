@@ -1,0 +1,119 @@
+"""What a backup of the store has for its users, what it lacks, and what may run again after it."""
+
+from __future__ import annotations
+
+import collections
+from typing import Final
+
+import msgspec
+
+from muster_protocol.errors import RemoteError
+from muster_protocol.programs.program_records import ENTRIES, SECRETS, STATES, Program
+from muster_protocol.programs.stored import StoredReader, items
+from muster_protocol.store.registry import Registry
+from muster_protocol.user_agents.queue import is_unfinished
+from muster_protocol.user_agents.state import SAVED_STATES
+
+LACKS: Final = "not in it: shared data and volumes (muster backup saves them, too), and the secret"
+
+NAMES_MAX: Final = 10
+"""Names in one line for people."""
+
+
+class Contents(msgspec.Struct, frozen=True, kw_only=True):
+    """`agents`: how many have a saved state. `queued`: the unfinished jobs of each queue.
+    `planned`: the planned actions of each program's agents. `jobs`: the programs that run once and
+    had not ended. `schedules`: those that run at their times. `sealed`: those with secret files."""
+
+    keys: int
+    programs: list[str] = []
+    agents: int = 0
+    queued: dict[str, int] = {}
+    planned: dict[str, int] = {}
+    jobs: list[str] = []
+    schedules: list[str] = []
+    sealed: list[str] = []
+
+    def summary(self) -> str:
+        """Such as "3 keys, 2 programs, 1 agent, 0 queued jobs"."""
+        counts = {
+            "key": self.keys,
+            "program": len(self.programs),
+            "agent": self.agents,
+            "queued job": sum(self.queued.values()),
+        }
+        return ", ".join(counted(number, word) for word, number in counts.items())
+
+    def repeats(self) -> list[str]:
+        """A line for each kind of work that a restored cluster may do a second time."""
+        kinds = {
+            "queued jobs": [f"{name} ({number})" for name, number in self.queued.items()],
+            "planned actions, also those without retries": [
+                f"{name} ({number})" for name, number in self.planned.items()
+            ],
+            "jobs that had not ended": self.jobs,
+            "the newest run of a schedule": self.schedules,
+        }
+        return [f"may run again: {kind}: {listed(names)}" for kind, names in kinds.items() if names]
+
+
+def counted(number: int, word: str) -> str:
+    """Such as "1 key" and "2 keys"."""
+    return f"{number:,} {word}{'s' * (number != 1)}"
+
+
+def listed(names: list[str]) -> str:
+    """The first names, and how many more there are."""
+    more = f" and {len(names) - NAMES_MAX} more" * (len(names) > NAMES_MAX)
+    return ", ".join(names[:NAMES_MAX]) + more
+
+
+def programs_of(state: Registry) -> dict[str, Program]:
+    """All declarations, by name."""
+    stored = StoredReader().read(state.read, "")
+    return {name: entry.record for name, entry in stored.programs.items()}
+
+
+def contents_of(state: Registry) -> Contents:
+    """Count what a state of the store has."""
+    stored, programs = StoredReader().read(state.read, ""), programs_of(state)
+    queued, planned = collections.Counter[str](), collections.Counter[str]()
+    for item in items(state.read, ENTRIES):
+        if is_unfinished(item.value):
+            queued[_program_of(item.key.removeprefix(ENTRIES))] += 1
+    agents = 0
+    for item in items(state.read, STATES):
+        agents += 1
+        planned[_program_of(item.key.removeprefix(STATES))] += _plans(item.value)
+    ended = {
+        name
+        for (name, _), entry in stored.places.items()
+        if entry.record.ended is not None
+        and not (entry.record.session or entry.record.ended.was_interrupted)
+        and name in programs
+        and entry.record.version == programs[name].version
+    }
+    once = {name: each for name, each in programs.items() if each.is_wanted and each.task.once}
+    sealed = (_program_of(item.key.removeprefix(SECRETS)) for item in items(state.read, SECRETS))
+    return Contents(
+        keys=len(state),
+        programs=list(programs),
+        agents=agents,
+        queued=dict(queued),
+        planned=dict(+planned),
+        jobs=[name for name, each in once.items() if not (each.has_schedule or name in ended)],
+        schedules=[name for name, each in once.items() if each.has_schedule and not each.is_paused],
+        sealed=list(dict.fromkeys(sealed)),
+    )
+
+
+def _program_of(key: str) -> str:
+    return key.partition("\0")[0].partition("/")[0]
+
+
+def _plans(saved: bytes) -> int:
+    """The planned actions of one agent, without its `schedules`."""
+    try:
+        return sum(not timer.period_s for timer in SAVED_STATES.decode(saved).timers)
+    except RemoteError:
+        return 0  # its agent cannot load this state either, and reports that

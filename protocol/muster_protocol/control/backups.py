@@ -1,0 +1,159 @@
+"""The control methods behind `muster backup`, `muster restore`, and `muster data export` and
+`import`. See `methods`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Final
+
+import msgspec
+
+from muster_protocol.control.bases import DoneResult, Method, NoParams, Params, Result
+from muster_protocol.control.programs import ProgramParams
+from muster_protocol.control.store import BackupItem
+from muster_protocol.types import UInt
+
+SYNC_S: Final = 300.0
+"""How long an export waits for a new snapshot by default."""
+
+RESTORED: Final = "\0restored"
+"""The key in which a cluster has the id of the backup that `muster restore` has made it from."""
+
+
+class ExportParams(Params, frozen=True, kw_only=True):
+    """`within_s`: how long to wait for a new snapshot of a running program. `stale`: do not wait,
+    and take the newest replica in reach, however old it is."""
+
+    name: str
+    within_s: Annotated[float, msgspec.Meta(gt=0, le=86_400)] = SYNC_S
+    stale: bool = False
+
+
+class ImportParams(Params, frozen=True, kw_only=True):
+    """`node`: the name of the host that gets the files."""
+
+    name: str
+    node: str
+
+
+class PieceParams(Params, frozen=True, kw_only=True):
+    """`data`: the bytes of an archive after its first `at`; empty at its end."""
+
+    transfer: str
+    at: UInt
+    data: bytes
+
+    def __repr__(self) -> str:
+        return f"PieceParams(at={self.at})"
+
+
+class RehomeParams(Params, frozen=True, kw_only=True):
+    """`on`, `prefer`, `is_wanted`: as in `Program`. `use`: the host with whose volume it starts
+    next; "" to leave that as it is."""
+
+    name: str
+    on: list[str]
+    prefer: list[str]
+    is_wanted: bool
+    use: str = ""
+
+
+class StreamItem(Result, frozen=True, kw_only=True):
+    """A part of a stream, which is whole only after an item with `is_last`. An export begins with
+    `node`, its host, and `wall`, its moment. An import begins with the id of its `transfer`. Empty
+    items show that the work goes on."""
+
+    data: bytes = b""
+    node: str = ""
+    wall: float = 0.0
+    transfer: str = ""
+    is_last: bool = False
+
+
+class VolumeHostRow(Result, frozen=True, kw_only=True):
+    """A member. `why_not`: why it cannot run the program, apart from `on` and `labels`.
+    `free_bytes`: on the file system with the number `device`, where the volume would be."""
+
+    node: str
+    why_not: str = ""
+    free_bytes: int = 0
+    device: int = 0
+    labels: dict[str, str] = {}
+
+
+class VolumeHostsResult(Result, frozen=True, kw_only=True):
+    """All members that answer."""
+
+    schema: str = "muster.volume-hosts/1"
+    hosts: list[VolumeHostRow]
+
+
+class OriginResult(Result, frozen=True, kw_only=True):
+    """`backup`: the id of the backup that this cluster was restored from; "" if there is none."""
+
+    schema: str = "muster.backup-origin/1"
+    backup: str
+
+
+BACKUP_METHODS: Final[Mapping[str, Method]] = {
+    "backup.store": Method(
+        "items",
+        NoParams,
+        BackupItem,
+        "Iterate over the parts of a backup of the store. A node without a vote asks a voter.",
+        typed="dump_store",
+    ),
+    "backup.shared": Method(
+        "items",
+        NoParams,
+        StreamItem,
+        "Iterate over the parts of a file with this host's replica of the shared data.",
+        typed="dump_shared",
+    ),
+    "backup.origin": Method(
+        "read",
+        NoParams,
+        OriginResult,
+        "Return the id of the backup from which `muster restore` has made this cluster.",
+        typed="backup_origin",
+    ),
+    "volumes.export": Method(
+        "items",
+        ExportParams,
+        StreamItem,
+        "Iterate over the parts of a tar archive of a program's volume, from any host. It is "
+        "whole only after an item with `is_last`.",
+        typed="export_volume",
+    ),
+    "volumes.import": Method(
+        "items",
+        ImportParams,
+        StreamItem,
+        "Replace the volume of a stopped program on one host. The first item names the `transfer` "
+        "for `send_piece`. The files are in place after an item with `is_last`.",
+        typed="import_volume",
+    ),
+    "volumes.piece": Method(
+        "idempotent",
+        PieceParams,
+        DoneResult,
+        "Send up to 256 KiB of the tar archive for `import_volume`, after its first `at` bytes. "
+        "Empty `data` ends the archive.",
+        typed="send_piece",
+    ),
+    "volumes.hosts": Method(
+        "read",
+        ProgramParams,
+        VolumeHostsResult,
+        "Ask each member whether it could run a program, and how much space it has for its volume.",
+        typed="volume_hosts",
+    ),
+    "programs.rehome": Method(
+        "command",
+        RehomeParams,
+        DoneResult,
+        "Give a restored program other hosts, and choose the host that has its volume. No job "
+        "runs again because of this.",
+        typed="rehome",
+    ),
+}

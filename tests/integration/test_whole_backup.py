@@ -1,0 +1,143 @@
+"""`muster backup` and `muster restore`, with real daemons and workers."""
+
+from __future__ import annotations
+
+import json
+import os
+import pwd
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from muster.client.errors import RequestError
+from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
+from testkit.daemons import IN_TIME_S, muster, with_workers
+
+pytestmark = pytest.mark.integration
+
+PAGE = Path(__file__).parents[2] / "docs/operating/backup.md"
+TWO = ("--data", "/srv/app", "--data", "/srv/conf")
+
+
+def until_members(node: LocalNode, number: int) -> None:
+    def are_there() -> bool:
+        status = ask(node, "status")
+        return bool(status and status.members_alive == number and ask(node, "programs.list"))
+
+    wait_for(are_there, IN_TIME_S, "the hosts do not join")
+
+
+def test_a_cluster_comes_back_on_hosts_with_other_names(
+    make_cluster: Callable[..., LocalCluster], tmp_path: Path
+) -> None:
+    old, backups = make_cluster(), str(tmp_path / "backups")
+    n1, n2, _ = with_workers(old), *old.nodes[1:]
+    (tmp_path / "pw").write_text("sesame")
+    secret = ("--secret", f"pw={tmp_path / 'pw'}")
+    where = ("--on", "n2,n3", "--prefer", "n2")
+    muster(n1, "run", "--name", "app", *TWO, *where, *secret, "--", "sleep", "600")
+    count = ("sh", "-c", "echo ran >>$MUSTER_DATA/log")
+    muster(n1, "run", "--name", "job", "--data", "/srv/job", "--once", "--", *count)
+    with n1.client(IN_TIME_S) as client:
+        client.kv.put("colour", b"blue")
+        client.call("shared.put", key="prices", type="map", parts={"a=b": "two\nlines"})
+        client.call("shared.count", key="visits", amount=7)
+    (n2.directory / "data/srv/app/db").write_bytes(os.urandom(3_000_000))
+    (n2.directory / "data/srv/conf/ini").write_text("written just before the backup")
+    assert "which alone opens the secret files of app" in muster(n1, "backup", backups)
+    for node in old.nodes:
+        node.kill_host()
+
+    new = make_cluster(2, founders=0)
+    first, second = new.nodes
+    for node in new.nodes:
+        node.config_path.write_text(node.config_path.read_text().replace('name = "n', 'name = "m'))
+    restore = ("restore", backups, "--config", str(first.config_path), "--yes")
+    assert "app/pw need the old cluster's secret" in muster(first, *restore, code=8)
+    assert not (first.directory / "state").exists()
+    shutil.copy(old.secret_file, new.secret_file)
+    assert muster(first, *restore) == muster(first, *restore)
+    for node in new.nodes:
+        node.start_host()
+    until_members(first, 2)
+    assert "--rename n2=NEW" in muster(first, *restore, code=1)
+    muster(first, *restore, "--skip", "app")
+    assert "app: its volume is on m2" in muster(first, *restore, "--rename", "n2=m2")
+    for name in ("app", "conf"):
+        both = [node.directory / "data/srv" / name for node in (n2, second)]
+        subprocess.run(["diff", "--recursive", *both], check=True)
+    (second.directory / "data/srv/app/db").write_text("newer")
+    assert "is restored already" in muster(second, "restore", backups, "--yes")
+    assert (second.directory / "data/srv/app/db").read_text() == "newer"
+    assert [log.read_text() for log in new.directory.glob("*/data/srv/job/log")] == ["ran\n"]
+    with second.client(IN_TIME_S) as client:
+        assert client.call("kv.get", key="colour").entry.value == b"blue"
+        assert next(client.stream("shared.read", key="prices")).parts == {"a=b": "two\nlines"}
+        assert next(client.stream("shared.read", key="visits")).parts == {"": "7"}
+
+
+def test_an_export_yields_to_a_move_and_a_missing_volume_fails_the_backup(
+    make_cluster: Callable[..., LocalCluster], tmp_path: Path
+) -> None:
+    cluster, backups = make_cluster(), str(tmp_path / "backups")
+    n1, n2, _ = with_workers(cluster), *cluster.nodes[1:]
+    where = ("--on", "n2,n3", "--prefer", "n2")
+    muster(n1, "run", "--name", "app", *TWO, *where, "--", "sleep", "600")
+    (n2.directory / "data/srv/app/db").write_bytes(os.urandom(30_000_000))
+    with n1.client(IN_TIME_S) as client:
+        items = client.stream("volumes.export", name="app")
+        assert next(item.node for item in items if item.node) == "n3"
+        muster(n1, "move", "app")  # nobody reads the archive meanwhile
+        with pytest.raises(RequestError, match="broke off"):
+            list(items)
+    alone = ("--data", "/srv/lone", "--data-copies", "0")
+    muster(n1, "run", "--name", "lone", *alone, "--", "sleep", "600")
+    fourth = LocalNode(cluster, 4, secret_file=cluster.secret_file)  # it has no vote and no worker
+    cluster.nodes.append(fourth)
+    fourth.start()
+    until_members(fourth, 4)
+    assert "lacks volumes/lone.tar: lone runs, and has no replica" in muster(
+        fourth, "backup", backups, code=1
+    )
+    (backup,) = Path(backups).glob("*-incomplete")
+    assert list(json.loads((backup / "manifest.json").read_text())["volumes"]) == ["app"]
+    subprocess.run(["sha256sum", "--check", "SHA256SUMS"], cwd=backup, check=True)
+    with (backup / "volumes/app.tar").open("r+b") as file:
+        file.seek(1_000_000)
+        file.write(b"damage")
+    assert "volumes/app.tar is damaged" in muster(n1, "backup", "check", backups, code=1)
+
+
+@pytest.mark.skipif(shutil.which("restic") is None, reason="needs restic")
+def test_the_nightly_job_of_the_manual_works(
+    make_cluster: Callable[..., LocalCluster], tmp_path: Path
+) -> None:
+    (job,) = re.findall(r"```toml\n(.*?)```", PAGE.read_text(), flags=re.DOTALL)
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    ours = {
+        'user = "backup"': f'user = "{pwd.getpwuid(os.geteuid()).pw_name}"',
+        '"/var/backups/muster"': f'"{tmp_path}/backups", PATH = "{path}"',
+        "sftp:vault:/srv/restic": f"{tmp_path}/vault",
+    }
+    for theirs, here in ours.items():
+        job = job.replace(theirs, here)
+    (tmp_path / "backup.toml").write_text(job)
+    (tmp_path / "restic.password").write_text("sesame")
+    restic = ["restic", "--no-cache", "-r", "vault", "--password-file", "restic.password"]
+    subprocess.run([*restic, "init"], cwd=tmp_path, check=True)
+    n1 = with_workers(make_cluster())
+    muster(n1, "apply", str(tmp_path / "backup.toml"), "--yes")
+    muster(n1, "start", "backup")
+    ended = wait_for(
+        lambda: (told := ask(n1, "programs.list")) and told.programs[0].copies[0].ended,
+        IN_TIME_S,
+        "the job does not end",
+    )
+    assert ended.code == 0, muster(n1, "logs", "backup")
+    subprocess.run([*restic, "restore", "latest", "--target", "back"], cwd=tmp_path, check=True)
+    assert "1 program" in muster(n1, "backup", "check", f"{tmp_path}/back{tmp_path}/backups")

@@ -1,0 +1,220 @@
+"""A volume as a tar archive, and its way back. GNU tar and `diff` judge."""
+
+from __future__ import annotations
+
+import io
+import os
+import pwd
+import subprocess
+import tarfile
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from muster.programs.archives.pack import pack
+from muster.programs.archives.unpack import unpack
+from muster.programs.archives.volumes import replace_volume, snapshot
+from muster.programs.data.channel import Data, End, File, Gone
+from muster.programs.data.copy import keep_picture
+from muster.programs.data.files import ACLS, Volume, acl_value
+from muster.programs.data.keep import Keep, Kept
+from muster.programs.data.messages import Begin
+from muster_protocol.errors import LocalError, MusterError
+from muster_protocol.programs.program_records import Mark
+
+ONE = ["/srv/wiki"]
+ACL = acl_value(((1, 6, ""), (2, 4, "nobody"), (4, 0, ""), (16, 4, ""), (32, 0, "")))
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
+
+
+@pytest.fixture
+def wiki(tmp_path: Path) -> Path:
+    """A directory with all that a replica can have."""
+    top = tmp_path / "wiki"
+    (top / "pages/empty").mkdir(parents=True)
+    (top / "pages/home").write_text("hello")
+    os.setxattr(top / "pages/home", "user.a=b%", b"\xff\0\n")
+    os.setxattr(top / "pages/home", ACLS[0], ACL)
+    (top / "same").hardlink_to(top / "pages/home")
+    (top / "link").symlink_to("pages/home")
+    (top / os.fsdecode(b"\xff\n" + b"long" * 40)).write_bytes(os.urandom(600_000))
+    with (top / "sparse").open("wb") as file:
+        file.seek(2**22)
+        file.write(b"middle")
+        file.truncate(2**23)
+    with (top / "hole").open("wb") as file:
+        file.truncate(2**20)
+    return top
+
+
+@pytest.fixture
+def keep(tmp_path: Path) -> Keep:
+    """A replica that an import would replace."""
+    (tmp_path / "there").mkdir()
+    (tmp_path / "there/former").write_text("former")
+    made = Keep(tmp_path / "there")
+    with made.locked():
+        made.write(Kept(mark=Mark(7, 1), wall=5.0))
+    return made
+
+
+def packed(*directories: Path, declared: list[str] = ONE) -> bytes:
+    return b"".join(pack(Volume(*directories), declared))
+
+
+def tar(*words: str | Path, stdin: bytes = b"") -> bytes:
+    """Names that are no UTF-8 have the keyword `hdrcharset`, which GNU tar does not need."""
+    command = ["tar", "--warning=no-unknown-keyword", "--xattrs", "--acls", "--file=-", *words]
+    done = subprocess.run(command, input=stdin, capture_output=True, check=True)
+    assert done.stderr == b""
+    return done.stdout
+
+
+def assert_alike(wiki: Path, other: Path) -> None:
+    subprocess.run(["diff", "--recursive", "--no-dereference", wiki, other], check=True)
+    home = other / "pages/home"
+    assert home.samefile(other / "same")
+    assert home.stat().st_mtime_ns == (wiki / "pages/home").stat().st_mtime_ns
+    assert home.stat().st_mode == (wiki / "pages/home").stat().st_mode
+    assert (os.getxattr(home, "user.a=b%"), os.getxattr(home, ACLS[0])) == (b"\xff\0\n", ACL)
+    assert (other / "sparse").stat().st_blocks + (other / "hole").stat().st_blocks < 200
+
+
+def assert_untouched(keep: Keep) -> None:
+    assert [each.name for each in keep.directory.iterdir()] == ["former"]
+    assert [each.name for each in keep.name.iterdir()] == ["mark"]
+    assert keep.read().mark == Mark(7, 1)
+
+
+def archive_of(*members: dict) -> bytes:
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as archive:
+        for fields in members:
+            member = tarfile.TarInfo()
+            for name, value in fields.items():
+                setattr(member, name, value)
+            archive.addfile(member)
+    return buffer.getvalue()
+
+
+def test_gnu_tar_unpacks_an_export(wiki: Path, tmp_path: Path) -> None:
+    (tmp_path / "out").mkdir()
+    tar("-xp", "-C", tmp_path / "out", stdin=packed(wiki))
+    assert_alike(wiki, tmp_path / "out")
+
+
+def test_an_export_comes_back_and_the_former_files_are_kept(wiki: Path, keep: Keep) -> None:
+    replace_volume(keep, [packed(wiki)], ONE, Begin())
+    assert_alike(wiki, keep.directory)
+    assert keep.read() == Kept()
+    (former,) = keep.aside()
+    assert (Path(former.path) / "former").read_text() == "former"
+
+
+def test_an_archive_of_release_3abc00f7_comes_back(wiki: Path, keep: Keep) -> None:
+    replace_volume(keep, [tar("--create", "--sparse", "-C", wiki, ".")], ONE, Begin())
+    assert_alike(wiki, keep.directory)
+
+
+def test_equal_files_give_equal_archives(wiki: Path) -> None:
+    assert packed(wiki) == packed(wiki)
+
+
+def test_several_directories_go_by_their_paths(wiki: Path, tmp_path: Path) -> None:
+    (tmp_path / "conf").mkdir()
+    (tmp_path / "conf/ini").write_text("ini")
+    archive = packed(tmp_path / "conf", wiki, declared=["/srv/conf", "/srv/wiki"])
+    assert b"srv/conf/ini\n" in tar("--list", stdin=archive)
+    both = Keep(tmp_path / "a", tmp_path / "b")
+    replace_volume(both, [archive], ["/srv/wiki", "/srv/conf"], Begin())
+    assert_alike(wiki, tmp_path / "a")
+    assert (tmp_path / "b/ini").read_text() == "ini"
+    with pytest.raises(LocalError, match="has /srv/conf, /srv/wiki, but the program has /srv/wiki"):
+        list(unpack([archive], ONE))
+
+
+def test_an_archive_that_is_cut_at_any_block_is_refused(tmp_path: Path, keep: Keep) -> None:
+    (tmp_path / "few").mkdir()
+    for name in "ab":
+        (tmp_path / "few" / name).write_bytes(bytes(1024))
+    archive = packed(tmp_path / "few")
+    for end in range(0, len(archive), 256):
+        with pytest.raises(LocalError, match="cut short"):
+            replace_volume(keep, [archive[:end]], ONE, Begin())
+    assert_untouched(keep)
+
+
+@pytest.mark.parametrize("damage", [b"x" * 512, bytes(512), bytes(1024)])
+def test_a_damaged_header_is_not_the_end(damage: bytes) -> None:
+    archive = archive_of(*({"name": name} for name in "abcd"))
+    with pytest.raises(LocalError):
+        list(unpack([archive[:512], damage, archive[512 + len(damage) :]], ONE))
+
+
+def test_a_sparse_file_with_more_than_8_gib_of_data_is_read() -> None:
+    """Its size is then in a pax header, too."""
+    member, listing = tarfile.TarInfo("x"), b"1\n4096\n512\n".ljust(512, b"\0")
+    sparse = {"major": "1", "minor": "0", "name": "disk", "realsize": "9000"}
+    member.pax_headers = {f"GNU.sparse.{k}": v for k, v in sparse.items()} | {"size": "1024"}
+    parts = [member.tobuf(), listing, b"d" * 512, archive_of({"name": "next"})]
+    records = list(unpack(parts, ONE))
+    assert Data(b"disk", 4096, b"d" * 512) in records
+    assert [(e.path, e.size) for e in records if isinstance(e, File)] == [
+        (b"disk", 9000),
+        (b"next", 0),
+    ]
+
+
+@pytest.mark.parametrize(
+    "members",
+    [
+        [{"name": "../outside"}],
+        [{"name": "up", "type": tarfile.SYMTYPE, "linkname": "../.."}, {"name": "up/outside"}],
+        [{"name": "mark", "type": tarfile.LNKTYPE, "linkname": "../mark"}],
+        [{"name": ".", "type": tarfile.SYMTYPE, "linkname": ".."}],
+        [{"name": "null", "type": tarfile.CHRTYPE}],
+    ],
+)
+def test_an_archive_stays_inside_the_volume(members: list[dict], keep: Keep) -> None:
+    with pytest.raises((MusterError, NotADirectoryError)):
+        replace_volume(keep, [archive_of(*members)], ONE, Begin())
+    assert_untouched(keep)
+    assert not (keep.directory.parent / "outside").exists()
+
+
+def test_an_archive_brings_no_privileges(keep: Keep) -> None:
+    capability = {"SCHILY.xattr.security.capability": "\1\0\0\2" + "\0" * 16}
+    archive = archive_of({"name": "tool", "mode": 0o6755, "pax_headers": capability})
+    replace_volume(keep, [archive], ONE, Begin())
+    assert (keep.directory / "tool").stat().st_mode & 0o7777 == 0o755
+    assert "security.capability" not in os.listxattr(keep.directory / "tool")
+
+
+@needs_root
+def test_owners_go_by_name_but_by_number_for_containers(keep: Keep) -> None:
+    archive = archive_of({"name": "db", "uname": "nobody", "uid": 999})
+    with pytest.raises(LocalError, match="takes no files of user nobody"):
+        replace_volume(keep, [archive], ONE, Begin(users=("daemon",)))
+    assert_untouched(keep)
+    replace_volume(keep, [archive], ONE, Begin(users=("nobody",)))
+    assert (keep.directory / "db").stat().st_uid == pwd.getpwnam("nobody").pw_uid
+    replace_volume(keep, [archive], ONE, Begin(is_numeric=True))
+    assert (keep.directory / "db").stat().st_uid == 999
+
+
+def test_an_export_gets_no_end_if_a_file_changes_meanwhile(wiki: Path) -> None:
+    parts = pack(Volume(wiki), ONE)
+    next(part for part in parts if part == b"hello")
+    (wiki / "pages/home").write_text("changed")
+    with pytest.raises(LocalError, match="changed its files"):
+        list(parts)
+
+
+def test_an_export_has_the_newest_whole_snapshot(keep: Keep) -> None:
+    """It may have arrived, and not be in the files yet."""
+    keep_picture(keep, [Gone(b"former")], partial(End, Mark(8, 1), 6.0))
+    with Keep(keep.directory).locked(), snapshot(keep, Mark(8, 1)) as wall:  # as a receiver does
+        assert (wall, list(keep.directory.iterdir())) == (6.0, [])
+    with pytest.raises(LocalError, match="not the newest"), snapshot(keep, Mark(8, 2)):
+        pass

@@ -1,0 +1,77 @@
+"""The directory with the backups of many nights."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from muster.backups import manifest as m
+from muster.store.backup_contents import Contents
+from muster_protocol.errors import LocalError, StorageCorrupt
+
+
+def night(directory: Path, day: int, *, is_complete: bool = True, cluster: str = "a") -> Path:
+    manifest = m.Manifest(
+        is_complete=is_complete,
+        cluster=cluster,
+        label="muster",
+        build="1",
+        revision=1,
+        hosts=[],
+        contents=Contents(keys=0),
+        store=m.Part(bytes=0, sha256="0" * 64, node="n1", wall=day * 86_400.0),
+        shared=None,
+        shared_keys=0,
+        volumes={},
+        missing={},
+        lacks=[],
+    )
+    with m.staged(directory) as stage:
+        written = msgspec.json.encode(manifest)
+        (stage / m.MANIFEST).write_bytes(written)
+        (stage / m.SUMS).write_bytes(m.sums_text(manifest, written))
+        return m.publish(stage, manifest)
+
+
+def test_backups_of_the_same_second_get_names_of_their_own(tmp_path: Path) -> None:
+    made = [night(tmp_path, 1), night(tmp_path, 1, is_complete=False), night(tmp_path, 1)]
+    assert m.backups_in(tmp_path) == made
+
+
+def test_a_restore_takes_the_newest_complete_backup(tmp_path: Path) -> None:
+    good, bad = night(tmp_path, 1), night(tmp_path, 2, is_complete=False)
+    assert m.newest_in(tmp_path) == bad
+    assert m.newest_in(tmp_path, prefers_complete=True) == good
+    assert m.newest_in(bad, prefers_complete=True) == bad
+
+
+def test_a_second_backup_is_refused_and_a_killed_one_is_removed(tmp_path: Path) -> None:
+    (tmp_path / m.PARTIAL / "left").mkdir(parents=True)
+    with m.staged(tmp_path) as stage:
+        assert not (stage / "left").exists()
+        with pytest.raises(LocalError, match="another backup"):
+            night(tmp_path, 1)
+        assert stage.exists()
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_keep_deletes_no_complete_backup_for_an_incomplete_one(tmp_path: Path) -> None:
+    foreign, good = night(tmp_path, 1, cluster="b"), night(tmp_path, 2)
+    first, second = (night(tmp_path, day, is_complete=False) for day in (3, 4))
+    assert m.prune(second, 1) == [first]
+    third, newest = night(tmp_path, 5), night(tmp_path, 0)  # the clock was set back
+    assert set(m.prune(newest, 2)) == {good, second}
+    assert set(tmp_path.iterdir()) == {foreign, third, newest}
+
+
+def test_a_changed_manifest_or_part_is_found(tmp_path: Path) -> None:
+    backup = night(tmp_path, 1)
+    (backup / m.STORE).write_text("other")
+    with pytest.raises(StorageCorrupt, match="checksum"):
+        list(m.verified(backup / m.STORE, m.read_manifest(backup).store))
+    path = backup / m.MANIFEST
+    path.write_text(path.read_text().replace("n1", "n2"))
+    with pytest.raises(StorageCorrupt, match="does not match"):
+        m.read_manifest(backup)
