@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import Callable
 
 import pytest
@@ -111,3 +112,33 @@ def test_after_a_power_cut_the_program_waits_for_its_last_host(app: Counting) ->
     host.start_host()
     wait_for(lambda: app.written()[-1][1] > last, IN_TIME_S, "it does not go on")
     assert app.written()[last:][0] == (host.name, last + 1)
+
+
+def test_edits_of_a_stopped_program_follow_it_and_a_scrub_repairs_its_replica(make_cluster) -> None:
+    cluster = make_cluster()
+    first = with_workers(cluster)
+    n1, n2, n3 = (node.directory / "data/srv" for node in cluster.nodes)
+    data = ("--data", "/srv/db", "--data", "/srv/files", "--data-every", "1h")
+    muster(first, "run", "-d", "--name", "app", *data, "--prefer", "n1", "--", "sleep", "999")
+    wait_for((n1 / "files").exists, IN_TIME_S, "it does not start")
+    (n1 / "db/table").write_text("first")
+    muster(first, "data", "sync", "app")
+    muster(first, "stop", "app")
+
+    (n1 / "files/upload").write_text("repaired")
+    assert "is on n3" in muster(first, "move", "app", "--to", "n3")
+    assert (n3 / "files/upload").read_text() == "repaired"
+
+    (n3 / "db/table").write_text("edited on n3")
+    muster(first, "drain", "n3", "--no-vote")
+    host = muster(first, "start", "app").partition("runs on ")[2][:2]
+    here, there = (n1, n2) if host == "n1" else (n2, n1)
+    muster(first, "data", "sync", "app")
+    (there / "db/table").write_text("Edited on n3")
+    assert "db/table differed" in muster(first, "data", "verify", "app")
+    for name in ("db", "files"):
+        for other in (there, n3):
+            subprocess.run(["diff", "-r", here / name, other / name], check=True)
+    assert (here / "db/table").read_text() == "edited on n3"
+    assert "kept aside" not in muster(first, "data")
+    wait_for(lambda: "was repaired" in muster(first, "events"), IN_TIME_S, "there is no event")

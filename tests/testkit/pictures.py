@@ -9,14 +9,14 @@ from pathlib import Path
 from random import Random
 
 from muster.programs.data.channel import BLOCK, Data, File, Gone, Hashes, Record
-from muster.programs.data.files import describe
+from muster.programs.data.files import Volume
 
 View = dict[tuple[bytes, bool], Record]
 """The records of a directory, by path and whether it is the one with the hashes."""
 
 
 def view(directory: Path) -> View:
-    records = describe(os.fsencode(directory))
+    records = Volume(directory).describe(holes=True)
     return {(record.path, isinstance(record, Hashes)): record for record in records}
 
 

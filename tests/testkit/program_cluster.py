@@ -23,6 +23,7 @@ import trio
 from muster.control.requests import Caller, failure_of, handler_of
 from muster.ground.config.schema import Config
 from muster.programs.methods.programs import ProgramMethods
+from muster.programs.methods.volumes import DataMethods
 from muster.user_agents.methods.calls import AgentMethods
 from muster.user_agents.methods.states import StateMethods
 from muster_protocol.control.methods import METHODS, InfoResult
@@ -173,6 +174,7 @@ class ProgramsDaemon:
         audit: Any = SimpleNamespace(command=lambda _, what, fields: self.audited.append(what))
         answering = (
             ProgramMethods(self.node, audit, nursery),
+            DataMethods(self.node, audit),
             AgentMethods(self.node, audit),
             StateMethods(self.node, audit),
         )
@@ -206,13 +208,19 @@ class ProgramsDaemon:
     # --- the agent `hosting` --------------------------------------------------------------------
 
     async def overview(
-        self, explain: str = "", *, balance: bool = False, sync: str = "", deadline: float
+        self,
+        explain: str = "",
+        *,
+        balance: bool = False,
+        sync: str = "",
+        verify: bool = False,
+        deadline: float,
     ) -> Overview:
         leader = self.cluster.leader
         if leader is None or not self.is_quorate:
             raise Refused("not-quorate", "no quorum")
         now = self.cluster.heap.now * leader.rate
-        ask = OverviewRequest(explain, balance, sync)
+        ask = OverviewRequest(explain, balance, sync, verify=verify)
         names, count = self.cluster.names, self.cluster.registry.count
         return leader.director.overview(ask, leader.stored, names, now=now, count=count)
 

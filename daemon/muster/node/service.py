@@ -31,6 +31,7 @@ from muster.node.methods.admin import AdminMethods, Reload
 from muster.node.methods.cluster import ClusterMethods
 from muster.programs.methods.names import NameMethods, targets
 from muster.programs.methods.programs import ProgramMethods
+from muster.programs.methods.volumes import DataMethods
 from muster.programs.names.server import NameServer
 from muster.shared.methods.shared import SharedMethods
 from muster.signals.methods.signals import SignalMethods
@@ -178,6 +179,7 @@ def answering_objects(
         TopologyMethods(node, audit),
         TransactionMethods(node, audit),
         VolumeMethods(node, audit, programs),
+        DataMethods(node, audit),
         VoteMethods(node, audit),
         WatchMethods(node, nursery),
     )

@@ -136,15 +136,16 @@ class WorkerLink(Agent):
         balance: bool = False,
         sync: str = "",
         names: bool = False,
+        verify: bool = False,
         deadline: float,
     ) -> Overview:
         """The leader's view of all programs. `explain`: a program for which it judges all
         hosts. `balance`: it also plans moves that even out their load. `sync`: a program whose
-        directory is copied at once. `names`: as in `OverviewRequest`.
+        directory is copied at once. `names`, `verify`: as in `OverviewRequest`.
 
         Errors: Refused("not-quorate", "timed-out").
         """
-        ask = OverviewRequest(explain, balance, sync, names)
+        ask = OverviewRequest(explain, balance, sync, names, verify)
         while True:
             verdict = self._node.verdict()
             if not verdict.may_act and self.clock.now() >= self._began + STARTS_S:

@@ -494,6 +494,13 @@ class HostDataRow(Result, frozen=True, kw_only=True):
     missing_bytes: int = 0
     trouble: str = ""
     aside: list[str] = []
+    verified: float = 0.0
+    """When it was last found equal to the volume on another host; 0 if it was not."""
+    edits: int = 0
+    """How often somebody has changed it while the program was stopped. With equal marks, the
+    highest count is newest."""
+    is_original: bool = False
+    """The program runs here, ran here last, or was moved here while it was stopped."""
 
 
 class DataRow(Result, frozen=True, kw_only=True):
@@ -512,6 +519,12 @@ class DataRow(Result, frozen=True, kw_only=True):
     hosts: list[HostDataRow]
     was_empty: bool = False
     more_directories: list[str] = []
+    warnings: list[str] = []
+    """What its host says of the volume: that it nears a limit, or has a link that leads outside."""
+    home: str = ""
+    """Where it runs, or would start again."""
+    failure: str = ""
+    """Why the final snapshot of its last run has not arrived on a host."""
 
     @property
     def directories(self) -> list[str]:
@@ -605,6 +618,7 @@ PROGRAM_METHODS: Final[Mapping[str, Method]] = {
     "programs.data": Method("read", DataParams, DataResult),
     "programs.names": Method("read", NoParams, NamesResult),
     "programs.sync": Method("wait", ProgramParams, DoneResult),
+    "programs.verify": Method("wait", ProgramParams, DoneResult),
     "programs.use": Method("command", DataUseParams, DoneResult),
     "programs.remove": Method("command", ProgramParams, DoneResult),
     "programs.logs": Method("items", ProgramLogsParams, ProgramLogItem),

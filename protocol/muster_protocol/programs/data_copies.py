@@ -11,20 +11,29 @@ replaced soon.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from muster_protocol.programs.exchange import DataOrder, HostData, SentCopy
+from muster_protocol.programs.exchange import DataOrder, HostData, Phase, SentCopy
+from muster_protocol.programs.hand_over import DATA_FIRST as DATA_FIRST
+from muster_protocol.programs.hand_over import HandOver, best_target, hand_over, progress
 from muster_protocol.programs.hosts import Hosts
 from muster_protocol.programs.overview import DataView
-from muster_protocol.programs.placement import Choice, reasons
-from muster_protocol.programs.plan import Copy, PlannedChange, StoredPrograms
+from muster_protocol.programs.placement import CHECKING, NO_WORKER, UNCHECKED, Choice, reasons
+from muster_protocol.programs.plan import (
+    NOTHING,
+    ClusterSignal,
+    Copy,
+    PlannedChange,
+    StoredPrograms,
+)
 from muster_protocol.programs.program_data import SEEN_S, DataChoice, KnownData, choose
 from muster_protocol.programs.program_records import (
     DATA,
+    LIVE,
     NO_MARK,
     NewestCopy,
     Place,
@@ -41,8 +50,12 @@ CHOOSE_S: Final = 2.0
 """How often the leader looks whether other hosts should get the copies of a program."""
 
 NO_COPY: Final = "it has no copy of its data yet"
-DATA_FIRST: Final = "its data go there first"
-"""A part of the note about a program that moves, while bytes travel."""
+
+OLDER: Final = "its muster-worker is older: restart it"
+UNVERIFIED: Final = "its data were not verified, because one of the hosts has an older release"
+
+REPAIR_S: Final = 30.0
+"""A new leader announces repairs of this time again, rather than miss one."""
 
 REFUSES_S: Final = 15.0
 """A host that takes no copies for so long is replaced. One that dies first seems to refuse them,
@@ -92,6 +105,15 @@ class DataCopies:
         self._receivers: dict[Copy, Receivers] = {}
         self._asked: dict[str, int] = {}
         """How often somebody wanted a picture of a program at once."""
+        self._verify: dict[tuple[str, int], int] = {}
+        """`DataOrder.verify`, by name and epoch."""
+        self._repairs: dict[tuple[str, NodeId], float] = {}
+        """The time of the newest repair that was announced, by program and sending node."""
+        self._failures: dict[str, str] = {}
+        """See `DataView.failure`."""
+        self.hand_overs: dict[str, HandOver] = {}
+        """For programs that do not run, by name."""
+        self._former_hand_overs = self.hand_overs
 
     def look(self, stored: StoredPrograms, hosts: Hosts) -> None:
         """Call this before each decision, and before each question."""
@@ -113,8 +135,9 @@ class DataCopies:
             revision=self._stored.revision,
             wall=wall,
         )
-        steps: list[PlannedChange] = []
+        steps = self._new_repairs()
         self.waits, self.orders = {}, {}
+        self._former_hand_overs, self.hand_overs = self.hand_overs, {}
         for copy, entry in self._stored.places.items():
             program, place = self._stored.programs.get(copy[0]), entry.record
             if program is None or program.record.data is None or place.origin is None:
@@ -123,14 +146,44 @@ class DataCopies:
                 continue  # it does not run, or its host has not told this leader yet
             report = self._report(place, copy[0])
             steps += self._store_newest(copy[0], entry.revision, place, report)
+            self._note_failure(copy[0], entry, report)
             self.orders[entry.revision] = DataOrder(
                 to=self._choose_receivers(copy, program.record, report, now=now),
                 every_s=program.record.data.every_s,
                 asked=self._asked.get(copy[0], report.asked),
                 lost=place.origin.lost,
                 base=place.origin.base,
+                verify=self._verify.get((copy[0], entry.revision), 0),
             )
         return steps
+
+    def _new_repairs(self) -> list[PlannedChange]:
+        """The steps that announce the repairs of which the hosts report."""
+        steps, name_of = [], self._hosts.name
+        for worker in self._sessions.workers.values():
+            for name, data in worker.data.items():
+                repair, key = data.repair, (name, worker.node)
+                if repair is None or self._repairs.get(key) == repair.wall:
+                    continue
+                is_news = key in self._repairs or self._known.wall - repair.wall < REPAIR_S
+                self._repairs[key] = repair.wall
+                fields = {
+                    "name": name,
+                    "slot": "0",
+                    "node": name_of(repair.node),
+                    "why": repair.what,
+                }
+                signal = ClusterSignal("cluster.agent.repaired", fields)
+                steps += [PlannedChange(NOTHING, (signal,))] * is_news
+        return steps
+
+    def _note_failure(self, name: str, entry: StoredRecord[Place], report: HostData) -> None:
+        """Remember why a final snapshot has failed. The next run replaces this report."""
+        state = self._sessions.workers[entry.record.session].states.get(entry.revision)
+        if state is not None and state.phase is Phase.ENDED:
+            failed = [each for each in report.copies if each.why_not]
+            whys = (f"{self._hosts.name(each.node)}: {each.why_not}" for each in failed)
+            self._failures[name] = "; ".join(whys)
 
     def order(self, entry: StoredRecord[Place]) -> DataOrder | None:
         """The order for a program. One that has not started yet must know its data. None: its host
@@ -199,17 +252,23 @@ class DataCopies:
 
     # --- programs that should start, or move ------------------------------------------------
 
-    def choose(self, name: str, program: Program, place: Place) -> DataChoice:
-        """Where a free program may start, and with which data."""
-        hosts, held = self._hosts, self._stored.data.get(name)
-        found, epoch = hosts.data(name, program), place.ended.epoch if place.ended else 0
+    def _found(self, name: str, program: Program, place: Place) -> dict[NodeId, HostData | None]:
+        """The volume of a free program on each host that has looked for it."""
+        found, epoch = self._hosts.data(name, program), place.ended.epoch if place.ended else 0
         # The last host knows first which copies are whole, and it may have left since. But a host
-        # that has no directory any more knows that best.
+        # that has no directory any more, or a changed one, knows that best.
         reports = [each.data[name] for each in self._sessions.workers.values() if name in each.data]
         for copy in [copy for report in reports for copy in report.copies]:
             mine = found.get(copy.node)
-            if mine is not None and copy.mark.term == epoch and copy.mark > mine.mark:
-                found[copy.node] = replace(mine, mark=copy.mark, wall=copy.wall)
+            if mine and not mine.is_changed and copy.mark.term == epoch and copy.mark >= mine.mark:
+                verified = max(mine.verified, copy.verified)
+                found[copy.node] = replace(mine, mark=copy.mark, wall=copy.wall, verified=verified)
+        return found
+
+    def choose(self, name: str, program: Program, place: Place) -> DataChoice:
+        """Where a free program may start, and with which data."""
+        hosts, held = self._hosts, self._stored.data.get(name)
+        found = self._found(name, program, place)
         running = hosts.strays(name, program)
         home = next((node for node in found if [hosts.name(node)] == running), None)
         if home is not None and found[home] is None:
@@ -224,9 +283,72 @@ class DataCopies:
         has_files = any(each is not None and each.wall for each in found.values())
         if program.task.units and not (has_files or place.origin or program.data.use):
             # The service would go on, and its true directory would be safe nowhere.
-            why_not = f"no host has files in {program.task.data}: correct this, or choose a host"
-            return DataChoice(why_not=f"{why_not}: muster data use {name} HOST")
-        return choose(program.data, place, known)
+            return DataChoice(why_not=self._why_no_files(name, program, found))
+        choice = choose(program.data, place, known)
+        is_open = program.data.use_wall > (place.origin.use_wall if place.origin else 0.0)
+        if is_open and (chosen := self._refusing(name, program, found, program.data.use)):
+            return DataChoice(why_not=f"{reasons(chosen)}; {choice.why_not}")
+        return choice
+
+    def _refusing(
+        self, name: str, program: Program, looked: Collection[NodeId], only: str | None = None
+    ) -> list[Choice]:
+        """The hosts that may not look for a program's volume. `only`: a host's name."""
+        hosts = self._hosts
+        others = [each for each in hosts.judge(name, program) if each.node not in looked]
+        there = [each for each in others if each.node in hosts and only in (None, each.name)]
+        return [each for each in there if not hosts.why_not_here(name, program, each.node)]
+
+    def _why_no_files(self, name: str, program: Program, looked: Collection[NodeId]) -> str:
+        """Why a unit does not start whose files no host reports. A host that may not look for them
+        may have them, so its reason comes first."""
+        where, refusing = " or ".join(program.task.volume), self._refusing(name, program, looked)
+        if not refusing:
+            why_not = f"no host has files in {where}: correct this, or choose a host"
+            return f"{why_not}: muster data use {name} HOST"
+        return reasons(refusing) + (f"; no other host has files in {where}" if looked else "")
+
+    def arrival(self, name: str, program: Program, place: Place, node: NodeId) -> dict[str, str]:
+        """The data of the signal about a free program that starts on this host."""
+        data = self._found(name, program, place).get(node)
+        if not data or data.mark.number != LIVE or not place.ended or place.ended.node == node:
+            return {}
+        senders = [
+            each for each in self._sessions.workers.values() if each.node == place.ended.node
+        ]
+        warning = "".join(each.data[name].warning for each in senders if name in each.data)
+        note = warning if data.verified else UNVERIFIED
+        return {"note": note} if note else {}
+
+    def hand_over(self, copy: Copy, program: Program, place: Place) -> tuple[NodeId | None, str]:
+        """Bring the volume of a free program to the host that an operator has chosen, or else to
+        one that can run it. Returns that host once it has the data, or else a note; "" if there is
+        nothing to do."""
+        name, hosts, move = copy[0], self._hosts, self._stored.moves.get(copy)
+        choices, found = hosts.judge(name, program), self._found(name, program, place)
+        if any(each.why_not == UNCHECKED for each in choices):
+            return None, CHECKING if move else ""
+        data, former = self.choose(name, program, place), self._former_hand_overs.get(name)
+        target = (
+            best_target(choices, found, former) if program.data and program.data.copies else None
+        )
+        if move is not None:
+            chosen = (each for each in choices if each.name == move.record)
+            target = next(chosen, Choice(NodeId(""), move.record, NO_WORKER, 0.0))
+        if target is None:
+            return None, ""
+        order = hand_over(data, found, target.node)
+        why_not = target.why_not or data.why_not
+        if order is None and not why_not:
+            if target.node in data.nodes:
+                return target.node, ""
+            why_not = "no host has all that it wrote: start it first"
+        if order is not None and not why_not and hosts.is_older(order.node):
+            why_not = f"{hosts.name(order.node)} has its data, and {OLDER}"
+        if why_not or order is None or hosts.is_older(target.node):
+            return None, f"it cannot move to {target.name}: {why_not or OLDER}" if move else ""
+        self.hand_overs[name] = order
+        return None, progress(found.get(order.node), target)
 
     def judged(
         self, copy: Copy, program: Program, place: Place, choices: Sequence[Choice]
@@ -255,14 +377,18 @@ class DataCopies:
                 lacks[each.node] = f"{DATA_FIRST}: {shown(each.missing_bytes, 'bytes')} are missing"
         return lacks | {NodeId(place.node): ""}
 
-    def views(self, sync: str) -> dict[str, DataView]:
-        """All that people may see. `sync`: somebody wants a picture of this program at once."""
+    def views(self, sync: str, *, verify: bool = False) -> dict[str, DataView]:
+        """All that people may see. `sync`: somebody wants a picture of this program at once.
+        `verify`: after a scrub."""
         stored, workers = self._stored, self._sessions.workers.values()
         entry = stored.places.get((sync, "0"))
         if entry is not None and entry.record.session in self._sessions.workers:
             # Above all that its host has answered, also to a former leader.
             asked = self._report(entry.record, sync).asked
             self._asked[sync] = max(self._asked.get(sync, 0), asked) + 1
+            if verify:
+                self._verify = {key: at for key, at in self._verify.items() if key[0] != sync}
+                self._verify[sync, entry.revision] = self._asked[sync]
         views = {}
         for name in [name for name, each in stored.programs.items() if each.record.data]:
             held, receivers = stored.data.get(name), self._receivers.get((name, "0"))
@@ -272,5 +398,7 @@ class DataCopies:
                 hosts={each.node: each.data[name] for each in workers if name in each.data},
                 asked=self._asked.get(name, 0),
                 why_not=receivers.refusals if receivers and runs else self.waits.get(name, ""),
+                verify=self._verify.get((name, receivers.epoch), 0) if receivers else 0,
+                failure=self._failures.get(name, ""),
             )
         return views

@@ -25,6 +25,7 @@ from muster_protocol.programs.exchange import (
     SILENT_S,
     CheckProgram,
     CopyState,
+    DataOrder,
     Order,
     Phase,
     RenewalAnswer,
@@ -205,7 +206,13 @@ class Director:
         unexpected = [state.epoch for state in self._unexpected(session, stored)]
         checks = [(name, _revision(programs.get(name)), self._asked(name)) for name in self._checks]
         data = [orders[each[0]] for each in own if each[0] in orders] if orders else ()
-        return digest_of((own, unexpected, checks, data))
+        sends = [(name, self._send(session, name)) for name in self._data.hand_overs]
+        return digest_of((own, unexpected, checks, data, sends))
+
+    def _send(self, session: str, name: str) -> DataOrder | None:
+        """See `CheckProgram.send`."""
+        found, node = self._data.hand_overs.get(name), self.worker_sessions.workers[session].node
+        return found.order if found is not None and found.node == node else None
 
     def _unexpected(self, session: str, stored: StoredPrograms) -> list[CopyState]:
         """The copies that this worker reports, although the store has not given them to it."""
@@ -227,7 +234,12 @@ class Director:
         ]
         checks = [
             CheckProgram(
-                name, program.version, program.task, self._asked(name), program.alike_since
+                name,
+                program.version,
+                program.task,
+                self._asked(name),
+                program.alike_since,
+                self._send(session, name),
             )
             for name in self._checks
             if (entry := stored.programs.get(name)) is not None
@@ -418,7 +430,7 @@ class Director:
             ),
             choices=choices,
             moves=self._rebalancing.plan(stored, hosts, wall=self._wall) if ask.balance else None,
-            data=self._data.views(ask.sync),
+            data=self._data.views(ask.sync, verify=ask.verify),
             agents={name: count(STATES + name) for name in sorted(self._held_in(stored).classes)},
             fences={NodeId(node): entry.record for node, entry in stored.fences.items()},
         )

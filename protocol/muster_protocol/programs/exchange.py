@@ -55,6 +55,13 @@ RENEW_S: Final = 1.0
 IDLE_S: Final = 5.0
 """The period of renewals with and without copies. Each renewal also reports the host's load."""
 
+NOT_RENEWED: Final = "the cluster did not renew this host's lease"
+CLOSED: Final = "the session of this host was closed"
+"""`CopyState.why` of an instance that had to end because of a failure."""
+
+VOLUMES_SINCE: Final = 5
+"""From this version on, workers know several directories, and move those of stopped programs."""
+
 
 class Phase(enum.StrEnum):
     """The state of one copy on its host."""
@@ -165,6 +172,18 @@ class SentCopy(msgspec.Struct, frozen=True, array_like=True):
     wall: Wall = 0.0
     missing_bytes: UInt = 0
     why_not: str = ""
+    verified: Wall = 0.0
+    """When that replica was last found equal to its source; 0 if never."""
+    verify: UInt = 0
+    """The newest `DataOrder.verify` that is answered."""
+
+
+class Repair(msgspec.Struct, frozen=True, array_like=True):
+    """A verification has found that the replica on this node differed, and has repaired it."""
+
+    node: NodeId
+    wall: Wall
+    what: str
 
 
 class HostData(msgspec.Struct, frozen=True, array_like=True):
@@ -183,6 +202,26 @@ class HostData(msgspec.Struct, frozen=True, array_like=True):
     aside: tuple[SetAside, ...] = ()
     trouble: str = ""
     asked: UInt = 0
+    verifies: bool = False
+    """This host sends it, and its release has the following fields."""
+    verified: Wall = 0.0
+    """When another host had the same manifest at the program's end; 0 if none had."""
+    edits: UInt = 0
+    """How often somebody has changed it since. Among equal marks, the highest count is newest."""
+    is_original: bool = False
+    """The program ran here last, or was moved here while it was stopped."""
+    is_changed: bool = False
+    """It was a replica, and has lost its mark, because somebody has changed it."""
+    warning: str = ""
+    outside: str = ""
+    """A symbolic link that leads out of it, with the fix."""
+    repair: Repair | None = None
+    """The newest one."""
+
+    @property
+    def rank(self) -> tuple[Mark, int]:
+        """The higher, the newer."""
+        return self.mark, self.edits
 
 
 class WorkerRenewal(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -206,6 +245,8 @@ class WorkerRenewal(msgspec.Struct, frozen=True, array_like=True, tag=1):
     is_leaving: bool = False
     data: tuple[HostData, ...] | None = None
     """The directories of programs that it knows. None: its release copies none."""
+    version: UInt = 0
+    """The newest cluster version that its release knows; 0 before `VOLUMES_SINCE`."""
 
 
 class DataOrder(msgspec.Struct, frozen=True, array_like=True):
@@ -217,6 +258,8 @@ class DataOrder(msgspec.Struct, frozen=True, array_like=True):
     asked: UInt = 0
     lost: tuple[tuple[Mark, Mark], ...] = ()
     base: Mark = NO_MARK
+    verify: UInt = 0
+    """The value of `asked` with which somebody last wanted a scrub at once."""
 
 
 class RunCopy(msgspec.Struct, frozen=True, array_like=True, tag="run"):
@@ -250,6 +293,8 @@ class CheckProgram(msgspec.Struct, frozen=True, array_like=True, tag="check"):
     task: Task
     asked: Seconds = 0.0
     alike_since: UInt = 0
+    send: DataOrder | None = None
+    """The program does not run. Send its volume, which has the mark `base`, to another host."""
 
     def is_alike(self, run: RunCopy) -> bool:
         """Whether this copy only needs another health check to run this version."""
@@ -417,6 +462,12 @@ class CopyData(Effect, msgspec.Struct, frozen=True):
 
     epoch: int
     order: DataOrder | None
+
+
+class SendVolumes(Effect, msgspec.Struct, frozen=True):
+    """Send the volumes of these programs as their `send` says, and no others."""
+
+    checks: tuple[CheckProgram, ...]
 
 
 class TryFit(Effect, msgspec.Struct, frozen=True):

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import datetime
 
-from muster_protocol.programs.exchange import Fit, HostData, HostFacts, HostLoad
+from muster_protocol.programs.exchange import VOLUMES_SINCE, Fit, HostData, HostFacts, HostLoad
 from muster_protocol.programs.placement import (
     NO_WORKER,
     UNCHECKED,
@@ -229,6 +229,10 @@ class Hosts:
                 found[node] = data
         return found
 
+    def is_older(self, node: NodeId) -> bool:
+        """Whether this host's worker has a release from before `VOLUMES_SINCE`."""
+        return self._by_node[node][1].renew.version < VOLUMES_SINCE
+
     def must_check(self, name: str, program: Program) -> bool:
         """Whether some host has not checked yet if it can run this program."""
         found = (self._candidate(node, name, program) for node in self._by_node)
@@ -285,7 +289,8 @@ class Hosts:
         renew, fit = worker.renew, worker.answers.of.get((name, program.version))
         if fit is not None and asked not in (None, fit.asked):
             fit = None
-        if fit is not None and program.needs_new_worker and renew.data is None:
+        is_older = program.needs_new_worker and renew.data is None
+        if fit is not None and (is_older or (program.task.more_data and self.is_older(node))):
             fit = Fit(name, program.version, "its muster-worker is older: restart it")
         return CandidateHost(
             node=node,

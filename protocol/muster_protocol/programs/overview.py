@@ -36,6 +36,8 @@ class OverviewRequest(msgspec.Struct, frozen=True, array_like=True, tag=4):
     balance: bool = False
     sync: str = ""
     names: bool = False
+    verify: bool = False
+    """The replicas of `sync` are scrubbed first."""
 
 
 class CopyView(msgspec.Struct, frozen=True, array_like=True):
@@ -77,6 +79,10 @@ class DataView(msgspec.Struct, frozen=True, array_like=True):
     hosts: dict[NodeId, HostData] = {}
     asked: UInt = 0
     why_not: str = ""
+    verify: UInt = 0
+    """As in `DataOrder`."""
+    failure: str = ""
+    """Why the final snapshot of its last run has not arrived on a host."""
 
 
 class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):

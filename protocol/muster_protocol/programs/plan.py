@@ -19,6 +19,7 @@ from muster_protocol.programs import copies
 from muster_protocol.programs.addresses import rivals
 from muster_protocol.programs.exchange import PULLING, CopyState, Phase
 from muster_protocol.programs.fencing import Fencing
+from muster_protocol.programs.hand_over import DATA_FIRST
 from muster_protocol.programs.hosts import Hosts
 from muster_protocol.programs.placement import CHECKING, NO_WORKER, UNCHECKED, Choice, why_none
 from muster_protocol.programs.program_records import (
@@ -209,6 +210,8 @@ class Plan:
                 kept = self.fencing.kept(entry.record)
                 if kept != entry.record:
                     self._write(copy, kept)
+            elif copy in self._stored.moves and copy not in self._wanted:
+                self._move_stopped(copy, entry.record)
         for copy, program in self._wanted.items():
             place = self._place(copy)
             if place.session or self._set_to_now(copy, program, place):
@@ -217,6 +220,17 @@ class Plan:
                 self._write(copy, replace(place, unfenced=""))
             else:
                 self._free(copy, program, place)
+
+    def _move_stopped(self, copy: Copy, place: Place) -> None:
+        """Move the volume of a stopped program. Its place then names the host of its next start."""
+        program = self._stored.programs[copy[0]].record
+        if program.data is None or not self._may_give:
+            return
+        self._check(copy[0])
+        node, self.notes[copy] = self._data.hand_over(copy, program, place)
+        if node is not None:
+            self._write(copy, replace(place, node=node))
+            self._forget_move(copy)
 
     def _set_to_now(self, copy: Copy, program: Program, place: Place) -> bool:
         """Store the times of a schedule again if a clock was ahead when they were stored, and the
@@ -472,6 +486,8 @@ class Plan:
         if choice is not None and place.unfenced:
             self.notes[copy], choice = self.fencing.wait(copy[0], place), None
         run = copies.run_due(program, place, self._wall, boot) if program.has_schedule else None
+        if choice is None and program.data is not None and copy in self.refused:
+            self._fetch_data(copy, program, place)
         if choice is None:
             self.notes.setdefault(copy, "the new leader waits for the hosts to report")
             if self._may_give:
@@ -490,11 +506,20 @@ class Plan:
         before = self._hosts.name(place.node) if has_moved else ""
         signal = "cluster.agent.moved" if has_moved else "cluster.agent.started"
         more = {"previous": before, "is_planned": is_planned, **self._hosts.loss(after)}
+        if program.data is not None:
+            more |= self._data.arrival(copy[0], program, place, choice.node)
         signals = [*told, self._signal(signal, copy, after, **more)]
         signals += self._missed(copy, after, run, is_last=True)
         self._write(copy, after, *signals)
         self._forget_move(copy)
         return True
+
+    def _fetch_data(self, copy: Copy, program: Program, place: Place) -> None:
+        """No host with the newest data can run this program. So they go to one that can."""
+        _, note = self._data.hand_over(copy, program, place)
+        self.notes[copy] = note or self.notes[copy]
+        if DATA_FIRST in note:
+            del self.refused[copy]
 
     def _take_back(self, copy: Copy, program: Program, place: Place) -> None:
         """Let the earlier version of an agent start again, if no host has ever been able to run the

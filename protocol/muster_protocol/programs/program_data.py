@@ -28,6 +28,11 @@ that failure:
     maxloss   a greater loss than allowed waits for the old host      loses more than allowed
     reports   after a restored backup, all hosts are heard first,     starts with old data, or never
               and the highest mark counts
+
+Two more rules concern what happens outside of a run:
+
+- Among equal marks, a volume that somebody has edited since is newer (`HostData.edits`).
+- A program that was stopped in order waits for its host if its final snapshot has not arrived.
 """
 
 from __future__ import annotations
@@ -38,7 +43,7 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from muster_protocol.programs.exchange import SILENT_S, HostData
+from muster_protocol.programs.exchange import CLOSED, NOT_RENEWED, SILENT_S, HostData
 from muster_protocol.programs.program_records import (
     LIVE,
     NO_MARK,
@@ -59,6 +64,9 @@ SEEN_S: Final = 60.0
 
 LOST_MAX: Final = 20
 """Entries of `Origin.lost`: one for each start with a loss. All older directories count as lost."""
+
+FORMER: Final = "a former host"
+"""A node whose name the cluster does not know any more, such as after a restore."""
 
 Lost = tuple[tuple[Mark, Mark], ...]
 
@@ -94,7 +102,18 @@ class KnownData(msgspec.Struct, frozen=True):
     home: str = ""
 
     def names(self, nodes: Collection[str]) -> str:
-        return ", ".join(sorted(map(self.name, nodes)))
+        return ", ".join(sorted(map(self.label, nodes)))
+
+    def is_former(self, node: str) -> bool:
+        """Whether this node will not return: it has left, or its host has an empty disk now."""
+        others = [each for each in self.found if each != node]
+        return node not in self.members or self.name(node) in map(self.name, others)
+
+    def label(self, node: str) -> str:
+        """The name of a node, for people."""
+        if not self.is_former(node):
+            return self.name(node)
+        return f"the former {self.name(node)}" if node in self.members else FORMER
 
 
 def choose(rules: DataRules, place: Place, known: KnownData) -> DataChoice:
@@ -108,7 +127,8 @@ def choose(rules: DataRules, place: Place, known: KnownData) -> DataChoice:
         if data is not None and not is_lost(data.mark, ended.lost)
     }
     best = max(marks.values(), default=NO_MARK)
-    nodes = tuple(node for node, mark in marks.items() if mark == best)
+    edits = {node: data.edits for node, data in found.items() if data and marks.get(node) == best}
+    nodes = tuple(node for node in edits if edits[node] == max(edits.values()))
     if best == ended.before == NO_MARK:  # its first start. Packages may have made directories.
         nodes = (NodeId(known.home),) if known.home in nodes else nodes
         if len(nodes) > 1:
@@ -119,10 +139,21 @@ def choose(rules: DataRules, place: Place, known: KnownData) -> DataChoice:
     silent = [node for node in known.members if known.name(node) not in there]
     may_boot = known.wall < known.quorate_since + known.boot_s
     if _is_restored(best, ended, known) and silent and may_boot:
-        return DataChoice(why_not=f"its data may be newer on {known.names(silent)}: it waits")
+        return DataChoice(why_not=f"it waits for {known.names(silent)} to report their data")
     origin = _begin(best, nodes, ended, known)
     why_not = _why_wait(rules, origin, known, nodes) if best < origin.before else ""
+    if best < origin.before and not why_not and _was_stopped(place, origin):
+        where = known.label(origin.node)
+        why_not = f"it was stopped in order, but its final snapshot has not left {where}"
     return DataChoice(why_not=why_not) if why_not else DataChoice(nodes, origin)
+
+
+def _was_stopped(place: Place, origin: Origin) -> bool:
+    """Whether the run that has everything was stopped in order, as for a shutdown."""
+    ended = place.ended
+    if ended is None or ended.epoch != origin.before.term or ended.code is None:
+        return False
+    return ended.was_interrupted and ended.why not in (NOT_RENEWED, CLOSED)
 
 
 def _as_told(rules: DataRules, ended: Origin, known: KnownData) -> DataChoice:
@@ -169,7 +200,11 @@ def _why_wait(rules: DataRules, origin: Origin, known: KnownData, nodes: Collect
     """Why a program does not start from its best copy, which is on these nodes and lacks changes;
     "" if it does."""
     newest, may_come = known.newest, bool(origin.node) and NodeId(origin.node) not in known.found
-    if may_come:
+    if origin.node and known.is_former(origin.node):
+        away = f"its newest data were on {known.label(origin.node)}"
+        if not any(known.found.values()):
+            return f"{away}, and no host has a replica: muster restore, or muster data import"
+    elif may_come:
         away = f"it waits for {known.name(origin.node)}, which has its newest data"
     elif origin.node:
         away = f"its newest data are no longer on {known.name(origin.node)}"

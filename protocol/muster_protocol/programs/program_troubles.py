@@ -78,10 +78,11 @@ def troubles_of_programs(
             if (view := overview.data.get(copy.name)) is not None:
                 if view.why_not and not copy.epoch and view.hosts:
                     # It waits for newer data. This command starts it with the best that are there.
-                    *_, best = max((e.mark, e.wall, node) for node, e in view.hosts.items())
+                    *_, best = max((e.rank, e.wall, node) for node, e in view.hosts.items())
                     then = f"muster data use {copy.name} {names.get(best, best[:8])}"
                     judged[:] = [replace(each, next=then) for each in judged]
                 found[f"data:{copy.name}"] = [
+                    *_of_obstacles(program, copy, view),
                     *_of_copies(program, copy, view, names, wall),
                     *_of_lost_changes(program, copy, view, names),
                 ]
@@ -187,6 +188,24 @@ def _of_notes(program: Program, copy: CopyView, wall: float) -> Iterator[Trouble
     if copy.note not in ("", NOT_DUE, TOO_LONG, NEXT_WAITS) and (copy.epoch or program.cron):
         severity = Severity.ERROR if copy.is_double else Severity.INFO
         yield _trouble(copy, severity, f"{name}: {copy.note}", "muster explain", wall)
+
+
+def _of_obstacles(program: Program, copy: CopyView, view: DataView) -> Iterator[Trouble]:
+    """What the host of a running program knows to stand in the way of its replicas."""
+    name, report = copy.name, view.hosts.get(NodeId(copy.place.node))
+    if not copy.epoch or copy.state is None or report is None:
+        return
+    is_wanted = program.data is not None and program.data.copies > 0
+    for why, severity, text in (
+        (report.trouble * is_wanted, Severity.ERROR, f"the volume of {name} is not replicated"),
+        (report.outside, Severity.ERROR, f"a part of the data of {name} is not replicated"),
+        (report.warning, Severity.WARNING, f"the volume of {name}"),
+    ):
+        if why and copy.state.phase is not Phase.STOPPING:
+            since = max((each.wall for each in report.copies), default=0.0) or report.wall
+            yield Trouble(
+                f"data:{name}", "", severity, f"{text}: {why}", f"muster data {name}", since
+            )
 
 
 def _of_copies(

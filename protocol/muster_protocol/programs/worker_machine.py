@@ -40,11 +40,14 @@ import msgspec
 from msgspec.structs import replace
 
 from muster_protocol.effects import DeadlineReached, Effect, Notify, earliest
+from muster_protocol.ground.wire.hello import MINOR_MAX
 from muster_protocol.programs.exchange import (
     ASK_TO_STOP_S,
+    CLOSED,
     IDLE_S,
     KILL_S,
     LEASE_S,
+    NOT_RENEWED,
     RENEW_S,
     AskToStop,
     CheckProgram,
@@ -70,6 +73,7 @@ from muster_protocol.programs.exchange import (
     RenewalAnswer,
     RunCopy,
     SendRenewal,
+    SendVolumes,
     StopCopy,
     StopRequested,
     TryFit,
@@ -173,6 +177,7 @@ class WorkerMachine:
         self._replaces = replaces
         self._measured = Measured(HostLoad())
         self._data: tuple[HostData, ...] = ()
+        self._sends: tuple[CheckProgram, ...] = ()
         self._number = 0
         self._effects: list[Effect] = []
         self._is_stopping = False
@@ -293,6 +298,7 @@ class WorkerMachine:
             replaces=self._replaces,
             is_leaving=self._is_stopping,
             data=tuple(data for data in self._data if data.name in named),
+            version=MINOR_MAX,
         )
         self._effects.append(SendRenewal(renew))
         if self._is_stopping and not self._running():
@@ -325,16 +331,16 @@ class WorkerMachine:
             fields = {"why": why, "programs_that_end": ending}
             self._effects.append(Notify("lease.lapsing", Severity.WARNING, fields))
         for life in self._bound():
-            why = "the cluster did not renew this host's lease"
-            self._stop(life, now, why=why, kill_by=self._leased_from + KILL_S)
+            self._stop(life, now, why=NOT_RENEWED, kill_by=self._leased_from + KILL_S)
         if now >= self._leased_from + LEASE_S:
             self._end_session(now)
 
     def _end_session(self, now: float) -> None:
         """This session is over. The next one opens when no copy is left that must end with it."""
         self._is_over = True
+        self._send_volumes(())
         for life in self._bound():
-            self._stop(life, now, why="the session of this host was closed", kill_by=now)
+            self._stop(life, now, why=CLOSED, kill_by=now)
             if life.run.task.data:
                 self._effects.append(CopyData(life.key, None))
         self._open_next(now)
@@ -378,12 +384,18 @@ class WorkerMachine:
                 self._stop_epoch(order, now)
         # A new question is checked at once. The others keep their time.
         checks = [order for order in self._orders if isinstance(order, CheckProgram)]
+        self._send_volumes(tuple(replace(check, asked=0.0) for check in checks if check.send))
         before, self._asked = self._asked, {(c.name, c.version): c.asked for c in checks}
         self._fits = {key: fit for key, fit in self._fits.items() if key in self._asked}
         self._fit_at = {
             key: self._fit_at[key] if before.get(key) == asked else now
             for key, asked in self._asked.items()
         }
+
+    def _send_volumes(self, sends: tuple[CheckProgram, ...]) -> None:
+        if sends != self._sends:
+            self._sends = sends
+            self._effects.append(SendVolumes(sends))
 
     def _continue(self, order: RunCopy, going_on: dict[tuple[str, str, int], int]) -> None:
         """Let a copy from an earlier session go on under this epoch, if its program is the same.

@@ -107,7 +107,12 @@ _PROGRAMS: Final = Family(
             "cluster.agent.moved",
             Scope.CLUSTER,
             "the leader has assigned an instance to another host",
-            {"previous": "its previous host", "is_planned": "always false", **_LOST},
+            {
+                "previous": "its previous host",
+                "is_planned": "always false",
+                "note": "only if its volume was not verified, or its metadata differ: why",
+                **_LOST,
+            },
         ),
         BuiltIn(
             "cluster.agent.settled",
@@ -146,6 +151,13 @@ _PROGRAMS: Final = Family(
             Scope.CLUSTER,
             "an agent returns to its previous version, because no host can run the new one",
             {"why": "what the hosts lack"},
+        ),
+        BuiltIn(
+            "cluster.agent.repaired",
+            Scope.CLUSTER,
+            "a verification has found that the replica of a volume on `node` differed, and has "
+            "repaired it",
+            {"why": "the files, and how they differed"},
         ),
     ),
 )

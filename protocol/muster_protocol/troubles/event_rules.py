@@ -269,6 +269,9 @@ SIGNALS: Final = _by_source(
          "warning", "{why}", "name", (*_PROGRAM, "runs")),
     Rule("cluster.agent.reverted", "program.reverted", "{name} goes back to its earlier version",
          "warning", "{why}", "name", _PROGRAM),
+    Rule("cluster.agent.repaired", "program.repaired",
+         "the replica of {name} on {node} differed from its source, and was repaired", "warning",
+         "{why}", "name", _PROGRAM),
     Rule("cluster.agent.doubled", "program.doubled", "{name} runs on too many hosts: {nodes}",
          "error", "somebody has started its service without the cluster", "name",
          ("name", "slot", "nodes"), where={"is_unit": True}),
@@ -425,7 +428,7 @@ def of_signal(
     why = ", ".join(filter(None, (REASONS.get(reason, reason), told_by)))
     code = data.get("code")
     end = _text(data.get("why"), names) or ("" if code is None else f"exit code {code}")
-    lost = f"; {data['lost']}" if "lost" in data else ""
+    lost = "".join(f"; {data[key]}" for key in ("lost", "note") if key in data)
     fields = {**data, "_lost": lost, "_why": why, "_from": names(origin), "_end": end}
     return _first(SIGNALS.get(signal, ()), fields, names)
 

@@ -152,6 +152,15 @@ class AsyncPrograms:
         """
         await self._client.call("programs.sync", timeout_s=within_s, name=name)
 
+    async def verify_data(self, name: str, *, within_s: float = 3600.0) -> str:
+        """Compare the replicas of a running program's volume with it now, and repair what differs.
+        Returns a sentence that says what was found.
+
+        Errors: Conflict if the program does not run, or has no replica; TimedOut.
+        """
+        done = await self._client.call("programs.verify", timeout_s=within_s, name=name)
+        return str(done.message)
+
     async def use_data(self, name: str, node: str) -> None:
         """Start a stopped program from the replica on the host `node`, even if another host has
         newer data. The program then lacks those newer changes."""

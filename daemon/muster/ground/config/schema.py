@@ -295,6 +295,10 @@ class WorkerSection(Section, frozen=True, kw_only=True):
     """Programs may bring these directories to this host, and all below them."""
     data_below: str = ""
     """A directory before each of them. `muster dev` gives each node its own."""
+    scrub_every_s: Annotated[float, msgspec.Meta(ge=1, le=366 * 86_400)] = 86_400.0
+    """The time between two scrubs of a replica of a volume whose program runs here."""
+    scrub_mb_per_s: Annotated[float, msgspec.Meta(ge=0.1, le=100_000)] = 20.0
+    """How fast a scrub reads, on this host and on that of the replica."""
     addresses: Annotated[tuple[str, ...], msgspec.Meta(max_length=100)] = ()
     """Addresses that programs may bring to this host, with their prefix lengths."""
     labels: Annotated[tuple[Label, ...], msgspec.Meta(max_length=16)] = ()

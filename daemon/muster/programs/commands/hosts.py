@@ -15,13 +15,14 @@ if TYPE_CHECKING:
 
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
-    from muster_protocol.control.programs import BalanceResult, FencesResult, MovesResult
+    from muster_protocol.control.programs import BalanceResult, DataRow, FencesResult, MovesResult
 
 # --- muster move ----------------------------------------------------------------------------------
 
 MOVE_EXAMPLES = """
 muster move web                   # to the best other host; muster moves shows how it goes
 muster move web --to n2           # it stops on its host, and starts on n2
+muster move mail --to n2          # a stopped program with a volume: it starts there next
 muster move web --copy 1 --to n2  # one of several copies; muster ps shows them
 """
 
@@ -39,16 +40,38 @@ def _move_arguments(parser: Parser) -> None:
 
 def _move(args: argparse.Namespace, context: Context) -> int:
     from muster.client.errors import BadRequest
-    from muster.programs.commands.waiting import until_moved
+    from muster.programs.commands import program_data
+    from muster.programs.commands.waiting import NotDone, until_moved
 
+    def volume() -> DataRow | None:
+        listed = context.ask("programs.list", name=args.name)
+        return next((e for e in program_data.data_of(context, listed) if e.name == args.name), None)
+
+    before = volume()
     host = context.ask("info", node=args.to).member.name if args.to else ""
     try:
         told = context.ask("programs.move", name=args.name, to=host, copy=args.copy)
         host = host or told.message.rpartition(" ")[2]
     except BadRequest as error:
-        error.hint = f"muster ps {args.name} shows its copies, and --copy N chooses one"
+        if before is None:
+            error.hint = f"muster ps {args.name} shows its copies, and --copy N chooses one"
         raise
-    until_moved(context, args.name, host)
+    for warning in before.warnings if before is not None else ():
+        context.terminal.note(f"{args.name}: {warning}")
+    if before is not None and not before.node:
+        program_data.until_volume_moved(context, args.name, host)
+        context.show(DoneResult(message=f"the volume of {args.name} is on {host}"), render.done)
+        return Exit.OK
+    try:
+        until_moved(context, args.name, host)
+    except NotDone as error:
+        row = volume()
+        if row is None or not row.failure.count(f"{host}: "):
+            raise
+        why = f"{args.name} stays on {row.home}: its final snapshot failed on {row.failure}"
+        raise NotDone(why, f"muster data {args.name} shows its replicas") from error
+    if before is not None and before.node != host and (row := volume()):
+        program_data.tell_arrival(context, row)
     context.show(DoneResult(message=f"{args.name} runs on {host}"), render.done)
     return Exit.OK
 
@@ -207,6 +230,7 @@ def _drain(args: argparse.Namespace, context: Context) -> int:
         context.ask("programs.stop", name=name)
     if bound:
         context.terminal.note(f"when {host} is back: muster start {' '.join(bound)}")
+        context.terminal.note(f"to run it elsewhere, first: muster move {bound[0]} --to HOST")
     until_empty(context, host)
     context.show(DoneResult(message=f"{host} is empty"), render.done)
     return Exit.OK

@@ -53,7 +53,7 @@ _OPTIONS: Final = {
 """Fields of a program that have other names than their options."""
 
 NOTE_SHOWN: Final = 100
-"""Characters of a note in a table. `muster explain` shows all."""
+"""Characters of a note in a table. A longer one also stands whole below it."""
 
 
 HOSTS_SHOWN: Final = 4
@@ -71,7 +71,12 @@ def programs(result: ProgramsResult) -> list[Block]:
     has_many = any(len({_slot(row, copy) for copy in row.copies}) > 1 for row in result.programs)
     rows = [line for row in result.programs for line in _lines(row, has_many=has_many)]
     copy = ["COPY"] if has_many else []
-    return [*held, Table(["NAME", *copy, "STATE", "NODE", "FOR", "PROGRAM", "NOTE"], rows)]
+    table = Table(["NAME", *copy, "STATE", "NODE", "FOR", "PROGRAM", "NOTE"], rows)
+    notes = ((row.name, each, _note(row, each)) for row in result.programs for each in row.copies)
+    whole = [
+        f"{name}: {each.note}" for name, each, note in notes if each.note and len(note) > NOTE_SHOWN
+    ]
+    return [*held, table, *dict.fromkeys(whole)]
 
 
 def programs_here(result: ProgramsResult) -> list[Block]:

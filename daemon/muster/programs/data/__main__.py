@@ -33,7 +33,7 @@ def main(work: str, path: str, descriptor: str = "-1") -> None:
             case "prepare":
                 tell(prepare(directory, begin))
             case "look":
-                tell(Keep(directory).look())
+                tell(Keep.of(directory, begin).look())
     except (MusterError, OSError) as error:
         tell(Told(why_not=reason(error)))
 

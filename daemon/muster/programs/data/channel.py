@@ -10,6 +10,9 @@ Both sides speak in turns, and a turn ends with `End` or `Refused`:
 `Refused` in place of an `End` says why. A receiver that cannot go on reads until the sender's `End`
 and refuses then.
 
+Between two pictures, the sender may send a `Request`, which the receiver answers with a turn.
+Release 3abc00f7 knows neither these nor `Entries`, so both sides announce them (`verifies`).
+
 Each message has four bytes of length, and then is MessagePack, sealed with AES-256-GCM. The key is
 fresh for each connection. The nonce is the number of the message, behind a prefix for each
 direction: so a message that is lost, repeated or sent back is noticed.
@@ -20,7 +23,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import msgspec
@@ -51,6 +54,10 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag="offer"):
     term: int
     lost: tuple[tuple[Mark, Mark], ...] = ()
     size_bytes: int = 0
+    verifies: bool = False
+    is_numeric: bool = False
+    """Owners are numbers on both hosts."""
+    directories: int = 1
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag="refused"):
@@ -66,6 +73,8 @@ class End(msgspec.Struct, frozen=True, array_like=True, tag="end"):
     mark: Mark
     wall: float
     size_bytes: int = 0
+    verifies: bool = False
+    """Only in the receiver's first answer."""
 
 
 class Facts(msgspec.Struct, frozen=True, array_like=True):
@@ -99,10 +108,12 @@ class File(msgspec.Struct, frozen=True, array_like=True, tag="file"):
 
 
 class Hashes(msgspec.Struct, frozen=True, array_like=True, tag="hashes"):
-    """Only in the receiver's first answer, after the `File`: xxh3_128 of each of its blocks."""
+    """Only in the receiver's first answer, after the `File`: xxh3_128 of each of its blocks from
+    `offset` on. Holes have none."""
 
     path: bytes
     data: bytes
+    offset: int = 0
 
 
 class Directory(msgspec.Struct, frozen=True, array_like=True, tag="directory"):
@@ -141,10 +152,54 @@ class Other(msgspec.Struct, frozen=True, array_like=True, tag="other"):
 
 
 Record = Data | File | Hashes | Directory | Symlink | Link | Gone | Other
-"""`path` is relative to the directory."""
+"""`path` is relative to the first directory. In the second one, it begins with `/1`, and so on."""
+
+
+class Entries(msgspec.Struct, frozen=True, array_like=True, tag="entries"):
+    """A part of the receiver's manifest. An empty one says that the receiver is still at work."""
+
+    entries: dict[bytes, bytes] = {}
+
+
+class BeginScrub(msgspec.Struct, frozen=True, array_like=True, tag="scrub"):
+    """Compute a manifest in the background, at this rate."""
+
+    bytes_per_s: float
+
+
+class EndScrub(msgspec.Struct, frozen=True, array_like=True, tag="scrubbed"):
+    """Complete that manifest at once, and send it."""
+
+
+class Describe(msgspec.Struct, frozen=True, array_like=True, tag="describe"):
+    """Send all records again, with the hashes of these files. None: of all."""
+
+    paths: frozenset[bytes] | None = None
+
+
+class Last(msgspec.Struct, frozen=True, array_like=True, tag="last"):
+    """The final snapshot follows. This request has no answer."""
+
+
+class Check(msgspec.Struct, frozen=True, array_like=True, tag="check"):
+    """Compute a manifest, and send it. `may_reuse`: see `Scrub.reusable`."""
+
+    may_reuse: bool
+
+
+class Agreed(msgspec.Struct, frozen=True, array_like=True, tag="agreed"):
+    """Both manifests are equal: seal the replica, and give it this end. See `seal.Seal`."""
+
+    end: End
+    edits: int
+    is_original: bool
+
+
+Request = BeginScrub | EndScrub | Describe | Last | Check | Agreed
+Message = Record | End | Refused | Entries | Request
 
 _OFFERS: Final[Decoder[Offer]] = Decoder(Offer)
-_TURNS: Final[Decoder[Record | End | Refused]] = Decoder(Record | End | Refused)
+_MESSAGES: Final[Decoder[Message]] = Decoder(Message)
 
 
 class Channel:
@@ -162,13 +217,16 @@ class Channel:
         self._sent = self._received = 0
         self.end = End(NO_MARK, 0.0)
         """The end of the other side's newest turn."""
+        self.entries: dict[bytes, bytes] = {}
+        """The manifest in that turn."""
+        self._unread: Message | None = None
 
     def close(self) -> None:
         with contextlib.suppress(OSError):  # nobody reads the rest
             self._stream.close()
         self.socket.close()
 
-    def put(self, message: Offer | Refused | End | Record) -> None:
+    def put(self, message: Offer | Message) -> None:
         """Send a message, at the latest with the end of this turn."""
         nonce = _NONCE.pack(self._out, self._sent)
         sealed = self._cipher.encrypt(nonce, encode(message), None)
@@ -184,13 +242,43 @@ class Channel:
         """The sender's first message."""
         return _OFFERS.decode(self._next())
 
-    def turn(self) -> Iterator[Record]:
-        """The records of the other side's turn. Errors: Refused, with its reason."""
-        while not isinstance(message := _TURNS.decode(self._next()), End):
-            if isinstance(message, Refused):
+    def goes_on(self) -> bool:
+        """Read what the receiver says after its turn, while it applies a snapshot. False if it has
+        closed the connection. Errors: also Refused."""
+        try:
+            message = _MESSAGES.decode(self._next())
+        except RemoteError:
+            return False
+        if isinstance(message, Refused):
+            raise RefusedError("refused", message.why)
+        return isinstance(message, Entries)
+
+    def request(self) -> Request | None:
+        """The sender's next message, if it is a request. None: a snapshot begins."""
+        message = _MESSAGES.decode(self._next())
+        if isinstance(message, Request):
+            return message
+        self._unread = message
+        return None
+
+    def turn(self, tell: Callable[[], None] = lambda: None) -> Iterator[Record]:
+        """The records of the other side's turn. `tell` is called after each message. Errors:
+        Refused, with its reason."""
+        self.entries = {}
+        while True:
+            message, self._unread = self._unread or _MESSAGES.decode(self._next()), None
+            if isinstance(message, Record):
+                yield message
+            elif isinstance(message, Entries):
+                self.entries.update(message.entries)
+            elif isinstance(message, End):
+                self.end = message
+                return
+            elif isinstance(message, Refused):
                 raise RefusedError("refused", message.why)
-            yield message
-        self.end = message
+            else:
+                raise RemoteError("garbage", "the other host sent a request within a snapshot")
+            tell()
 
     def _next(self) -> bytes:
         try:

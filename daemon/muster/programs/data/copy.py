@@ -23,7 +23,8 @@ import os
 import pwd
 import shutil
 import struct
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import IO, Final
 
@@ -33,7 +34,7 @@ import xxhash
 from muster.ground.files import sync_directory
 from muster.programs.data import channel
 from muster.programs.data.channel import Data, End, Facts, Record
-from muster.programs.data.files import ACLS, acl_value, owner_number
+from muster.programs.data.files import ACLS, TOP, Volume, acl_value, owner_number, top_of
 from muster.programs.data.keep import Keep, Kept
 from muster_protocol.errors import LocalError, RemoteError, StorageCorrupt
 from muster_protocol.ground.wire.framing import Decoder, encode
@@ -44,6 +45,9 @@ START_BYTES: Final = 256
 PATH_BYTES: Final = 4096
 """The room that a path needs at most, besides its data."""
 
+SYNC_S: Final = 120
+"""A sync counts as progress for so long. It also writes what other programs have left in memory."""
+
 _RECORD: Final[Decoder[Record]] = Decoder(Record)
 _HEAD: Final = struct.Struct("<IQ")
 """Before each record: its length, and its xxh3_64."""
@@ -51,6 +55,9 @@ _HEAD: Final = struct.Struct("<IQ")
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _FOLDER: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 _FILE: Final = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
+_ZEROS: Final = bytes(channel.BLOCK)
+_PUNCH_HOLE: Final = 3
+"""FALLOC_FL_PUNCH_HOLE and FALLOC_FL_KEEP_SIZE."""
 
 
 def keep_picture(keep: Keep, records: Iterable[Record], end: Callable[[], End]) -> None:
@@ -71,7 +78,7 @@ def keep_picture(keep: Keep, records: Iterable[Record], end: Callable[[], End]) 
         file.seek(0)
         if end().mark < keep.read().mark:
             raise LocalError("this host has a newer picture already")
-        kept = Kept(mark=end().mark, wall=end().wall)
+        kept = Kept(mark=end().mark, wall=end().wall, more=keep.more)
         file.write(msgspec.json.encode(kept).ljust(START_BYTES - 1) + b"\n")
         file.flush()
         os.fsync(file.fileno())
@@ -79,44 +86,50 @@ def keep_picture(keep: Keep, records: Iterable[Record], end: Callable[[], End]) 
     sync_directory(keep.path)
 
 
-def settle(keep: Keep) -> None:
-    """Remove an incomplete journal, and apply a whole one. Errors: as `apply`."""
+def settle(keep: Keep, tell: Callable[[], None] = lambda: None) -> None:
+    """Remove an incomplete journal, and apply a whole one. `tell` is called all the time meanwhile.
+    Errors: as `apply`."""
     (keep.path / "part").unlink(missing_ok=True)
     if (keep.path / "journal").exists():
         with keep.still():
-            apply(keep)
+            apply(keep, tell)
 
 
-def apply(keep: Keep) -> None:
+def apply(keep: Keep, tell: Callable[[], None] = lambda: None) -> None:
     """Bring the files to the state of a whole journal, if there is one. The caller holds
     `Keep.still`. This may be killed at any point, and done again. Errors: OSError, and those of
     `write`."""
     if not (journal := keep.path / "journal").exists():
         return
+    if keep.stored().more != keep.more:  # the program has got other directories since
+        keep.write(Kept())
+        journal.unlink()
+        return
     kept, ended, end = keep.read(), dict[bytes, int](), START_BYTES
     with journal.open("r+b", buffering=channel.BATCH_BYTES) as file:
-        for number, record in enumerate(_records(file)):
+        for number, record in enumerate(_records(file, tell)):
             end = file.tell()
             if isinstance(record, channel.Gone | channel.Link | channel.Symlink):
                 ended[record.path] = number
         file.truncate(end)  # now the files may have the room
         needed = (
             record
-            for number, record in enumerate(_records(file))
+            for number, record in enumerate(_records(file, tell))
             if all(ended.get(path, 0) <= number for path in _upwards(record.path))
         )
-        write(keep.directory, needed)
+        write(keep.directory, needed, keep.directories[1:], tell)
     keep.write(kept)
     journal.unlink()
 
 
-def _records(file: IO[bytes]) -> Iterator[Record]:
+def _records(file: IO[bytes], tell: Callable[[], None]) -> Iterator[Record]:
     file.seek(START_BYTES)
     while any(head := file.read(_HEAD.size)):  # after the last one, only reserved room follows
         length, checksum = _HEAD.unpack(head)
         body = file.read(length)
         if xxhash.xxh3_64_intdigest(body) != checksum:
             raise StorageCorrupt("a picture from another host is damaged")
+        tell()
         yield _RECORD.decode(body)
 
 
@@ -126,33 +139,57 @@ def _upwards(path: bytes) -> Iterator[bytes]:
         path = path.rpartition(b"/")[0]
 
 
-def write(directory: Path, records: Iterable[Record]) -> None:
-    """Bring the directory to this state, and sync it. It may be so already, or be half done.
+def write(
+    directory: Path,
+    records: Iterable[Record],
+    more: Sequence[Path] = (),
+    tell: Callable[[], None] = lambda: None,
+) -> None:
+    """Bring the directories to this state, and sync them. They may be so already, or be half done.
 
     Errors: OSError; UsageError for a user or group that is missing here; RemoteError for a path
     that leads elsewhere.
     """
-    with _opened(os.open(directory, _FOLDER)) as top:
+    with contextlib.ExitStack() as stack:
+        tops = {
+            top: stack.enter_context(_opened(os.open(path, _FOLDER)))
+            for top, path in Volume(directory, *more).tops.items()
+        }
         for (path, is_file), group in itertools.groupby(
             records, lambda record: (record.path, isinstance(record, Data | channel.File))
         ):
-            *folders, name = _parts_of(path)
-            with _opened(os.dup(top), folders) as folder:
+            with _folder_of(tops, path) as (folder, name):
                 if is_file:
                     _write_file(folder, name, group)
                 else:
                     for record in group:
-                        _change_name(top, folder, name, record)
-        if _LIBC.syncfs(top) < 0:  # faster than one call for each file
+                        _change_name(tops, folder, name, record)
+        with ThreadPoolExecutor(1) as pool:
+            synced = pool.submit(_sync, tops.values())
+            for _ in range(SYNC_S):
+                if wait([synced], timeout=1).done:
+                    break
+                tell()
+            synced.result()
+
+
+def _sync(folders: Iterable[int]) -> None:
+    for folder in folders:
+        if _LIBC.syncfs(folder) < 0:  # faster than one call for each file
             raise OSError(number := ctypes.get_errno(), os.strerror(number))
 
 
-def _parts_of(path: bytes) -> list[bytes]:
-    """The names on the way to it. Errors: RemoteError if it could lead out of the directory."""
-    parts = path.split(b"/")
-    if b".." in parts or b"\0" in path:
+@contextlib.contextmanager
+def _folder_of(tops: Mapping[bytes, int], path: bytes) -> Iterator[tuple[int, bytes]]:
+    """The open folder of a path, and its name there. Errors: RemoteError if it could lead out of
+    the volume."""
+    top = top_of(path)
+    below = path if top == TOP else path.removeprefix(top)[1:] or TOP
+    *folders, name = parts = below.split(b"/")
+    if top not in tops or b".." in parts or b"\0" in path:
         raise RemoteError("path", f"the other host sent a path that is not allowed: {path!r}")
-    return parts
+    with _opened(os.dup(tops[top]), folders) as folder:
+        yield folder, name
 
 
 @contextlib.contextmanager
@@ -172,15 +209,23 @@ def _write_file(folder: int, name: bytes, records: Iterable[Record]) -> None:
         for record in records:
             match record:
                 case Data(offset=offset, data=data):
-                    file.seek(offset)
-                    file.write(data)
+                    if data != _ZEROS or not _punch_hole(file, offset):
+                        file.seek(offset)
+                        file.write(data)
                 case channel.File(size=size, facts=facts):
                     file.truncate(size)
                     _set_facts(file.fileno(), facts, 0o777)
                     os.utime(file.fileno(), ns=(facts.mtime_ns, facts.mtime_ns))
 
 
-def _change_name(top: int, folder: int, name: bytes, record: Record) -> None:
+def _punch_hole(file: IO[bytes], offset: int) -> bool:
+    """Free one block. False if this file system cannot."""
+    file.flush()
+    place = ctypes.c_int64(offset), ctypes.c_int64(channel.BLOCK)
+    return not _LIBC.fallocate64(file.fileno(), _PUNCH_HOLE, *place)
+
+
+def _change_name(tops: Mapping[bytes, int], folder: int, name: bytes, record: Record) -> None:
     if isinstance(record, channel.Directory):
         with contextlib.suppress(FileExistsError):
             os.mkdir(name, 0o700, dir_fd=folder)
@@ -196,8 +241,7 @@ def _change_name(top: int, folder: int, name: bytes, record: Record) -> None:
         os.symlink(record.target, name, dir_fd=folder)
         os.chown(name, *owner_of(record.facts), dir_fd=folder, follow_symlinks=False)
     if isinstance(record, channel.Link):
-        *folders, first = _parts_of(record.target)
-        with _opened(os.dup(top), folders) as other:
+        with _folder_of(tops, record.target) as (other, first):
             os.link(first, name, src_dir_fd=other, dst_dir_fd=folder, follow_symlinks=False)
 
 
@@ -208,7 +252,9 @@ def _set_facts(descriptor: int, facts: Facts, allowed: int) -> None:
     wanted = {name: value for name, value in facts.attributes.items() if name.startswith("user.")}
     wanted |= {name: acl_value(facts.acls[name]) for name in ACLS if name in facts.acls}
     for name in os.listxattr(descriptor):
-        if name not in wanted and (name.startswith("user.") or name in ACLS):
+        is_ours = name.startswith("user.") or name in ACLS
+        # All share one block, so one that shrinks has to go before another one grows.
+        if is_ours and os.getxattr(descriptor, name) != wanted.get(name):
             os.removexattr(descriptor, name)
     for name, value in wanted.items():
         os.setxattr(descriptor, name, value)

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-import contextlib
+import errno
 import functools
 import grp
 import os
 import pwd
 import stat
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
+from pathlib import Path
 from typing import Any, Final
 
 import xxhash
 
 from muster.programs.data import channel
 from muster.programs.data.channel import BATCH_BYTES, BLOCK, Facts, File, Record
+from muster.programs.data.messages import printable
 from muster_protocol.errors import UsageError
 
 TOP: Final = b"."
@@ -30,8 +32,15 @@ NAMED: Final = {2: (pwd.getpwuid, pwd.getpwnam), 8: (grp.getgrgid, grp.getgrnam)
 _NOBODY: Final = 2**32 - 1
 """The number in an entry that names nobody."""
 
-VANISHED: Final = (FileNotFoundError, NotADirectoryError)
-"""A program may remove a file at any time."""
+PAGE: Final = BATCH_BYTES
+"""Files are read in pages of this size. A page that is a hole is skipped."""
+
+_VANISHED: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+
+
+def has_vanished(error: OSError) -> bool:
+    """A program may remove a file at any time, or put a file or a link in place of its folder."""
+    return error.errno in _VANISHED
 
 
 def walk(directory: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
@@ -45,90 +54,173 @@ def walk(directory: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
     folders = [b""]
     while folders:
         folder = folders.pop()
-        with contextlib.suppress(*VANISHED):
-            entries = sorted(os.scandir(directory + b"/" + folder), key=lambda each: each.name)
-            for entry in entries:
-                with contextlib.suppress(*VANISHED):
-                    status = entry.stat(follow_symlinks=False)
-                    if entry.is_dir(follow_symlinks=False):
-                        if status.st_dev != top.st_dev:
-                            shown = os.fsdecode(entry.path)
-                            raise UsageError(
-                                f"{shown} is another file system: it cannot move along"
-                            )
-                        folders.append(folder + entry.name + b"/")
-                    yield folder + entry.name, status
+        for name, status in _listing(directory + b"/" + folder):
+            if stat.S_ISDIR(status.st_mode):
+                if status.st_dev != top.st_dev:
+                    shown = printable(directory + b"/" + folder + name)
+                    raise UsageError(f"{shown} is another file system: it cannot move along")
+                folders.append(folder + name + b"/")
+            yield folder + name, status
 
 
-def describe(directory: bytes) -> Iterator[Record]:
-    """A record for each path, and the hashes of each file. Errors: as `walk`."""
-    first: dict[int, bytes] = {}
-    for path, status in walk(directory):
-        target = first.setdefault(status.st_ino, path)
-        if target != path and not stat.S_ISDIR(status.st_mode):
-            yield channel.Link(path, target)
-            continue
-        hashes, size = bytearray(), 0
-        if stat.S_ISREG(status.st_mode):
-            for _, block, digest in blocks(directory + b"/" + path):
-                hashes += digest
-                size += len(block)
-        yield record_of(directory, path, status, size)
-        if hashes:
-            yield channel.Hashes(path, bytes(hashes))
+def _listing(folder: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
+    names = []
+    try:
+        names = sorted(os.listdir(folder))  # noqa: PTH208 (bytes)
+    except OSError as error:
+        if not has_vanished(error):
+            raise
+    for name in names:
+        try:
+            yield name, os.lstat(folder + name)
+        except OSError as error:
+            if not has_vanished(error):
+                raise
 
 
-def record_of(directory: bytes, path: bytes, status: os.stat_result, size: int) -> Record:
-    """The record of a path with one name. `size`: of a file, as it was read. Errors: OSError."""
-    whole = directory + b"/" + path
-    if stat.S_ISREG(status.st_mode):
-        return File(path, size, _facts(whole, status))
-    if stat.S_ISDIR(status.st_mode):
-        return channel.Directory(path, _facts(whole, status))
-    if stat.S_ISLNK(status.st_mode):
-        return channel.Symlink(path, os.readlink(whole), _facts(whole, status))  # noqa: PTH115 (bytes)
-    return channel.Other(path)
+def top_of(path: bytes) -> bytes:
+    """The path of the directory of a volume in which this path lies."""
+    return b"/" + path.split(b"/", 2)[1] if path.startswith(b"/") else TOP
 
 
-def blocks(path: bytes) -> Iterator[tuple[int, memoryview, bytes]]:
-    """The offset, the bytes and the hash of each block. The bytes are valid until the next one.
+def space_of(status: os.stat_result) -> int:
+    """The bytes of a file without its holes; 0 for all but files."""
+    return min(status.st_size, status.st_blocks * 512) if stat.S_ISREG(status.st_mode) else 0
 
-    Errors: OSError.
+
+class Volume:
+    """The directories of one program as one tree, with the paths of `channel.Record`.
+
+    Another host may have them on different file systems, so hard links count only within one.
     """
+
+    def __init__(self, *directories: Path, is_numeric: bool = False) -> None:
+        """`is_numeric`: owners are numbers, as those of a container are."""
+        self.tops = {
+            b"/%d" % number if number else TOP: os.fsencode(directory)
+            for number, directory in enumerate(directories)
+        }
+        self.is_numeric = is_numeric
+
+    def whole(self, path: bytes) -> bytes:
+        """The path on this host."""
+        top = top_of(path)
+        if path == top or top not in self.tops:
+            return self.tops.get(top, path)
+        return self.tops[top] + (b"/" + path if top == TOP else path.removeprefix(top))
+
+    def shown(self, path: bytes) -> str:
+        """The same for people."""
+        return printable(self.whole(path))
+
+    def walk(self) -> Iterator[tuple[bytes, os.stat_result, bytes]]:
+        """As `walk`, with the first name of each file. Errors: as there."""
+        for top, directory in self.tops.items():
+            first: dict[int, bytes] = {}
+            for name, status in walk(directory):
+                path = name if top == TOP else top if name == TOP else top + b"/" + name
+                has_names = status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode)
+                yield path, status, first.setdefault(status.st_ino, path) if has_names else path
+
+    def describe(
+        self, read: Container[bytes] | None = None, *, holes: bool = False
+    ) -> Iterator[Record]:
+        """A record for each path, and the hashes of each file. `read`: only of these; each of them
+        has a `Hashes`, if only an empty one. `holes`: hash these, too, for release 3abc00f7.
+        Errors: as `walk`."""
+        for path, status, target in self.walk():
+            if target != path:
+                yield channel.Link(path, target)
+                continue
+            yield self.record_of(path, status)
+            if not stat.S_ISREG(status.st_mode) or (read is not None and path not in read):
+                continue
+            if read is not None:
+                yield channel.Hashes(path, b"")
+            for offset, page in pages(self.whole(path), holes=holes):
+                if page:
+                    yield channel.Hashes(path, hashes_of(page), offset)
+
+    def record_of(self, path: bytes, status: os.stat_result) -> Record:
+        """The record of a path with one name. Errors: OSError."""
+        whole = self.whole(path)
+        if stat.S_ISREG(status.st_mode):
+            return File(path, status.st_size, self._facts(whole, status))
+        if stat.S_ISDIR(status.st_mode):
+            return channel.Directory(path, self._facts(whole, status))
+        if stat.S_ISLNK(status.st_mode):
+            target = os.readlink(whole)  # noqa: PTH115 (bytes)
+            return channel.Symlink(path, target, self._facts(whole, status))
+        return channel.Other(path)
+
+    def _facts(self, path: bytes, status: os.stat_result) -> Facts:
+        is_file, is_link = stat.S_ISREG(status.st_mode), stat.S_ISLNK(status.st_mode)
+        values = {} if is_link else _attributes(path)
+        return Facts(
+            self._owner(status.st_uid, pwd.getpwuid),
+            self._owner(status.st_gid, grp.getgrgid),
+            # A replica gets no rights that its host has not given: no setuid, no capabilities.
+            stat.S_IMODE(status.st_mode) & (0o777 if is_file else 0o3777),
+            status.st_mtime_ns if is_file else 0,
+            {name: value for name, value in values.items() if name.startswith("user.")},
+            {name: self._acl(value) for name, value in values.items() if name in ACLS},
+        )
+
+    def _acl(self, value: bytes) -> tuple[tuple[int, int, str], ...]:
+        return tuple(
+            (tag, may, self._owner(number, NAMED[tag][0]) if tag in NAMED else "")
+            for tag, may, number in _ACL_ENTRY.iter_unpack(value[len(_ACL_VERSION) :])
+        )
+
+    def _owner(self, number: int, find: Callable[[int], Any]) -> str:
+        return str(number) if self.is_numeric else owner_name(number, find)
+
+
+def _attributes(path: bytes) -> dict[str, bytes]:
+    """The extended attributes. A program may remove one at any time."""
+    values = {}
+    for name in os.listxattr(path):
+        try:
+            values[name] = os.getxattr(path, name)
+        except OSError as error:
+            if error.errno != errno.ENODATA:
+                raise
+    return values
+
+
+def pages(path: bytes, *, holes: bool = False) -> Iterator[tuple[int, memoryview]]:
+    """The offset and the bytes of each page, which are valid until the next one. The last item is
+    the size of the file, without bytes. `holes`: read these, too. Errors: OSError."""
     # It may be something else by now: a link to anywhere, or a pipe that waits for a writer.
     opened = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
-    with os.fdopen(opened, "rb", buffering=0) as file:
+    try:
+        status, offset = os.fstat(opened), 0
+        skips = not holes and status.st_size > max(PAGE, space_of(status))
         # Most files are small, and it takes 0.1 ms to make a large buffer.
-        buffer = bytearray(min(BATCH_BYTES, os.fstat(opened).st_size // BLOCK * BLOCK + BLOCK))
-        view, offset = memoryview(buffer), 0
-        while count := file.readinto(buffer):
-            for start in range(0, count, BLOCK):
-                block = view[start : min(start + BLOCK, count)]
-                yield offset + start, block, xxhash.xxh3_128_digest(block)
+        view = memoryview(bytearray(min(PAGE, status.st_size + 1)))
+        while True:
+            if skips:
+                try:
+                    offset = os.lseek(opened, offset, os.SEEK_DATA) // PAGE * PAGE
+                except OSError as error:
+                    if error.errno != errno.ENXIO:  # only a hole is left
+                        raise
+                    offset = max(offset, os.fstat(opened).st_size)
+                    break
+            if count := os.preadv(opened, [view], offset):
+                yield offset, view[:count]
             offset += count
-            if count % BLOCK:  # the end, even if the file grows while it is read
-                return
+            if count < PAGE:  # the end, even if the file grows while it is read
+                break
+        yield offset, view[:0]
+    finally:
+        os.close(opened)
 
 
-def _facts(path: bytes, status: os.stat_result) -> Facts:
-    is_file, is_link = stat.S_ISREG(status.st_mode), stat.S_ISLNK(status.st_mode)
-    values = {} if is_link else {name: os.getxattr(path, name) for name in os.listxattr(path)}
-    return Facts(
-        owner_name(status.st_uid, pwd.getpwuid),
-        owner_name(status.st_gid, grp.getgrgid),
-        # A copy has no rights that its host has not given: no other user's, and no capabilities.
-        stat.S_IMODE(status.st_mode) & (0o777 if is_file else 0o3777),
-        status.st_mtime_ns if is_file else 0,
-        {name: value for name, value in values.items() if name.startswith("user.")},
-        {name: _acl(value) for name, value in values.items() if name in ACLS},
-    )
-
-
-def _acl(value: bytes) -> tuple[tuple[int, int, str], ...]:
-    return tuple(
-        (tag, may, owner_name(number, NAMED[tag][0]) if tag in NAMED else "")
-        for tag, may, number in _ACL_ENTRY.iter_unpack(value[len(_ACL_VERSION) :])
-    )
+def hashes_of(page: memoryview) -> bytes:
+    """The hash of each block."""
+    starts = range(0, len(page), BLOCK)
+    return b"".join([xxhash.xxh3_128_digest(page[start : start + BLOCK]) for start in starts])
 
 
 def acl_value(entries: tuple[tuple[int, int, str], ...]) -> bytes:

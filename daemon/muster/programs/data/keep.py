@@ -5,9 +5,13 @@ For `/srv/wiki`, that is `/srv/.wiki.muster/`:
     mark       how new the directory is (`Kept`)
     part       a picture on its way from another host
     journal    a whole one, which is not in the files yet (`copy`)
+    seal       what it contained when its program ended (`seal`)
     freeze     held by each process that freezes the program
+    clock      its time stamp is the present time of this file system
     aside-…    a whole former directory; its time stamp is that of its contents, or 0 if no program
                of muster has written them
+
+Each further directory of a volume has such a folder, too, with only `clock` and `aside-…`.
 
 The folder is locked while pictures come, and while a start is prepared. It stands on the same file
 system, so a rename is enough to set a directory aside. Nothing here is ever deleted without a
@@ -21,127 +25,222 @@ import fcntl
 import os
 import stat
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
 import msgspec
+import xxhash
+from msgspec.structs import replace
 
 from muster.ground.files import sync_directory
 from muster.ground.mounts import mounts
-from muster.programs.data.files import walk
-from muster.programs.data.messages import Told
+from muster.programs.data.files import space_of, walk
+from muster.programs.data.links import outside
+from muster.programs.data.manifest import stamp_of
+from muster.programs.data.messages import Begin, Told
+from muster.programs.data.seal import Seal
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.exchange import SetAside
-from muster_protocol.programs.program_records import NO_MARK, Mark
+from muster_protocol.programs.program_records import LIVE, NO_MARK, Mark
 
 
 class Kept(msgspec.Struct, frozen=True, omit_defaults=True):
     """The mark of a directory. `wall`: when it looked like this; 0 if a program writes it.
-    `is_whole`: False while a first copy is on its way."""
+    `is_whole`: False while a first copy is on its way. `more`: a digest of the names of the further
+    directories for which it holds."""
 
     mark: Mark = NO_MARK
     wall: float = 0.0
     is_whole: bool = True
+    more: str = ""
+
+    @property
+    def has_run(self) -> bool:
+        """Whether the program runs here, or ran here last."""
+        return self.mark.number == LIVE and not self.wall
 
 
 KEPT: Final = msgspec.json.Decoder(Kept)
+_FOLDER: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
 
 class Keep:
-    """The directory of one program, and what stands beside it. All methods block. Errors of all:
-    OSError."""
+    """The directories of one program, and what stands beside them. All methods block. Errors of
+    all: OSError."""
 
-    def __init__(self, directory: Path) -> None:
-        """Errors: LocalError if muster cannot move this directory."""
-        self.directory = directory
-        self.name = self.path = directory.with_name(f".{directory.name}.muster")
-        if directory.is_symlink():
-            raise LocalError(f"{directory} is a link: name the directory to which it leads")
-        if directory.exists() and not directory.is_dir():
-            raise LocalError(f"{directory} is a file, and no directory")
-        if os.path.realpath(directory) in (mount.path for mount in mounts()):
-            raise LocalError(f"{directory} is a mount point: name a directory below it")
+    def __init__(self, *directories: Path) -> None:
+        """Errors: LocalError if muster cannot move one of them."""
+        self.directories, self.directory = directories, directories[0]
+        self.names = self.paths = [each.with_name(f".{each.name}.muster") for each in directories]
+        self.name = self.names[0]
+        further = b"\0".join(map(os.fsencode, directories[1:]))
+        self.more = xxhash.xxh3_64_hexdigest(further) if further else ""
+        mounted = {mount.path for mount in mounts()}
+        for directory in directories:
+            if directory.is_symlink():
+                raise LocalError(f"{directory} is a link: name the directory to which it leads")
+            if directory.exists() and not directory.is_dir():
+                raise LocalError(f"{directory} is a file, and no directory")
+            if os.path.realpath(directory) in mounted:
+                raise LocalError(f"{directory} is a mount point: name a directory below it")
+
+    @classmethod
+    def of(cls, directory: Path, begin: Begin) -> Keep:
+        """The volume for which a process was started."""
+        return cls(directory, *map(Path, begin.more))
+
+    @property
+    def path(self) -> Path:
+        """The folder beside the first directory."""
+        return self.paths[0]
+
+    @contextlib.contextmanager
+    def opened(self) -> Iterator[None]:
+        """Keep the folders open, because a user who owns the one above could put a link in the
+        place of one. Errors: LocalError if somebody else has made one."""
+        with contextlib.ExitStack() as stack:
+            paths = []
+            for name in self.names:
+                name.mkdir(mode=0o700, parents=True, exist_ok=True)
+                folder = os.open(name, _FOLDER)
+                stack.callback(os.close, folder)
+                if os.fstat(folder).st_uid != os.geteuid():
+                    raise LocalError(f"{name} is not muster's: move it away")
+                paths.append(Path(f"/proc/self/fd/{folder}"))
+            stack.callback(setattr, self, "paths", self.paths)
+            self.paths = paths
+            yield
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
-        """One process at a time takes pictures, or prepares a start.
-
-        The folder stays open meanwhile, because a user who owns the one above could put a link in
-        its place. Errors: LocalError if somebody else has made it.
-        """
-        self.name.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with _locked(self.name) as folder:
-            if os.fstat(folder).st_uid != os.geteuid():
-                raise LocalError(f"{self.name} is not muster's: move it away")
-            self.path = Path(f"/proc/self/fd/{folder}")
+        """One process at a time takes pictures, or prepares a start. Errors: as `opened`."""
+        with self.opened(), _locked(f"{self.path}/."):
             yield
-        self.path = self.name
 
     def still(self) -> contextlib.AbstractContextManager[int]:
         """No journal goes to the files meanwhile. Without one, they are a whole picture."""
         return _locked(self.directory)
 
-    def read(self) -> Kept:
-        """Read the mark of the directory, be it there or not. A journal counts: it is safe, and no
-        program starts without it."""
+    def stored(self) -> Kept:
+        """The mark as it was written. A journal counts: it is safe, and no program starts without
+        it."""
         for name in ("journal", "mark"):
             with contextlib.suppress(FileNotFoundError), (self.path / name).open("rb") as file:
                 return KEPT.decode(file.readline())
         return Kept()
 
+    def read(self) -> Kept:
+        """The mark of these directories, be they there or not. If the program has got another
+        directory, only the host where it ran has all of its data."""
+        kept = self.stored()
+        return kept if kept.more == self.more or kept.has_run else Kept()
+
     def write(self, kept: Kept) -> None:
         """Survives a power cut once this returns, as do all earlier changes of names here."""
-        temporary = self.path / "mark.new"
-        with temporary.open("wb") as file:
-            file.write(msgspec.json.encode(kept))
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(self.path / "mark")
+        for path in self.paths[1:]:  # of a time when this directory was a volume of its own
+            for name in ("journal", "mark"):
+                (path / name).unlink(missing_ok=True)
+        self._store("mark", "new", replace(kept, more=self.more))
+
+    def _store(self, name: str, suffix: str, value: Kept | Seal) -> None:
+        temporary = self.path / f"{name}.{suffix}"
+        try:
+            with temporary.open("wb") as file:
+                file.write(msgspec.json.encode(value))
+                file.flush()
+                os.fsync(file.fileno())
+            temporary.replace(self.path / name)
+        finally:
+            temporary.unlink(missing_ok=True)
         sync_directory(self.path)
 
-    def found(self) -> Kept | None:
-        """None if the directory is missing, or empty without a mark, or an incomplete copy."""
-        kept = self.read()
-        if not self.directory.exists() or not kept.is_whole:
+    def seal(self) -> Seal | None:
+        """The seal, if it belongs to the present mark."""
+        try:
+            seal = msgspec.json.decode((self.path / "seal").read_bytes(), type=Seal)
+        except FileNotFoundError:
             return None
-        return kept if kept.mark != NO_MARK or any(self.directory.iterdir()) else None
+        return seal if seal.mark == self.read().mark else None
+
+    def write_seal(self, seal: Seal) -> None:
+        self._store("seal", str(os.getpid()), seal)  # each sender writes it
+
+    def found(self) -> Kept | None:
+        """None if the directories are missing, or empty without a mark, or an incomplete copy. A
+        volume that has lost one of them has no mark."""
+        kept = self.read()
+        there = [each for each in self.directories if each.exists()]
+        if not there or not kept.is_whole:
+            return None
+        needed = self.directories if kept.more == self.more else [self.directory]
+        if kept.mark != NO_MARK and all(each in there for each in needed):
+            return kept
+        return Kept() if any(any(each.iterdir()) for each in there) else None
 
     def set_aside(self) -> None:
-        """Move the whole directory away; the caller writes the next mark. A part of it would be
-        worse than nothing: an old SQLite WAL beside a newer database silently replaces newer rows.
-        """
-        wall = self.look().wall if self.read().mark != NO_MARK else 0.0
-        os.utime(self.directory, (wall, wall))
-        self.directory.rename(self.path / time.strftime("aside-%Y%m%d-%H%M%S"))
-        sync_directory(self.directory.parent)
+        """Move all directories away; the caller writes the next mark. A part of one would be worse
+        than nothing: an old SQLite WAL beside a newer database silently replaces newer rows."""
+        kept = self.read()
+        wall = kept.wall or _newest(self._statuses().values()) if kept.mark != NO_MARK else 0.0
+        name = time.strftime("aside-%Y%m%d-%H%M%S")
+        if any((path / name).exists() for path in self.paths):
+            name += f".{time.time_ns() % 10**9:09}"
+        for directory, path in zip(self.directories, self.paths, strict=True):
+            if directory.exists():
+                os.utime(directory, (wall, wall))
+                directory.rename(path / name)
+                sync_directory(path)
+                sync_directory(directory.parent)
 
-    def look(self) -> Told:
-        """Describe what this host has."""
-        kept, found = self.read(), list[os.stat_result]()
-        if self.directory.exists():
-            every = (status for _, status in walk(os.fsencode(self.directory)))
-            found = [status for status in every if stat.S_ISREG(status.st_mode)]
-        return Told(
-            mark=kept.mark,
-            wall=kept.wall or max((status.st_mtime for status in found), default=0.0),
-            exists=self.found() is not None,
-            size_bytes=sum(status.st_size for status in found),
+    def look(self, begin: Begin | None = None) -> Told:
+        """Describe what this host has. A sealed volume with new time stamps is read whole.
+        `begin`: also name a link that leads outside."""
+        found, paths = self.found(), self._statuses()
+        statuses = paths.values()
+        links = (path for path, status in paths.items() if stat.S_ISLNK(status.st_mode))
+        mark = found.mark if found else self.read().mark
+        told = Told(
+            mark=mark,
+            wall=self.read().wall or _newest(statuses),
+            exists=found is not None,
+            size_bytes=sum({each.st_ino: space_of(each) for each in statuses}.values()),
             aside=self.aside(),
+            outside=outside(self.directories, links, begin) if begin else "",
+            is_original=found is not None and found.has_run,
         )
+        if found is None or (seal := self.seal()) is None or seal.mark != mark:
+            return told
+        told = replace(told, is_original=seal.is_original)
+        is_touched = seal.stamps != sum(map(stamp_of, statuses)) or found.more != self.more
+        if not is_touched or (found.more == self.more and seal.holds(self.directories)):
+            return replace(told, edits=seal.edits, verified=seal.verified)
+        if seal.is_original:
+            return replace(told, edits=seal.edits + 1, wall=_newest(statuses))
+        return replace(told, mark=NO_MARK, is_changed=True)
+
+    def _statuses(self) -> dict[bytes, os.stat_result]:
+        there = (os.fsencode(each) for each in self.directories if each.exists())
+        return {top + b"/" + path: status for top in there for path, status in walk(top)}
 
     def aside(self) -> tuple[SetAside, ...]:
         """All former directories that nobody has deleted."""
         return tuple(
-            SetAside(str(self.name / each.name), each.stat().st_mtime)
-            for each in sorted(self.path.glob("aside-*"))
+            SetAside(str(name / each.name), each.stat().st_mtime)
+            for name, path in zip(self.names, self.paths, strict=True)
+            for each in sorted(path.glob("aside-*"))
         )
 
 
+def _newest(statuses: Iterable[os.stat_result]) -> float:
+    """When a file was last written."""
+    return max((each.st_mtime for each in statuses if stat.S_ISREG(each.st_mode)), default=0.0)
+
+
 @contextlib.contextmanager
-def _locked(directory: Path) -> Iterator[int]:
+def _locked(directory: Path | str) -> Iterator[int]:
     """Wait until no other process has locked it. The lock ends with the process."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    descriptor = os.open(directory, _FOLDER)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield descriptor

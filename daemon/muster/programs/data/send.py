@@ -1,64 +1,300 @@
-"""Sends pictures of one directory to one host: see `messages`."""
+"""Sends snapshots of one volume to one host, and verifies that replica: see `messages`.
+
+**The final snapshot** arrives with the number `LIVE - 1`. Then both hosts compute the manifest.
+Only if the two are equal do they seal their volumes, and the replica gets `LIVE`, without which no
+planned move starts the program there. After a difference, the sender forgets what it knows of the
+replica, repairs it once, and counts that. Metadata that still differ are a warning: hosts may
+differ in users and file systems, and that must not refuse a move for ever.
+
+**A scrub** compares manifests while the program runs. Both hosts then read the files that differ
+again. The replica was damaged if such a file is not as it was sent. A change was missed if the file
+has changed under its stamp. The next snapshot repairs both.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import select
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
+from muster.ground.files import NO_ROOM
+from muster.programs.data import channel as wire
+from muster.programs.data import picture
 from muster.programs.data.channel import Channel, End, Offer
+from muster.programs.data.files import Volume
 from muster.programs.data.keep import Keep
-from muster.programs.data.messages import MESSAGE_BYTES_MAX, Begin, TakePicture, Told, reason
+from muster.programs.data.links import outside
+from muster.programs.data.manifest import Manifest, difference
+from muster.programs.data.messages import (
+    CHANGED,
+    MESSAGE_BYTES_MAX,
+    OTHER_DIRECTORIES,
+    Begin,
+    TakePicture,
+    Told,
+    reason,
+)
 from muster.programs.data.picture import Pictures
-from muster_protocol.errors import UsageError
-from muster_protocol.programs.program_records import NO_MARK, Mark
+from muster.programs.data.scrub import Scrub
+from muster.programs.data.seal import Seal
+from muster_protocol.errors import Refused, UsageError
+from muster_protocol.programs.program_records import LIVE, NO_MARK, Mark
 
 TELL_S: Final = 1.0
 """How often the worker hears that a picture goes on."""
 
+FIRST_SCRUB_S: Final = 60.0
+"""The first scrub of a connection begins after this time, when the program has started up."""
 
-def send(directory: Path, descriptor: int, begin: Begin, tell: Callable[[Told], None]) -> None:
-    """Returns when the connection or the standard input is closed. Errors: MusterError, OSError."""
-    channel = Channel(descriptor, begin.key, is_sender=True)
-    told_at = time.monotonic()
+PASSING: Final = (CHANGED, OTHER_DIRECTORIES)
 
-    def report(*, pause_s: float = 0.0, why_not: str = "") -> None:
-        nonlocal told_at
-        told_at, safe = time.monotonic(), channel.end
-        missing = pictures.left_bytes if safe.mark == NO_MARK else 0
-        size = pictures.size_bytes
-        tell(Told(safe.mark, safe.wall, True, size, pause_s, missing, why_not=why_not))
 
-    def go_on() -> None:
-        if time.monotonic() - told_at > TELL_S:
-            report()
-
-    def hear(*, pause_s: float = 0.0) -> None:
-        """Take the other side's answer, and tell the worker."""
-        for record in channel.turn():
-            pictures.learn(record)
-        report(pause_s=pause_s)
-
-    pictures = Pictures(directory, channel.put, go_on)
-    keep = Keep(directory)
-    pictures.left_bytes = keep.look().size_bytes
-    channel.put(Offer(begin.term, begin.lost, pictures.left_bytes))
-    hear()
-    # The other side speaks only when it is asked. So if it has something now, that is the end.
-    while descriptor not in select.select([0, descriptor], [], [])[0]:
-        if not (data := os.read(0, MESSAGE_BYTES_MAX)):
-            return
-        order = msgspec.json.decode(data, type=TakePicture)
-        source = Path(order.source) if isinstance(order.source, str) else order.source
+def send(
+    directory: Path, descriptor: int, begin: Begin, tell: Callable[[Told], None], orders: int = 0
+) -> None:
+    """Returns when the connection or `orders` is closed. Errors: MusterError, OSError."""
+    keep = Keep.of(directory, begin)
+    with (
+        contextlib.closing(Channel(descriptor, begin.key, is_sender=True)) as channel,
+        keep.opened(),
+    ):
+        sender = Sender(keep, channel, begin, tell)
         try:
-            wall, pause_s = pictures.take(source if order.source else None, keep.path / "freeze")
-        except (UsageError, OSError) as error:
-            report(why_not=reason(error))
-            continue
-        channel.put(End(Mark(begin.term, order.number), wall, pictures.size_bytes))
-        hear(pause_s=pause_s)
+            sender.run(orders)
+        except Refused as error:
+            sender.refused(str(error))
+
+
+class Sender:
+    """One connection. Errors of all methods: RemoteError, OSError."""
+
+    def __init__(
+        self, keep: Keep, channel: Channel, begin: Begin, tell: Callable[[Told], None]
+    ) -> None:
+        self._keep, self._channel, self._begin, self._tell = keep, channel, begin, tell
+        self._volume = Volume(*keep.directories, is_numeric=begin.is_numeric)
+        self._pictures = Pictures(self._volume, channel.put, self._go_on)
+        self._told, self._told_at = Told(is_busy=True), time.monotonic()
+        self._verifies = False
+        """Whether the receiver's release can."""
+        self._is_in_turn = False
+        """Whether a snapshot was given up. The receiver takes no request before the next one."""
+        self._scrub: Scrub | None = None
+        self._last_scrub: Scrub | None = None
+        self._scrub_at = time.monotonic() + min(FIRST_SCRUB_S, begin.scrub_every_s)
+
+    def run(self, orders: int) -> None:
+        begin, channel = self._begin, self._channel
+        here = self._keep.look()
+        if begin.hands_over and here.mark != Mark(begin.term, LIVE):
+            raise UsageError("the volume has changed since the move began")
+        size = self._pictures.left_bytes = here.size_bytes
+        count = len(self._keep.directories)
+        channel.put(Offer(begin.term, begin.lost, size, True, begin.is_numeric, count))
+        self._pictures.learn(channel.turn(self._go_on))
+        self._verifies, end = channel.end.verifies, channel.end
+        # To the worker, `LIVE` is the answer to the final snapshot.
+        mark = Mark(end.mark.term, min(end.mark.number, LIVE - 1))
+        self._told = Told(mark, end.wall)
+        self._report()
+        while order := self._next_order(orders):
+            try:
+                if order.number == LIVE:
+                    self._finish()
+                else:
+                    self._snapshot(order)
+            except (UsageError, OSError) as error:
+                self._tell(replace(self._told, why_not=reason(error), is_lasting=True))
+
+    def refused(self, why: str) -> None:
+        """The receiver has ended the connection."""
+        if why.startswith(CHANGED):  # the next connection repairs it
+            self._count_repair(why)
+        self._tell(replace(self._told, why_not=why, is_lasting=not why.startswith(PASSING)))
+
+    def _next_order(self, orders: int) -> TakePicture | None:
+        """Scrub until the worker wants a snapshot. None: it or the connection has ended."""
+        inputs = [orders, self._channel.socket.fileno()]
+        while True:
+            if self._scrub is not None:
+                self._scrub.run_until_readable(inputs)
+            if inputs[1] not in select.select(inputs, [], [])[0]:
+                break
+            if not self._channel.goes_on():
+                return None
+        data = os.read(orders, MESSAGE_BYTES_MAX)
+        return msgspec.json.decode(data, type=TakePicture) if data else None
+
+    # --- reports ------------------------------------------------------------------------------
+
+    def _report(self, pause_s: float = 0.0) -> None:
+        missing = self._pictures.left_bytes if self._told.mark == NO_MARK else 0
+        size, self._told_at = self._pictures.size_bytes, time.monotonic()
+        self._tell(replace(self._told, size_bytes=size, pause_s=pause_s, missing_bytes=missing))
+
+    def _go_on(self) -> None:
+        if time.monotonic() - self._told_at > TELL_S:
+            self._report()
+
+    def _confirm(self, pause_s: float = 0.0) -> None:
+        """Report the newest snapshot that the receiver has confirmed."""
+        end = self._channel.end
+        self._told = replace(self._told, mark=end.mark, wall=end.wall)
+        self._report(pause_s)
+
+    def _count_repair(self, what: str) -> None:
+        self._told = replace(self._told, repairs=self._told.repairs + 1, repaired=what)
+
+    def _named(self, paths: Sequence[bytes]) -> str:
+        return self._volume.shown(paths[0]) + f" and {len(paths) - 1:,} more" * (len(paths) > 1)
+
+    # --- snapshots ----------------------------------------------------------------------------
+
+    def _ask(self, message: wire.Request | End) -> None:
+        """Send this, and wait for an answer without records."""
+        self._channel.put(message)
+        self._hear()
+
+    def _hear(self) -> None:
+        for _ in self._channel.turn(self._go_on):
+            pass
+
+    def _send(self, mark: Mark, source: str | int = "") -> float:
+        """Send a snapshot. Returns its pause. Errors: also UsageError."""
+        self._is_in_turn = True
+        processes = Path(source) if isinstance(source, str) else source
+        wall, pause_s = self._pictures.take(processes if source else None, self._keep.paths)
+        self._ask(End(mark, wall, self._pictures.size_bytes))
+        self._is_in_turn = False
+        return pause_s
+
+    def _snapshot(self, order: TakePicture) -> None:
+        """Send a snapshot of the running program, with the repairs of a scrub that has ended."""
+        mark, pictures = Mark(self._begin.term, order.number), self._pictures
+        if order.verify and self._verifies:
+            if self._is_in_turn or self._channel.end.mark.term != mark.term:
+                self._send(mark, order.source)
+            self._begin_scrub()
+        is_scrubbed = self._scrub is not None and (self._scrub.is_done or order.verify)
+        is_scrubbed &= not self._is_in_turn
+        if is_scrubbed:
+            self._end_scrub()
+        pause_s = self._send(mark, order.source)
+        if pictures.missed:
+            self._count_repair(f"{self._named(pictures.missed)} had changed without a time stamp")
+            pictures.missed.clear()
+        if is_scrubbed:
+            self._told = replace(self._told, verified=time.time())
+        if self._verifies and self._scrub is None and time.monotonic() >= self._scrub_at:
+            self._begin_scrub()
+        link = outside(self._keep.directories, pictures.links(), self._begin)
+        self._told = replace(self._told, warning=self._files_warning(), outside=link)
+        self._confirm(pause_s)
+
+    def _files_warning(self) -> str:
+        files, limit = self._pictures.files, picture.FILES_MAX
+        if files < picture.FILES_WARNING * limit:
+            return ""
+        has = f"it has {files:,} files{self._pictures.crowd()}"
+        return f"{has}; above {limit:,}, it is not replicated while it runs: remove files"
+
+    # --- scrubs -------------------------------------------------------------------------------
+
+    def _begin_scrub(self) -> None:
+        rate = self._begin.scrub_bytes_per_s
+        self._ask(wire.BeginScrub(rate))
+        manifest = Manifest(self._keep.directories, is_numeric=self._begin.is_numeric)
+        self._scrub = Scrub(manifest, rate)
+
+    def _end_scrub(self) -> None:
+        """Compare the manifests, and let both hosts read again what differs."""
+        scrub, self._scrub = self._scrub, None
+        assert scrub is not None
+        self._scrub_at = time.monotonic() + self._begin.scrub_every_s
+        self._channel.put(wire.EndScrub())
+        scrub.finish(self._go_on)
+        self._hear()
+        self._last_scrub = scrub
+        found = difference(scrub.manifest.entries, self._channel.entries)
+        scrub.manifest.entries.clear()
+        doubted = frozenset((*found.data, *found.metadata))
+        self._channel.put(wire.Describe(doubted))
+        if damaged := self._pictures.compare(self._channel.turn(self._go_on), doubted):
+            self._count_repair(f"{self._named(damaged)} differed from what was sent")
+
+    # --- the final snapshot -------------------------------------------------------------------
+
+    def _finish(self) -> None:
+        """Send the final snapshot. Errors: also UsageError if the replica stays different."""
+        live = Mark(self._begin.term, LIVE)
+        self._told = replace(self._told, verified=0.0, warning="")
+        if not self._verifies:
+            self._seal(self._manifest(may_reuse=True).read(self._go_on), verified=0.0)
+            self._send(live)
+            self._confirm()
+            return
+        if not self._is_in_turn:
+            self._channel.put(wire.Last())
+        # After a second try, or an edit of the original, the replica has `live` already.
+        nearly = max(Mark(self._begin.term, LIVE - 1), self._channel.end.mark)
+        for is_first in (True, False):
+            self._send(nearly)
+            self._channel.put(wire.Check(may_reuse=is_first))
+            manifest = self._read_beside_receiver(self._manifest(may_reuse=is_first))
+            found = difference(manifest.entries, self._channel.entries)
+            if not is_first or not (found.data or found.metadata):
+                break
+            self._count_repair(f"{self._named(found.data or found.metadata)} differed at the end")
+            self._channel.put(wire.Describe())
+            self._pictures.learn(self._channel.turn(self._go_on))
+        if found.data:
+            what = self._named(found.data)
+            raise UsageError(f"verification failed: {what} still differs after a repair")
+        if found.metadata:
+            what = f"the owner, mode, time or attributes of {self._named(found.metadata)}"
+            self._told = replace(self._told, warning=f"the other host cannot store {what}")
+        end = replace(self._channel.end, mark=live)
+        edits = self._seal(manifest, verified=end.wall)
+        self._ask(wire.Agreed(end, edits, is_original=self._begin.hands_over))
+        self._told = replace(self._told, verified=end.wall)
+        self._confirm()
+
+    def _manifest(self, *, may_reuse: bool) -> Manifest:
+        scrub = self._last_scrub if may_reuse else None
+        reuse = scrub.reusable(self._pictures.mapped) if scrub else {}
+        return Manifest(self._keep.directories, is_numeric=self._begin.is_numeric, reuse=reuse)
+
+    def _read_beside_receiver(self, manifest: Manifest) -> Manifest:
+        try:
+            return manifest.read(self._go_on)
+        finally:
+            self._hear()
+
+    def _seal(self, manifest: Manifest, *, verified: float) -> int:
+        """Seal this host's volume. Returns `Seal.edits`."""
+        former, digest = self._keep.seal(), manifest.digest()
+        seal = Seal(
+            mark=Mark(self._begin.term, LIVE),
+            digest=digest,
+            stamps=manifest.stamps,
+            is_numeric=manifest.is_numeric,
+            is_original=not self._begin.hands_over,
+            edits=former.edits + (former.digest != digest) if former else 0,
+            verified=verified,
+        )
+        try:
+            self._keep.write_seal(seal)
+        except OSError as error:
+            if error.errno not in NO_ROOM:
+                raise
+            # A program has to be able to leave a full disk.
+            why = "its last host had no space for a seal, so edits there are not noticed"
+            self._told = replace(self._told, warning=why)
+        return seal.edits

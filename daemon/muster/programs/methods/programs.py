@@ -15,10 +15,14 @@ from typing import TYPE_CHECKING, Final
 import trio
 from msgspec.structs import replace
 
-from muster.control.requests import Caller, Methods
+from muster.control.requests import Caller
 from muster.ground.config.schema import AlertsSection
+from muster.programs.methods.leader import OVERVIEW_S, LeaderMethods
 from muster.programs.methods.moves import moves_result
-from muster.programs.methods.program_data import data_row, is_safe, place_of
+from muster.programs.methods.program_data import (
+    place_of,
+    with_data,
+)
 from muster.programs.methods.program_logs import ProgramLogs
 from muster.programs.methods.program_rows import ProgramRows, copies_here, hosting_of
 from muster.programs.methods.removed_volumes import check_removed, remember_volume
@@ -34,9 +38,10 @@ from muster_protocol.programs.addresses import check_address
 from muster_protocol.programs.balance import Move
 from muster_protocol.programs.copies import may_move
 from muster_protocol.programs.data_copies import NO_COPY
+from muster_protocol.programs.exchange import VOLUMES_SINCE
 from muster_protocol.programs.local import LogsWanted
 from muster_protocol.programs.overview import CopyView, HostView, Overview, unfenced
-from muster_protocol.programs.placement import NO_WORKER, UNCHECKED
+from muster_protocol.programs.placement import NO_WORKER
 from muster_protocol.programs.program_records import (
     APART,
     BEFORE,
@@ -67,22 +72,12 @@ from muster_protocol.programs.program_records import (
 )
 from muster_protocol.programs.secret_files import NONCE_BYTES, seal, unseal
 from muster_protocol.programs.stored import no_program
+from muster_protocol.types import NodeId
 from muster_protocol.user_agents.state import SAVED_STATES
 
 if TYPE_CHECKING:
     from muster.control.requests import Audit
     from muster.node.node import Node
-
-OVERVIEW_S: Final = 5.0
-"""How long the leader may take to answer: several failovers."""
-
-CHECKED_S: Final = 3.0
-"""How long to wait for the hosts that still check whether they can run a program, if one can."""
-
-SLOW_CHECK_S: Final = 8.0
-"""The same if none can yet. A busy host answers after 5 s at the latest."""
-
-ASK_AGAIN_S: Final = 0.2
 
 NOT_SHARED: Final = (
     "the container finds other files in {0} on each host: --data {0} takes them along; if all "
@@ -98,7 +93,7 @@ NO_FENCING: Final = (
 _PROGRAM: Final[Decoder[Program]] = DECODERS[PROGRAMS]
 
 
-class ProgramMethods(Methods):
+class ProgramMethods(LeaderMethods):
     """Answers requests about programs, on one node. `nursery` runs the tasks that follow the output
     of programs."""
 
@@ -115,24 +110,6 @@ class ProgramMethods(Methods):
     async def programs_explain(self, params: p.ProgramParams, _caller: Caller) -> p.ExplainResult:
         overview = await self._explained(params.name)
         return ProgramRows(self._node, overview).explained(params.name)
-
-    async def _overview(self, explain: str = "", sync: str = "") -> Overview:
-        deadline = self._clock.now() + OVERVIEW_S
-        return await hosting_of(self._node).overview(explain, sync=sync, deadline=deadline)
-
-    async def _explained(self, name: str, to: str = "") -> Overview:
-        """The leader's view, once all hosts have checked whether they can run this program, or the
-        host `to`. Errors: Refused("not-found")."""
-        began = self._clock.now()
-        while True:
-            overview = await self._overview(name)
-            if name not in overview.programs:
-                raise no_program(name)
-            reasons = [c.why_not for c in overview.choices if to in ("", c.name, c.node)]
-            within_s = CHECKED_S if "" in reasons else SLOW_CHECK_S
-            if UNCHECKED not in reasons or self._clock.now() >= began + within_s:
-                return overview
-            await self._clock.sleep(ASK_AGAIN_S)
 
     async def programs_logs(
         self, params: p.ProgramLogsParams, _caller: Caller
@@ -155,30 +132,10 @@ class ProgramMethods(Methods):
 
     # --- data -------------------------------------------------------------------------------
 
-    async def programs_data(self, params: p.DataParams, _caller: Caller) -> p.DataResult:
-        names, overview = self._node.names(), await self._overview()
-        found = [name for name, each in sorted(overview.programs.items()) if each.task.data]
-        if params.name:
-            found = [_with_data(overview, params.name)]
-        return p.DataResult(
-            programs=[data_row(overview, name, names) for name in found],
-            here=names.get(self._node.running.me, ""),
-            below=self._node.config.worker.data_below,
-        )
-
-    async def programs_sync(self, params: p.ProgramParams, _caller: Caller) -> DoneResult:
-        began, overview = self._clock.now(), await self._overview(sync=params.name)
-        name = _with_data(overview, params.name)
-        while not is_safe(overview, name, waited_s=self._clock.now() - began):
-            await self._clock.sleep(ASK_AGAIN_S)
-            is_known = overview.data[name].asked  # not by a new leader
-            overview = await self._overview(sync="" if is_known else name)
-        return DoneResult(message=f"all that {name} had written is safe on another host")
-
     async def programs_use(self, params: p.DataUseParams, caller: Caller) -> DoneResult:
         self._need_member(params.node)
         overview, wall = await self._overview(), self._clock.wall()
-        if (place := place_of(overview, _with_data(overview, params.name))).session:
+        if (place := place_of(overview, with_data(overview, params.name))).session:
             why = f"{params.name} runs: muster stop {params.name}"
             if all(host.node != place.node for host in overview.hosts):
                 names = {str(node): name for node, name in self._node.names().items()}
@@ -391,6 +348,9 @@ class ProgramMethods(Methods):
     async def programs_move(self, params: p.MoveParams, caller: Caller) -> DoneResult:
         name, overview = params.name, await self._explained(params.name, params.to)
         program = overview.programs[name]
+        place = place_of(overview, name)
+        if program.data is not None and place.origin is not None and not place.session:
+            return await self._move_volume(overview, params, caller)
         if not program.is_wanted:
             raise Refused("conflict", f"{name} is stopped: muster start {name}")
         if program.everywhere:
@@ -415,6 +375,23 @@ class ProgramMethods(Methods):
         self._audit.command(caller, "move", {"program": name, "to": choice.name})
         await StoredRecords(self._node).write(f"{MOVES}{name}/{slot}", record_bytes(choice.name))
         return DoneResult(message=f"{name} moves to {choice.name}")
+
+    async def _move_volume(
+        self, overview: Overview, params: p.MoveParams, caller: Caller
+    ) -> DoneResult:
+        """Move a program with a volume that does not run. The leader reports what hinders that."""
+        name = params.name
+        if not params.to:
+            raise UsageError(f"{name} does not run: name the host for its volume with --to")
+        await until_known(self._node, VOLUMES_SINCE)
+        names = self._node.names()
+        to = names.get(NodeId(params.to), params.to)
+        self._need_member(to)
+        if overview.is_held:
+            raise Refused("conflict", "all programs are on hold: muster resume")
+        self._audit.command(caller, "move", {"program": name, "to": to})
+        await StoredRecords(self._node).write(f"{MOVES}{name}/0", record_bytes(to))
+        return DoneResult(message=f"{name} moves to {to}")
 
     def _best_host(self, overview: Overview, copy: CopyView) -> str:
         """The host to which this copy should move. Errors: Refused if there is none."""
@@ -527,13 +504,6 @@ class ProgramMethods(Methods):
         await StoredRecords(self._node).write(FENCES + node, record_bytes(fence))
         programs = ", ".join(dict.fromkeys(copy.name for copy in waiting[node]))
         return DoneResult(message=f"{programs} may start elsewhere")
-
-
-def _with_data(overview: Overview, name: str) -> str:
-    """This name. Errors: Refused("not-found") if no such program has data."""
-    if name not in overview.programs or not overview.programs[name].task.data:
-        raise Refused("not-found", f"there is no program {name!r} with data")
-    return name
 
 
 async def _read(records: StoredRecords, name: str) -> tuple[int, Program | None]:

@@ -8,10 +8,11 @@ hosts. While it does not, one process receives it. That one ends before the prog
 from __future__ import annotations
 
 import array
+import contextlib
 import functools
 import os
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -33,7 +34,6 @@ from muster_protocol.programs.exchange import (
     DataOrder,
     DataStreamWanted,
     HostData,
-    RunCopy,
 )
 from muster_protocol.programs.local import DATA_STREAMS, DataStream
 from muster_protocol.programs.program_records import Task
@@ -57,6 +57,9 @@ class ProgramData(msgspec.Struct, eq=False):
     """The newest one of each program at whose directory somebody has looked."""
     _running: dict[str, Pictures] = {}
     _receiving: dict[str, trio.CancelScope] = {}
+    _sending: dict[str, tuple[CheckProgram, trio.CancelScope]] = {}
+    """The volumes of programs that do not run, on their way to other hosts."""
+    _readers: dict[trio.CancelScope, str] = {}
     _wanted: dict[tuple[NodeId, str], trio.MemorySendChannel[Connected]] = {}
 
     def _know(self, name: str, data: HostData | None) -> None:
@@ -71,7 +74,18 @@ class ProgramData(msgspec.Struct, eq=False):
         if told.why_not:  # the directory is as it was
             data = data and replace(data, trouble=told.why_not)
         else:
-            data = HostData(name, told.mark, told.wall, told.size_bytes, aside=told.aside)
+            data = HostData(
+                name,
+                told.mark,
+                told.wall,
+                told.size_bytes,
+                aside=told.aside,
+                verified=told.verified,
+                edits=told.edits,
+                is_original=told.is_original,
+                is_changed=told.is_changed,
+                outside=told.outside,
+            )
         self._know(name, data if told.exists else None)
 
     # --- checks -------------------------------------------------------------------------------
@@ -79,9 +93,14 @@ class ProgramData(msgspec.Struct, eq=False):
     async def look(self, check: CheckProgram) -> str:
         """Find out what this host has, unless that is known. Returns why it takes no copy."""
         name, before = check.name, self._checks.get(check.name)
+        check = replace(check, send=None)
+        if before and before.task.volume != check.task.volume and name not in self._running:
+            self._end_transfers(name)
+            self._know(name, None)
+            del self._checks[name]
         if why_not := self._why_not_here(check.task):
             return why_not
-        exists = await trio.Path(self._directory(check.task)).exists()
+        exists = any([await trio.Path(each).exists() for each in self.paths(check.task)])
         known = self._known.get(name)
         has_changed = before != check or exists != (known is not None)
         if known is not None:  # somebody may have mended its trouble, or deleted what is kept aside
@@ -89,7 +108,7 @@ class ProgramData(msgspec.Struct, eq=False):
             has_changed |= bool(known.trouble) or not all(kept)
         # The process takes 0.15 s of CPU.
         if has_changed and not self._is_told(name):
-            told = await self._ask("look", check.task, Begin())
+            told = await self._ask("look", check.task, Begin(more=self.paths(check.task)[1:]))
             if told.why_not:
                 return told.why_not
             if not self._is_told(name):
@@ -99,14 +118,40 @@ class ProgramData(msgspec.Struct, eq=False):
 
     def _is_told(self, name: str) -> bool:
         """Whether another process tells what this host has."""
-        return name in self._known and (name in self._receiving or name in self._running)
+        return name in self._known and name in (*self._receiving, *self._running, *self._sending)
 
     def _why_not_here(self, task: Task) -> str:
         """Why the administrator does not allow a program's directory; "" if he does."""
-        path = Path(os.path.normpath(task.data))  # without ..
-        if any(path.is_relative_to(allowed) for allowed in self.section.data):
-            return ""
-        return not_allowed(task.data, "data", self.section.data)
+        for directory in task.volume:
+            path = Path(os.path.normpath(directory))  # without ..
+            if not any(path.is_relative_to(allowed) for allowed in self.section.data):
+                return not_allowed(directory, "data", self.section.data)
+        return ""
+
+    def paths(self, task: Task) -> tuple[str, ...]:
+        """The directories of a program on this host. Errors: LocalError if one is not allowed."""
+        if why_not := self._why_not_here(task):
+            raise LocalError(why_not)
+        return tuple(self.section.data_below + directory for directory in task.volume)
+
+    def is_running(self, name: str) -> bool:
+        """Whether the program runs here, or sends its final snapshot."""
+        return name in self._running
+
+    @contextlib.contextmanager
+    def reading(self, name: str) -> Iterator[trio.CancelScope]:
+        """For an export. It is cancelled when the program has to wait for these files."""
+        with trio.CancelScope() as scope:
+            self._readers[scope] = name
+            try:
+                yield scope
+            finally:
+                del self._readers[scope]
+
+    def _end_readers(self, name: str) -> None:
+        for scope, read in self._readers.items():
+            if read == name:
+                scope.cancel()
 
     def _directory(self, task: Task) -> str:
         return self.section.data_below + task.data
@@ -119,20 +164,31 @@ class ProgramData(msgspec.Struct, eq=False):
         except OSError as error:
             return Told(why_not=f"nobody could look at {task.data}: {error}")
 
-    async def _owners(self, task: Task, begin: Begin) -> Begin:
-        """Add whose files may be there. Errors: LocalError with systemd's message."""
-        if os.geteuid():  # everything belongs to the worker's user
-            return begin
-        if task.container is not None:  # it has users of its own
-            return begin
-        user = task.user or next(iter(self.section.users), "")
-        if task.unit:
+    async def begin(self, task: Task) -> Begin:
+        """The first message for a process. Errors: LocalError with systemd's message."""
+        section, users, is_numeric = self.section, tuple[str, ...](), task.container is not None
+        # Without root, everything belongs to the worker's user. A container has users of its own.
+        if not os.geteuid() and not is_numeric:
+            users = (task.user or next(iter(section.users), ""), *section.users)
+        if users and task.unit:
             shown = await trio.to_thread.run_sync(systemctl.show, task.unit)
-            user = shown["User"] or "root"
-            if user == "root" and task.unit in self.section.units:
-                # It may give its files to anybody, as web servers do.
-                return begin
-        return replace(begin, users=(user, *self.section.users))
+            users = (shown["User"] or "root", *section.users)
+            # Its user exists only while it runs, and systemd gives it the files at each start.
+            is_numeric = shown.get("DynamicUser") == "yes"
+            if task.unit in section.units:
+                # A unit of root may give its files to anybody, as web servers do. Other packages
+                # have files of root beside those of their user.
+                users = () if is_numeric or users[0] == "root" else (*users, "root")
+        volumes = task.container.volumes if task.container is not None else ()
+        return Begin(
+            users=users,
+            more=tuple(section.data_below + directory for directory in task.more_data),
+            is_numeric=is_numeric,
+            below=section.data_below,
+            shared=(*task.mounts, *(each.split(":")[1] for each in volumes if ":" in each)),
+            scrub_every_s=section.scrub_every_s,
+            scrub_bytes_per_s=section.scrub_mb_per_s * 1e6,
+        )
 
     # --- connections --------------------------------------------------------------------------
 
@@ -171,28 +227,65 @@ class ProgramData(msgspec.Struct, eq=False):
             raise LocalError("it has not looked at its directory yet")
         if why_not := self._why_not_here(check.task):
             raise LocalError(why_not)
-        return await self._owners(check.task, Begin(key=stream.key))
+        return replace(await self.begin(check.task), key=stream.key)
 
     async def _receive(self, name: str, begin: Begin, connection: socket.socket) -> None:
         """Take pictures until the connection ends, or the program is about to start here."""
-        self._end_receiver(name)
-        directory = self._directory(self._checks[name].task)
+        task = self._checks[name].task
+        self._end_transfers(name)
+        if not task.once:  # nobody waits for the final snapshot of a job
+            self._end_readers(name)
         with trio.CancelScope() as scope:
             self._receiving[name] = scope
             try:
-                async with started("receive", directory, begin, connection) as process:
+                async with started("receive", self._directory(task), begin, connection) as process:
                     while True:
-                        self._was_told(name, await process.told())
+                        told = await process.told()
+                        if not told.is_awaited:
+                            self._was_told(name, told)
+                        elif not task.once:
+                            self._end_readers(name)
             except OSError:
                 pass  # the process has ended, and said why
             finally:
                 if self._receiving.get(name) is scope:
                     del self._receiving[name]
 
-    def _end_receiver(self, name: str) -> None:
-        """The next process waits for the lock of the directory until this one has ended."""
+    def _end_transfers(self, name: str) -> None:
+        """The next process waits for the lock of the directory until a receiver has ended."""
         if name in self._receiving:
             self._receiving.pop(name).cancel()
+        if name in self._sending:
+            self._sending.pop(name)[1].cancel()
+
+    # --- programs that do not run -------------------------------------------------------------
+
+    def send(self, checks: Sequence[CheckProgram], nursery: trio.Nursery) -> None:
+        """See `SendVolumes`."""
+        for name, (check, _) in list(self._sending.items()):
+            if check not in checks:
+                self._sending.pop(name)[1].cancel()
+        for check in checks:
+            if check.name in self._known and check.name not in (*self._sending, *self._running):
+                self._end_transfers(check.name)
+                self._sending[check.name] = check, (scope := trio.CancelScope())
+                nursery.start_soon(self._hand_over, check, scope)
+
+    async def _hand_over(self, check: CheckProgram, scope: trio.CancelScope) -> None:
+        assert check.send is not None
+        with scope:
+            await trio.lowlevel.checkpoint()
+            data, tell = self._known[check.name], functools.partial(self._know, check.name)
+            pictures = Pictures(
+                data, check.send, clock=self.worker.clock, connect=self.connect, tell=tell
+            )
+            try:
+                directory = self.paths(check.task)[0]
+                begin = replace(await self.begin(check.task), term=check.send.base.term)
+            except LocalError as error:
+                tell(replace(data, trouble=str(error)))
+            else:
+                await pictures.hand_over(directory, begin)
 
     # --- copies -------------------------------------------------------------------------------
 
@@ -205,35 +298,36 @@ class ProgramData(msgspec.Struct, eq=False):
     ) -> ExitStatus:
         """Run a copy, and send its directory to other hosts until they have all that it wrote.
         `live` runs it until none of its processes is left, and `killed` is called then."""
-        name, directory = copy.run.name, self._directory(copy.run.task)
-        tell = functools.partial(self._know, name)
-        pictures = Pictures(
-            copy, directory, clock=self.worker.clock, connect=self.connect, tell=tell
+        run, name = copy.run, copy.run.name
+        order = run.data or DataOrder()
+        pictures = self._running[name] = Pictures(
+            HostData(name),
+            order,
+            source=lambda: copy.source,
+            clock=self.worker.clock,
+            connect=self.connect,
+            tell=functools.partial(self._know, name),
         )
-        self._running[name] = pictures
         try:
-            self._end_receiver(name)
-            if why_not := await self._prepare(copy.run):
-                return ExitStatus(NOT_STARTED, why_not)
+            self._end_transfers(name)
+            self._end_readers(name)
+            try:
+                begin = replace(await self.begin(run.task), term=run.epoch)
+            except LocalError as error:
+                return ExitStatus(NOT_STARTED, str(error))
+            told = await self._ask("prepare", run.task, replace(begin, base=order.base))
+            self._was_told(name, told)
+            if told.why_not:
+                return ExitStatus(NOT_STARTED, told.why_not)
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(pictures.run, self._known[name])
+                directory = self._directory(run.task)
+                nursery.start_soon(pictures.run, self._known[name], directory, begin)
                 ended = await live()
                 killed()
                 pictures.end()
             return ended
         finally:
             del self._running[name]
-
-    async def _prepare(self, run: RunCopy) -> str:
-        """Bring the directory to its newest picture. Returns why the copy cannot start."""
-        order = run.data or DataOrder()
-        try:
-            begin = await self._owners(run.task, Begin(run.epoch, order.lost, base=order.base))
-        except LocalError as error:
-            return str(error)
-        told = await self._ask("prepare", run.task, begin)
-        self._was_told(run.name, told)
-        return told.why_not
 
     def follow(self, name: str, order: DataOrder | None) -> None:
         """See `CopyData`."""

@@ -7,6 +7,7 @@ the last one. When the program has ended, each host gets the last picture, which
 from __future__ import annotations
 
 import contextlib
+import math
 import socket
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
@@ -18,10 +19,17 @@ from msgspec.structs import replace
 
 from muster.ground.world import Clock
 from muster.programs.data.messages import MESSAGE_BYTES_MAX, TOLD, Begin, TakePicture, Told
-from muster.programs.worker.copies import OrderedCopy
-from muster_protocol.programs.exchange import LEASE_S, SILENT_S, DataOrder, HostData, SentCopy
+from muster.programs.worker.usage import Source
+from muster_protocol.programs.exchange import (
+    LEASE_S,
+    SILENT_S,
+    DataOrder,
+    HostData,
+    Repair,
+    SentCopy,
+)
 from muster_protocol.programs.local import DataStream
-from muster_protocol.programs.program_records import LIVE
+from muster_protocol.programs.program_records import LIVE, Mark
 from muster_protocol.types import NodeId
 
 COMMAND: Final = (sys.executable, "-Im", "muster.programs.data")
@@ -41,7 +49,7 @@ STARTS_S: Final = 0.2
 
 STUCK_S: Final = 10.0
 """A program that has ended waits for its last picture as long as that gets on. A host from which
-nothing comes for this time is given up."""
+nothing comes for this time gets a new connection once, which ends an export that holds it up."""
 
 GIVEN_UP_S: Final = SILENT_S - LEASE_S
 """If the session is over, another host may start the program after this time."""
@@ -90,31 +98,38 @@ async def started(
 
 
 class Pictures:
-    """The pictures of one copy."""
+    """The pictures of one copy, or the final one of a program that does not run."""
 
     def __init__(
         self,
-        copy: OrderedCopy,
-        directory: str,
+        data: HostData,
+        order: DataOrder,
         *,
+        source: Callable[[], Source | None] = lambda: None,
         clock: Clock,
         connect: Callable[[NodeId, str], Awaitable[Connected]],
         tell: Callable[[HostData], object],
     ) -> None:
-        """`tell` gets what this host has, and sends."""
-        self._copy = copy
-        self._directory = directory
+        """`source` gives the program's processes. `tell` gets what this host has, and sends."""
+        self._source = source
         self._clock = clock
         self._connect = connect
         self._tell = tell
         self._number = 0
         """Of the newest picture. No two have the same one: the program may run between them."""
-        self._order = copy.run.data or DataOrder()
+        self._order = order
         self._changed = trio.Event()
         self._has_ended = False
-        self._data = HostData(copy.run.name)
+        self._data = data
+        self._directory, self._begin = "", Begin()
         self._copies: dict[NodeId, SentCopy] = {}
+        self._obstacles: dict[NodeId, str] = {}
+        """Why snapshots fail, if that will not pass by itself."""
+        self._repairs: dict[NodeId, int] = {}
+        """`Told.repairs` of each process."""
         self._tasks: dict[NodeId, trio.CancelScope] = {}
+        self._silences: dict[NodeId, trio.CancelScope] = {}
+        """The waits for the next message of a process."""
         self._all_tasks = trio.CancelScope()
 
     def follow(self, order: DataOrder | None) -> None:
@@ -128,17 +143,17 @@ class Pictures:
     def end(self) -> None:
         """The copy has ended: send the last pictures."""
         self._has_ended = True
-        for task in self._tasks.values():
-            task.deadline = trio.current_time() + STUCK_S
+        for silence in self._silences.values():
+            silence.deadline = trio.current_time() + STUCK_S
         self._wake()
 
     def _wake(self) -> None:
         changed, self._changed = self._changed, trio.Event()
         changed.set()
 
-    async def run(self, data: HostData) -> None:
+    async def run(self, data: HostData, directory: str, begin: Begin) -> None:
         """Send pictures until the last ones are away. `data`: what this host has at the start."""
-        self._data = data
+        self._data, self._directory, self._begin = replace(data, verifies=True), directory, begin
         with self._all_tasks:
             async with trio.open_nursery() as nursery:
                 while not self._has_ended:
@@ -150,6 +165,14 @@ class Pictures:
                         if node not in self._order.to:
                             task.cancel()
                     await self._changed.wait()
+
+    async def hand_over(self, directory: str, begin: Begin) -> None:
+        """Send the volume of a program that does not run, until it has arrived."""
+        self._directory, self._begin = directory, replace(begin, hands_over=True)
+        self._has_ended = True
+        for node in self._order.to:
+            while not await self._send(node) or self._copies[node].why_not:
+                await self._clock.sleep(AGAIN_MAX_S)
 
     async def _serve(self, node: NodeId) -> None:
         """After the end, a last picture that does not arrive is sent once more."""
@@ -165,14 +188,15 @@ class Pictures:
 
     async def _send(self, node: NodeId) -> bool:
         """Send pictures over one connection. Returns False if another one is worth a try."""
-        stream, connection = await self._connect(node, self._copy.run.name)
+        stream, connection = await self._connect(node, self._data.name)
         if connection is None:
             self._report(node, Told(why_not=stream.why_not))
             return self._has_ended
-        begin = Begin(term=self._copy.run.epoch, lost=self._order.lost, key=stream.key)
+        begin = replace(self._begin, lost=self._order.lost, key=stream.key)
         try:
             async with started("send", self._directory, begin, connection) as process:
-                await self._hear(node, process)
+                if (await self._hear(node, process)).why_not:
+                    return False
                 while not self._has_ended:
                     await self._take_one(node, process)
                 await process.send(TakePicture(LIVE))
@@ -183,44 +207,78 @@ class Pictures:
     async def _take_one(self, node: NodeId, process: DataProcess) -> None:
         """Send a picture of the running program, and wait until the next one is due."""
         order, began, rest_s = self._order, self._clock.now(), STARTS_S
-        if source := self._copy.source:
+        if source := self._source():
             self._number = number = self._number + 1
             group = source if isinstance(source, int) else str(source)
-            await process.send(TakePicture(number, group))
+            verify = order.verify > self._copies[node].verify
+            await process.send(TakePicture(number, group, verify))
             told = await self._hear(node, process, number)
             if not told.why_not:
                 self._data = replace(self._data, asked=max(self._data.asked, order.asked))
+                self._copies[node] = replace(self._copies[node], verify=order.verify)
+                self._obstacles.pop(node, None)
+                self._forget_replaced()
                 self._report(node, told)
             rest_s = max(order.every_s, told.pause_s * len(order.to) / FROZEN_MAX)
         with self._clock.move_on_at(began + rest_s):
             while not self._has_ended and self._order.asked == order.asked:
                 await self._changed.wait()
 
+    def _forget_replaced(self) -> None:
+        """The obstacle of a host that was replaced counts until another one has a replica."""
+        self._obstacles = {n: why for n, why in self._obstacles.items() if n in self._order.to}
+
     async def _hear(self, node: NodeId, process: DataProcess, number: int | None = None) -> Told:
         """The answer to the picture with this number, or to the connection. Errors: OSError."""
         while True:
-            told = await process.told()
-            if self._has_ended:
-                self._tasks[node].deadline = trio.current_time() + STUCK_S
+            told = None
+            with trio.move_on_after(STUCK_S if self._has_ended else math.inf) as silence:
+                self._silences[node] = silence
+                told = await process.told()
+            if told is None:
+                self._report(node, Told(why_not=f"it has not answered for {STUCK_S:.0f} s"))
+                raise TimeoutError
+            if told.is_busy and not told.why_not:
+                continue
             self._report(node, told)
-            if told.why_not or number in (None, told.mark.number):
+            if told.why_not or number is None or told.mark == Mark(self._begin.term, number):
                 return told
 
     def _report(self, node: NodeId, told: Told) -> None:
         """Tell what this host has, and what that node has got."""
-        former = self._copies.get(node, SentCopy(node))
+        former, data = self._copies.get(node, SentCopy(node)), self._data
         if told.why_not:
             self._copies[node] = replace(former, why_not=told.why_not)
+            # A program that is asked to stop is thawed, and that ends its snapshot.
+            if told.is_lasting and (self._has_ended or self._source()):
+                self._obstacles[node] = told.why_not
         else:
             # A new connection may meet the same obstacle, until more data have arrived.
             is_stuck = told.mark == former.mark and told.missing_bytes >= former.missing_bytes
-            why_not = former.why_not if is_stuck else ""
-            self._copies[node] = SentCopy(node, told.mark, told.wall, told.missing_bytes, why_not)
+            is_final = told.mark == Mark(self._begin.term, LIVE)
+            self._copies[node] = SentCopy(
+                node,
+                told.mark,
+                told.wall,
+                told.missing_bytes,
+                former.why_not if is_stuck else "",
+                told.verified if is_final else told.verified or former.verified,
+                former.verify,
+            )
+            if told.mark.term == self._begin.term and not is_stuck:
+                data = replace(data, warning=told.warning, outside=told.outside)
+            if is_final:
+                self._obstacles.clear()
+                data = replace(data, verified=told.verified, is_original=not self._begin.hands_over)
+        if told.repairs > self._repairs.get(node, 0):
+            data = replace(data, repair=Repair(node, self._clock.wall(), told.repaired))
+        self._repairs[node] = told.repairs
         self._data = replace(
-            self._data,
-            wall=self._clock.wall(),
-            size_bytes=told.size_bytes or self._data.size_bytes,
-            pause_s=told.pause_s or self._data.pause_s,
+            data,
+            wall=data.wall if self._begin.hands_over else self._clock.wall(),
+            size_bytes=told.size_bytes or data.size_bytes,
+            pause_s=told.pause_s or data.pause_s,
             copies=tuple(self._copies[node] for node in self._order.to if node in self._copies),
+            trouble=next(iter(self._obstacles.values()), ""),
         )
         self._tell(self._data)

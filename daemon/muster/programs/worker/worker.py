@@ -68,6 +68,7 @@ from muster_protocol.programs.exchange import (
     NewCheck,
     RunCopy,
     SendRenewal,
+    SendVolumes,
     StopRequested,
     TryFit,
     WorkerReloaded,
@@ -212,6 +213,8 @@ class Worker:
             self._copies[effect.epoch].check_anew(effect)
         elif isinstance(effect, CopyData):
             self.data.follow(self._copies[effect.epoch].run.name, effect.order)
+        elif isinstance(effect, SendVolumes):
+            self.data.send(effect.checks, self._nursery)
         elif isinstance(effect, TryFit):
             self._nursery.start_soon(self._try, effect.check)
         elif isinstance(effect, Notify):

@@ -74,19 +74,7 @@ def test_data_shows_where_the_copies_are(at: Muster, daemon: FakeDaemon) -> None
     here, copy = host("n1", 7, LIVE), host("n2", 7, 900, aside=["/srv/.wiki.muster/aside-1"])
     daemon.answers("programs.data", wiki(here, copy))
     _, row, kept = at("data").out.splitlines()
-    assert row.split() == [
-        "wiki",
-        "/srv/wiki",
-        "n1",
-        "12",
-        "MiB",
-        "n2",
-        "(12",
-        "s",
-        "ago)",
-        "0.02",
-        "s",
-    ]
+    assert " ".join(row.split()) == "wiki /srv/wiki n1 12 MiB n2 (12 s ago) 0.02 s not yet"
     assert kept == "kept aside on n2: /srv/.wiki.muster/aside-1"
 
 
@@ -100,9 +88,39 @@ def test_a_program_is_not_protected_until_its_first_copy_is_whole(
     daemon.answers("programs.data", wiki(host("n1", 7, LIVE, size=50 * GB), way))
     assert "GiB of 50 GiB" not in at("data").out
     daemon.answers("programs.data", wiki(host("n1", 7, LIVE), host("n2", trouble="no space left")))
-    (row,) = at("data").out.splitlines()[1:]
+    row, note = at("data").out.splitlines()[1:]
     assert "not protected" in row
-    assert row.endswith("n2: no space left")
+    assert note == "wiki: no space left (for n2)"
+
+
+def test_data_says_each_reason_once_and_whole(at: Muster, daemon: FakeDaemon) -> None:
+    why = "it has 60,013 files" + ", and so on" * 20
+    result = wiki(host("n1", 7, LIVE), host("n2", trouble=why), host("n3", trouble=why))
+    row = replace(result.programs[0], why_not=f"n2, n3: {why}", warnings=["a link leads outside"])
+    daemon.answers("programs.data", replace(result, programs=[row]))
+    for out in (at("data").out, at("data", "wiki").out):
+        assert (out.count("60,013"), out.count(why), out.count("a link leads")) == (1, 1, 1)
+
+
+def test_data_shows_the_oldest_verification(at: Muster, daemon: FakeDaemon) -> None:
+    replicas = (host(f"n{n}", 7, 9, verified=time.time() - 600 * n) for n in (2, 3))
+    daemon.answers("programs.data", wiki(host("n1", 7, LIVE), *replicas))
+    assert at("data").out.rstrip().endswith("30 min ago")
+
+
+def test_move_names_why_the_final_snapshot_failed(
+    at: Muster, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("muster.programs.commands.waiting.PATIENCE_S", 0.0)
+    answer_run(daemon, UP)
+    daemon.answers("info", InfoResult(member=a_member(2, name="n2")))
+    daemon.answers("programs.move", DoneResult(message="wiki moves to n2"))
+    (row,) = wiki(host("n1", 7, LIVE)).programs
+    row = replace(row, home="n1", failure="n2: verification failed: /srv/wiki/db still differs")
+    daemon.answers("programs.data", DataResult(programs=[row]))
+    outcome = at("move", "wiki", "--to", "n2")
+    assert outcome.code == 1
+    assert f"wiki stays on n1: its final snapshot failed on {row.failure}" in outcome.stderr
 
 
 def test_data_shows_why_a_program_waits(at: Muster, daemon: FakeDaemon) -> None:

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from muster_protocol.programs.data_copies import DataCopies
-from muster_protocol.programs.exchange import HostData, SentCopy
+from muster_protocol.programs.exchange import NOT_RENEWED, HostData, SentCopy
 from muster_protocol.programs.plan import StoredPrograms
 from muster_protocol.programs.program_data import (
     LOST_MAX,
@@ -119,7 +119,7 @@ CASES: dict[str, tuple[DataRules, Place, KnownData, str]] = {
         "its newest data are no longer on a, and there is no copy"),
     "a restored backup knows less than the hosts, and one is silent": (
         RULES, ended(9), known({A: has(9), B: has(15, 3)}, **DARK),
-        "its data may be newer on c: it waits"),
+        "it waits for c to report their data"),
     "a restored backup, and all hosts are there": (
         RULES, ended(9), known({A: has(9), B: has(15, 3), C: None}, **DARK), "b 20"),
     "a restored backup, and the silent host does not come": (
@@ -129,7 +129,7 @@ CASES: dict[str, tuple[DataRules, Place, KnownData, str]] = {
         "its newest data are on none of these hosts; the copy on b lacks the last 20 s"),
     "a backup of a moment ago, and one host is silent": (
         RULES, replace(ended(9), origin=Origin(cluster=RESTORED)), known({A: has(9)}, **DARK),
-        "its data may be newer on b, c: it waits"),
+        "it waits for b, c to report their data"),
     "a backup of a moment ago, and the other hosts have other ids since": (
         RULES, replace(ended(9), origin=Origin(cluster=RESTORED)),
         known({A: has(9), NodeId("b1"): has(9, 10), NodeId("c1"): None}, **DARK), "a"),
@@ -259,3 +259,32 @@ def test_a_copy_that_has_vanished_does_not_count() -> None:
         )
         copies.look(StoredPrograms(), hosts)
         assert copies.choose("wiki", program, ended(9)).nodes == nodes
+
+
+def test_among_equal_marks_an_edited_volume_is_newest() -> None:
+    found = {A: replace(has(9), edits=1), B: has(9), C: replace(has(8), edits=5)}
+    assert choose(RULES, ended(9), known(found)).nodes == (A,)
+
+
+@pytest.mark.parametrize(
+    ("end", "waits"),
+    [
+        ({"code": -15, "was_interrupted": True}, True),
+        ({"code": -15, "was_interrupted": True, "why": NOT_RENEWED}, False),
+        ({"code": 1}, False),
+        ({"was_interrupted": True}, False),
+    ],
+    ids=["shutdown", "partition", "crash", "dead host"],
+)
+def test_after_an_orderly_stop_an_older_replica_is_not_used(end, waits) -> None:
+    place = ended(9)
+    place = replace(place, ended=replace(place.ended, **end))
+    choice = choose(RULES, place, known({B: has(9, 10)}))
+    assert choice.nodes == (() if waits else (B,))
+    assert choice.why_not.endswith("its final snapshot has not left a") is waits
+
+
+def test_a_host_with_a_new_disk_is_not_waited_for_by_its_name() -> None:
+    new = NodeId("a" + "0" * 31)
+    why = choose(RULES, ended(9), known({new: None, B: None, C: None})).why_not
+    assert why.startswith("its newest data were on the former a, and no host has a replica: muster")

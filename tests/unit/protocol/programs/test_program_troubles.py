@@ -314,3 +314,12 @@ def test_a_host_that_returns_with_lost_changes_is_told_before_they_are_set_aside
     times = [f"{datetime.fromtimestamp(each):%Y-%m-%d %H:%M:%S}" for each in (since, NOON)]
     assert text.endswith(f"other host has, from {times[0]} until {times[1]}: /srv/wiki")
     assert of_data(here, DataView(hosts={n2: HostData("wiki", Mark(7, 5), NOON)})) == []
+
+
+@pytest.mark.parametrize(
+    ("field", "severity"), [("trouble", "error"), ("outside", "error"), ("warning", "warning")]
+)
+def test_lost_protection_is_a_problem_at_once(field: str, severity: str) -> None:
+    view = DataView(hosts={HOST: HostData("wiki", **{field: "the file, and the fix"})})
+    ((found, text, _),) = of_data(runs(node=HOST, age_s=1.0), view)
+    assert (found, text.rpartition(": ")[2]) == (severity, "the file, and the fix")

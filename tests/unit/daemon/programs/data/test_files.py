@@ -9,7 +9,7 @@ import pytest
 import xxhash
 
 from muster.programs.data.channel import BLOCK, Directory, File, Hashes, Link, Other, Symlink
-from muster.programs.data.files import ACLS, acl_value, describe, walk
+from muster.programs.data.files import ACLS, Volume, acl_value, walk
 from muster_protocol.errors import UsageError
 
 
@@ -22,7 +22,7 @@ def test_each_path_has_a_record_after_its_folder(tmp_path):
     os.utime(tmp_path / "b/file", ns=(1, 2))
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / os.fsdecode(b"\xff")).touch()
-    found = list(describe(os.fsencode(tmp_path)))
+    found = list(Volume(tmp_path).describe())
     assert [(type(each), each.path) for each in found] == [
         (Directory, b"."),
         (Symlink, b"a"),
@@ -46,7 +46,7 @@ def test_the_names_in_an_access_list_become_numbers_again(tmp_path):
     value = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *each) for each in entries)
     os.setxattr(tmp_path, ACLS[1], value)
     os.setxattr(tmp_path, "user.note", b"x")
-    (top,) = describe(os.fsencode(tmp_path))
+    (top,) = Volume(tmp_path).describe()
     assert top.facts.attributes == {"user.note": b"x"}
     assert top.facts.acls[ACLS[1]][1:4] == ((2, 4, "daemon"), (4, 4, ""), (8, 4, "54321"))
     assert acl_value(top.facts.acls[ACLS[1]]) == value
@@ -59,7 +59,7 @@ def test_rights_of_other_users_do_not_travel(tmp_path):
     file.touch()
     file.chmod(0o6755)
     tmp_path.chmod(0o2755)
-    assert [each.facts.mode for each in describe(os.fsencode(tmp_path))] == [0o2755, 0o755]
+    assert [each.facts.mode for each in Volume(tmp_path).describe()] == [0o2755, 0o755]
 
 
 def test_another_file_system_is_refused():

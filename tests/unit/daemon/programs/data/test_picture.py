@@ -14,7 +14,7 @@ import pytest
 from muster.programs.data import picture
 from muster.programs.data.channel import BLOCK, Data, End, File, Record
 from muster.programs.data.copy import keep_picture, settle
-from muster.programs.data.files import describe
+from muster.programs.data.files import Volume
 from muster.programs.data.keep import Keep
 from muster.programs.data.picture import Pictures
 from muster_protocol.errors import UsageError
@@ -64,9 +64,9 @@ def test_a_copy_equals_the_original_after_each_picture(original, records, tmp_pa
             change(original, random, 1)
 
     for connection in range(2):
-        pictures = Pictures(original, records.append, disturb)
-        for record in describe(os.fsencode(keep.directory)):
-            pictures.learn(record)
+        pictures = Pictures(Volume(original), records.append, disturb)
+        pictures._folders = keep.paths
+        pictures.learn(Volume(keep.directory).describe())
         for number in range(1, 4):
             change(original, random, random.randrange(30))
             is_busy = True
@@ -86,7 +86,7 @@ def test_a_copy_equals_the_original_after_each_picture(original, records, tmp_pa
 def test_only_changed_blocks_are_sent(original, records):
     file = original / "file"
     file.write_bytes(b"x" * 10 * BLOCK)
-    pictures = Pictures(original, records.append, lambda: None)
+    pictures = Pictures(Volume(original), records.append, lambda: None)
     pictures._send(None)
     records.clear()
     with file.open("r+b") as opened:
@@ -107,14 +107,19 @@ def test_sockets_pipes_and_the_process_of_postgresql_stay_here(original, records
     os.mkfifo(original / "pipe")
     (original / "postmaster.pid").touch()
     (original / "my-postmaster.pid").touch()
-    Pictures(original, records.append, lambda: None)._send(None)
+    Pictures(Volume(original), records.append, lambda: None)._send(None)
     assert [record.path for record in records] == [b".", b"my-postmaster.pid"]
 
 
-def test_too_many_files_are_refused(original, records, monkeypatch):
+def test_too_many_files_are_refused_only_while_the_program_runs(original, records, monkeypatch):
     monkeypatch.setattr(picture, "FILES_MAX", 3)
+    (original / "mail").mkdir()
     for name in "abc":
-        (original / name).touch()
-    with pytest.raises(UsageError, match="it has 4 files; at most 3 can move along"):
-        Pictures(original, records.append, lambda: None)._send(None)
+        (original / "mail" / name).touch()
+    pictures = Pictures(Volume(original), records.append, lambda: None)
+    why = f"it has 5 files, 4 of them in {original}/mail; at most 3 can .* stop the program"
+    with pytest.raises(UsageError, match=why):
+        pictures._send(os.getpid())
     assert not records
+    pictures._send(None)
+    assert len(records) == 5

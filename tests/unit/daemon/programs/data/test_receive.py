@@ -258,7 +258,7 @@ def test_a_copy_that_somebody_has_changed_is_compared_again(connect, wiki, is_de
         (wiki / "a").unlink()
     else:
         (wiki / "a").write_text("y")
-    with pytest.raises(RefusedError, match="somebody has changed files of this copy"):
+    with pytest.raises(RefusedError, match=r"somebody has changed the replica: .*wiki"):
         sender.send(Mark(3, 2))
     sender.close()
     sender = connect()

@@ -139,7 +139,7 @@ async def test_other_hosts_get_pictures_and_at_the_end_the_last_one(host: Host) 
 
     assert await host.run(live, order) == (ExitStatus(3), True)
     pictures = [asked for asked in host.asked("send") if "number" in asked]
-    last = {"number": LIVE, "source": ""}
+    last = {"number": LIVE}
     assert [each for each in pictures if each["number"] == LIVE] == [last, last]
     assert {each["source"] for each in pictures if each["number"] < LIVE} == {4711}
     numbers = [each["number"] for each in pictures if each["number"] < LIVE]

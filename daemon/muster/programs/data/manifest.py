@@ -1,0 +1,211 @@
+"""The manifest of a volume: what its files really contain, read from the disk.
+
+Snapshots find changes by time stamps, which can lie. The manifest is the check on them. So it
+shares no code with the sender: a fault in that code would otherwise be in the check, too.
+
+Each path has an entry of two digests. The first covers the data: type, contents, the target of a
+symbolic link, and the first name of a file that has several. The second covers what another host
+may be unable to store alike: owner, mode, extended attributes, ACLs, and whole seconds of mtime.
+"""
+
+from __future__ import annotations
+
+import errno
+import functools
+import grp
+import os
+import pwd
+import stat
+import struct
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import xxhash
+
+DATA_BYTES: Final = 16
+"""An entry begins with the digest of the data."""
+
+ENTRY_COST_BYTES: Final = 16 * 1024
+"""For the rate of a scrub, each path counts as so many bytes."""
+
+_CHUNK: Final = 256 * 1024
+_ZEROS: Final = bytes(_CHUNK)
+_OPEN: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+_ACL_USER, _ACL_GROUP = 2, 8
+
+Stamp = tuple[int, int, int, int]
+"""Inode, size, mtime and ctime."""
+
+Contents = Mapping[bytes, tuple[Stamp, bytes]]
+"""The digests of large files by path, each with the stamp that the file had before it was read."""
+
+
+class Difference(msgspec.Struct, frozen=True):
+    """The paths whose entries differ. `data`: in the first digest. `metadata`: the others."""
+
+    data: list[bytes]
+    metadata: list[bytes]
+
+
+def difference(mine: Mapping[bytes, bytes], theirs: Mapping[bytes, bytes]) -> Difference:
+    found = Difference([], [])
+    if mine != theirs:
+        for path in sorted(mine.keys() | theirs.keys()):
+            one, other = mine.get(path, b""), theirs.get(path, b"")
+            if one[:DATA_BYTES] != other[:DATA_BYTES]:
+                found.data.append(path)
+            elif one != other:
+                found.metadata.append(path)
+    return found
+
+
+def stamp_of(status: os.stat_result) -> int:
+    """A number that changes with a path. The sum over a volume shows that it was touched."""
+    return status.st_ctime_ns + status.st_size + status.st_ino
+
+
+class Manifest:
+    """One reading of a volume. Its paths are those of `channel.Record`."""
+
+    def __init__(
+        self,
+        directories: Sequence[Path],
+        *,
+        is_numeric: bool,
+        reuse: Contents | None = None,
+        from_disk: bool = False,
+    ) -> None:
+        """`reuse`: a file that still has its stamp there is not read. `from_disk`: drop each file
+        from the page cache first."""
+        self._directories, self.is_numeric = directories, is_numeric
+        self._reuse, self._from_disk = reuse or {}, from_disk
+        self._is_root = os.geteuid() == 0
+        self._buffer = memoryview(bytearray(_CHUNK))
+        self.entries: dict[bytes, bytes] = {}
+        self.contents: dict[bytes, tuple[Stamp, bytes]] = {}
+        self.stamps = 0
+        """The sum of `stamp_of`."""
+
+    def read(self, tell: Callable[[], None] = lambda: None) -> Manifest:
+        """Read a volume that nobody changes. `tell` is called all the time. Errors: OSError."""
+        for _ in self.steps(is_live=False):
+            tell()
+        return self
+
+    def digest(self) -> str:
+        """Of all entries."""
+        return xxhash.xxh3_128_hexdigest(msgspec.msgpack.encode(self.entries))
+
+    def steps(self, *, is_live: bool) -> Iterator[int]:
+        """Read it bit by bit. Gives the bytes of each step. `is_live`: it may change meanwhile. A
+        path that cannot be read then gets an entry that equals no other. Errors: OSError."""
+        for number, directory in enumerate(self._directories):
+            top = b"/%d" % number if number else b"."
+            first: dict[int, bytes] = {}
+            waiting = [(top, os.fsencode(directory))]
+            while waiting:
+                path, whole = waiting.pop()
+                try:
+                    names = yield from self._add(path, whole, first)
+                except OSError:
+                    if not is_live:
+                        raise
+                    self.entries[path], names = os.urandom(DATA_BYTES), []
+                prefix = b"" if path == b"." else path + b"/"
+                waiting += [(prefix + name, whole + b"/" + name) for name in names]
+                yield ENTRY_COST_BYTES
+
+    def _add(
+        self, path: bytes, whole: bytes, first: dict[int, bytes]
+    ) -> Generator[int, None, list[bytes]]:
+        """Add the entry of one path. Returns the names in a folder."""
+        status, names = os.lstat(whole), list[bytes]()
+        self.stamps += stamp_of(status)
+        kind = stat.S_IFMT(status.st_mode)
+        if kind not in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK):
+            return names  # sockets, pipes and devices are not replicated
+        if kind == stat.S_IFREG and whole.endswith(b"/postmaster.pid"):
+            return names
+        if kind == stat.S_IFDIR:
+            data, names = b"folder", sorted(os.listdir(whole))  # noqa: PTH208 (bytes)
+        elif status.st_nlink > 1 and first.setdefault(status.st_ino, path) != path:
+            data = b"name " + first[status.st_ino]
+        elif kind == stat.S_IFLNK:
+            data = b"link " + os.readlink(whole)  # noqa: PTH115 (bytes)
+        else:
+            data = b"file " + (yield from self._contents(path, whole, status))
+        metadata = msgspec.msgpack.encode(self._metadata(whole, status, kind))
+        self.entries[path] = xxhash.xxh3_128_digest(data) + xxhash.xxh3_64_digest(metadata)
+        return names
+
+    def _contents(
+        self, path: bytes, whole: bytes, status: os.stat_result
+    ) -> Generator[int, None, bytes]:
+        """The digest of a file. Holes are not read, and equal zeros."""
+        size = status.st_size
+        stamp = status.st_ino, size, status.st_mtime_ns, status.st_ctime_ns
+        if (known := self._reuse.get(path)) and known[0] == stamp:
+            return known[1]
+        digest, offset = xxhash.xxh3_128(b"%d;" % size), 0
+        has_holes = size > max(_CHUNK, status.st_blocks * 512)
+        file = os.open(whole, _OPEN)
+        try:
+            if self._from_disk:
+                os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
+            while offset < size:
+                if has_holes:
+                    offset = os.lseek(file, offset, os.SEEK_DATA) // _CHUNK * _CHUNK
+                chunk = self._buffer[: os.preadv(file, [self._buffer], offset)]
+                if not _ZEROS.startswith(chunk):
+                    digest.update(b"%d:" % offset)
+                    digest.update(chunk)
+                offset += _CHUNK
+                yield len(chunk)
+        except OSError as error:
+            if error.errno != errno.ENXIO:  # only a hole is left
+                raise OSError(error.errno, error.strerror, whole) from error
+        finally:
+            os.close(file)
+        if size > _CHUNK:
+            self.contents[path] = stamp, digest.digest()
+        return digest.digest()
+
+    def _metadata(self, whole: bytes, status: os.stat_result, kind: int) -> object:
+        """Without root, a replica belongs to the worker's user, who may always write it."""
+        owner = None
+        if self._is_root:
+            owner = self._name(pwd.getpwuid, status.st_uid), self._name(grp.getgrgid, status.st_gid)
+        if kind == stat.S_IFLNK:
+            return owner
+        attributes = [
+            (name, self._attribute(whole, name))
+            for name in sorted(os.listxattr(whole))
+            if name.startswith(("user.", "system.posix_acl_"))
+        ]
+        mode = status.st_mode | (0 if self._is_root else 0o600)
+        if kind == stat.S_IFDIR:
+            return owner, mode & 0o3777, attributes
+        return owner, mode & 0o777, attributes, status.st_mtime_ns // 10**9
+
+    def _attribute(self, whole: bytes, name: str) -> object:
+        value = os.getxattr(whole, name)
+        if name.startswith("user."):
+            return value
+        finds = {_ACL_USER: pwd.getpwuid, _ACL_GROUP: grp.getgrgid}
+        return sorted(
+            (tag, self._name(finds[tag], number) if tag in finds else "", rights)
+            for tag, rights, number in struct.iter_unpack("<HHI", value[4:])
+        )
+
+    def _name(self, find: Callable[[int], Any], number: int) -> str:
+        return str(number) if self.is_numeric else _name_of(find, number)
+
+
+@functools.cache
+def _name_of(find: Callable[[int], Any], number: int) -> str:
+    try:
+        return str(find(number)[0])
+    except KeyError:
+        return str(number)
