@@ -1,33 +1,17 @@
-"""`muster backup`: saves all that a cluster has, and checks such a backup.
-
-The store comes first, and the volumes after it. So a restored job may find its work done already,
-but no job is lost whose work the volumes lack.
-"""
+"""`muster backup`: its arguments. `saving` does the work."""
 
 from __future__ import annotations
 
-import hashlib
-import time
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-import msgspec
-
-from muster.backups import manifest as m
-from muster.control.cli import render
-from muster.control.cli.context import Command, Exit
+from muster.control.cli.context import Command
 from muster.control.cli.parser import Verbs, count
-from muster.control.cli.render import Block, Styled, Table
-from muster.store.backup_contents import contents_of, counted, listed, programs_of
-from muster_protocol.errors import LocalError, MusterError, StorageCorrupt, UsageError
 
 if TYPE_CHECKING:
     import argparse
 
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
-    from muster_protocol.programs.program_records import Program
-    from muster_protocol.store.registry import Registry
 
 EXAMPLES = """
 muster backup /var/backups/muster             # on any host: a new backup in this directory
@@ -40,15 +24,6 @@ A backup has the store (keys, programs, agents, queues), the shared data, and th
 program. If a part is missing or stale, the rest is saved as an incomplete backup, and the exit code
 is 1. --timeout limits the wait for a new snapshot of each volume (default: 5 minutes).
 """
-
-
-class BackupResult(msgspec.Struct, frozen=True, kw_only=True):
-    """A backup that was written or checked. `deleted`: earlier ones, by `--keep`."""
-
-    schema: str = "muster.backup-result/1"
-    directory: str
-    manifest: m.Manifest
-    deleted: list[str] = []
 
 
 def _arguments(parser: Parser) -> None:
@@ -68,191 +43,9 @@ def _arguments(parser: Parser) -> None:
 
 
 def _run(args: argparse.Namespace, context: Context) -> int:
-    if args.verb == "check":
-        backup = m.newest_in(Path(args.directory))
-        result = BackupResult(directory=str(backup), manifest=check(backup))
-    else:
-        result = _create(args, context)
-    context.show(result, _view)
-    for file, why in result.manifest.missing.items():
-        context.terminal.error(f"the backup lacks {file}: {why}")
-    return Exit.OK if result.manifest.is_complete else Exit.FAILED
+    from muster.backups.commands import saving
 
-
-# --- creating -------------------------------------------------------------------------------------
-
-
-def _create(args: argparse.Namespace, context: Context) -> BackupResult:
-    from muster.programs.commands.archive_files import replacing
-
-    if args.keep == 0:
-        raise UsageError("--keep counts the new backup, too: give 1 or more")
-    with m.staged(Path(args.directory)) as stage:
-        manifest = _save(context, stage, args.timeout)
-        written = msgspec.json.format(msgspec.json.encode(manifest)) + b"\n"
-        for name, data in ((m.MANIFEST, written), (m.SUMS, m.sums_text(manifest, written))):
-            with replacing(stage / name) as file:
-                file.write(data)
-        backup = m.publish(stage, manifest)
-        deleted = m.prune(backup, args.keep) if args.keep else []
-    return BackupResult(directory=str(backup), manifest=manifest, deleted=list(map(str, deleted)))
-
-
-def _save(context: Context, stage: Path, within_s: float | None) -> m.Manifest:
-    """Write all parts. Errors: MusterError if the store cannot be saved; OSError."""
-    from muster.store.commands.store import save_store
-    from muster.store.disaster_recovery import state_of
-
-    hosts = [each.name for each in context.ask("members").members if each.state != "left"]
-    store = save_store(context.items("backup.store"), stage / m.STORE, replace=False)
-    header, state, missing = store.header, state_of(store), dict[str, str]()
-    shared, shared_keys, volumes = None, 0, {}
-    try:
-        shared, shared_keys = _save_shared(context, stage / m.SHARED)
-    except MusterError as error:
-        missing[m.SHARED] = str(error)
-    for name in names_with_volumes(state):
-        try:
-            volumes[name] = _save_volume(context, name, stage / m.volume_file(name), within_s)
-        except MusterError as error:
-            missing[m.volume_file(name)] = str(error)
-        except OSError as error:  # such as a disk that is too small for this volume
-            missing[m.volume_file(name)] = f"{stage.parent}: {error.strerror or error}"
-    contents = contents_of(state)
-    return m.Manifest(
-        is_complete=not missing,
-        cluster=header.cluster,
-        label=header.label,
-        build=header.build,
-        revision=header.revision,
-        hosts=sorted(set(hosts)),
-        contents=contents,
-        store=_part(stage / m.STORE, header.node, header.wall),
-        shared=shared,
-        shared_keys=shared_keys,
-        volumes=volumes,
-        missing=missing,
-        lacks=_lacks(programs_of(state), contents.sealed),
-    )
-
-
-def names_with_volumes(state: Registry) -> list[str]:
-    """The programs that have data: they have run, or somebody has chosen a directory for them."""
-    from muster_protocol.programs.stored import StoredReader
-
-    places = StoredReader().read(state.read, "").places
-    have_run = {name for (name, _), entry in places.items() if entry.record.origin is not None}
-    return [
-        name
-        for name, program in programs_of(state).items()
-        if program.data is not None and (name in have_run or program.data.use)
-    ]
-
-
-def _part(path: Path, node: str, wall: float) -> m.Part:
-    with path.open("rb") as file:
-        digest = hashlib.file_digest(file, "sha256").hexdigest()
-    return m.Part(bytes=path.stat().st_size, sha256=digest, node=node, wall=wall)
-
-
-def _save_shared(context: Context, path: Path) -> tuple[m.Part, int]:
-    """Returns also the number of keys."""
-    from muster.programs.commands.archive_files import replacing
-    from muster.shared.disk import whole_copy
-
-    wall, data = time.time(), b"".join(item.data for item in context.items("backup.shared"))
-    keys = len(whole_copy(data).keys)
-    with replacing(path) as file:
-        file.write(data)
-    return _part(path, context.ask("status").name, wall), keys
-
-
-def _save_volume(context: Context, name: str, path: Path, within_s: float | None) -> m.VolumePart:
-    from muster.programs.commands.data_files import export
-
-    (row,) = context.ask("programs.data", name=name).programs
-    saved = export(context, name, str(path), within_s=within_s)
-    return m.VolumePart(
-        bytes=saved.bytes,
-        sha256=saved.sha256,
-        node=saved.node,
-        wall=saved.wall,
-        directories=row.directories,
-        home=row.node or row.last,
-    )
-
-
-def _lacks(programs: dict[str, Program], sealed: list[str]) -> list[str]:
-    """What new hosts need besides the backup."""
-    tasks = [task for each in programs.values() for task in (each.task, *each.task.members)]
-    images = sorted({task.container.image for task in tasks if task.container is not None})
-    units = sorted({task.unit for task in tasks if task.unit})
-    key = "the cluster secret (/etc/muster/secret)"
-    if sealed:
-        key += f", which alone opens the secret files of {listed(sealed)}"
-    return [
-        key,
-        "the settings of each host (/etc/muster/muster.toml)",
-        *(["the users, packages and files of programs outside their volumes"] if tasks else []),
-        *([f"the container images {listed(images)}"] if images else []),
-        *([f"the systemd units {listed(units)}"] if units else []),
-    ]
-
-
-# --- checking -------------------------------------------------------------------------------------
-
-
-def check(backup: Path) -> m.Manifest:
-    """Read all files as a restore would. Errors: StorageCorrupt, OSError."""
-    from muster.programs.archives.unpack import unpack
-    from muster.shared.disk import whole_copy
-
-    manifest = m.read_manifest(backup)
-    read_store(backup, manifest)
-    if manifest.shared is not None:
-        whole_copy(b"".join(m.verified(backup / m.SHARED, manifest.shared)))
-    for name, part in manifest.volumes.items():
-        path = backup / m.volume_file(name)
-        try:
-            for _ in unpack(m.verified(path, part), part.directories):
-                pass
-        except StorageCorrupt:
-            raise
-        except LocalError as error:
-            raise StorageCorrupt(f"{path} is damaged: {error}") from error
-    return manifest
-
-
-def read_store(backup: Path, manifest: m.Manifest) -> Registry:
-    """The state of the store in a backup. Errors: StorageCorrupt, ReleaseTooOld, OSError."""
-    from muster.store.disaster_recovery import state_of
-    from muster.store.disk.backups import read_backup
-
-    for _ in m.verified(backup / m.STORE, manifest.store):
-        pass
-    return state_of(read_backup(backup / m.STORE))
-
-
-# --- output ---------------------------------------------------------------------------------------
-
-
-def _view(result: BackupResult) -> list[Block]:
-    manifest = result.manifest
-    holds = {m.STORE: manifest.contents.summary(), m.SHARED: counted(manifest.shared_keys, "key")}
-    for name, volume in manifest.volumes.items():
-        holds[m.volume_file(name)] = ", ".join(volume.directories)
-    rows = [
-        [file, render.size(part.bytes), render.local_time(part.wall), part.node, holds[file]]
-        for file, part in manifest.parts().items()
-    ]
-    size = render.size(sum(part.bytes for part in manifest.parts().values()))
-    word, style = ("complete", "good") if manifest.is_complete else ("INCOMPLETE", "bad")
-    return [
-        Styled(f"{result.directory}: {word}, {size}", style),
-        Table(["PART", "SIZE", "AS OF", "FROM", "HOLDS"], rows),
-        *(f"not in it: {what}" for what in manifest.lacks),
-        *(f"deleted: {path}" for path in result.deleted),
-    ]
+    return saving.run(args, context)
 
 
 BACKUP = Command(_run, EXAMPLES, _arguments)

@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from muster.backups import manifest as m
-from muster.backups.commands.backup import read_store
+from muster.backups.commands import manifest as m
+from muster.backups.commands.saving import read_store
 from muster.client.errors import RequestError
 from muster.control.cli import render
 from muster.control.cli.context import Exit
 from muster.programs.commands import program_views, waiting
-from muster.programs.commands.data_files import ANSWER_S, send_archive
-from muster.store.backup_contents import listed, programs_of
+from muster.programs.commands.data_transfer import ANSWER_S, send_archive
+from muster.store.commands.contents import listed, programs_of
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.programs.exchange import PULLING
 from muster_protocol.programs.volume_hosts import choose_host

@@ -14,9 +14,10 @@ import trio
 
 from muster.backups.link import Transfer, transfer
 from muster.control.requests import Caller, Methods
+from muster.programs.methods.leader import OVERVIEW_S
 from muster.programs.methods.program_data import place_of
 from muster.programs.methods.program_rows import hosting_of
-from muster.programs.methods.programs import OVERVIEW_S
+from muster.programs.methods.volumes import DataMethods
 from muster_protocol.control import backups as b
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.programs import ProgramParams
@@ -98,7 +99,7 @@ class VolumeMethods(Methods):
                     how = "give it --data-copies 1, or stop it for the backup"
                     raise Refused("conflict", f"{name} runs, and has no replica to read: {how}")
                 elif not params.stale:
-                    await self._programs.programs_sync(program, caller)
+                    await DataMethods(self._node, self._audit).programs_sync(program, caller)
                 overview = await self._overview(name)
                 if place_of(overview, name) == place:  # else it has started or ended meanwhile
                     return overview

@@ -1,38 +1,17 @@
-"""`muster restore`: brings a backup of `muster backup` to new hosts, in two steps.
-
-1. On a host without a running cluster, it takes the place of `muster init`: the host becomes the
-   first member of a new cluster, with the store and the shared data. Others then join it.
-2. In that cluster, the same command brings back volumes and programs (`backups.commands`).
-
-The store has the id of its backup (`RESTORED`). So each run knows which step is due, and neither
-step overwrites what it has restored before.
-"""
+"""`muster restore`: its arguments. `restoring` does the work."""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Sequence
-from pathlib import Path
-from shlex import quote
 from typing import TYPE_CHECKING, Final
 
-import msgspec
-
-from muster.backups import manifest as m
-from muster.client.errors import Conflict, SocketForbidden, Unreachable
-from muster.control.cli import render
-from muster.control.cli.context import Command, Exit
+from muster.control.cli.context import Command
 from muster.control.cli.parser import pair
-from muster.store.backup_contents import counted, listed
-from muster_protocol.errors import LocalError, UsageError
 
 if TYPE_CHECKING:
     import argparse
 
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
-    from muster.ground.config.schema import Config
-    from muster.node.commands.setting_up import NewNode
 
 EXAMPLES = """
 muster restore /var/backups/muster --secret-file secret   # on a new host, in place of muster init
@@ -46,15 +25,6 @@ shared data, and all programs are on hold. Let the other hosts join. The second 
 on a host that can run its program, and starts the programs. Repeat it after an interruption.
 docs/operating/backup.md describes all steps.
 """
-
-
-class FoundedResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The first step is done. `next`: the steps that are left."""
-
-    schema: str = "muster.restore/1"
-    backup: str
-    cluster: str
-    next: list[str]
 
 
 def _arguments(parser: Parser) -> None:
@@ -94,172 +64,9 @@ def _arguments(parser: Parser) -> None:
 
 
 def _run(args: argparse.Namespace, context: Context) -> int:
-    from muster.backups.commands.programs_back import bring_back
+    from muster.node.commands import restoring
 
-    backup = m.newest_in(Path(args.directory), prefers_complete=True)
-    if not context.names_socket or (args.config is not None and context.socket is None):
-        context.socket = _settings(args, context).control.socket
-    origin = _origin(context)
-    if origin is None:
-        if (newest := m.newest_in(Path(args.directory))) != backup:
-            context.terminal.note(f"{newest} is newer, but incomplete: name it to restore it")
-        return _found(args, context, backup)
-    # A nightly job may have added backups since the first run.
-    for each in reversed(m.backups_in(Path(args.directory))):
-        if m.read_manifest(each).store.sha256 == origin:
-            return bring_back(args, context, each)
-    raise Conflict(
-        f"this host runs a cluster that was not restored from {backup}; nothing changed",
-        "to replace that cluster, stop musterd on all its hosts, and repeat this command",
-    )
-
-
-def _origin(context: Context) -> str | None:
-    """The backup that this host's cluster comes from; "" if from none. None if the host has no
-    daemon, or one that belongs to no cluster yet."""
-    try:
-        if not context.ask("status").cluster:
-            return None
-    except SocketForbidden:
-        raise
-    except Unreachable:
-        return None
-    return str(context.ask("backup.origin").backup)
-
-
-def _settings(args: argparse.Namespace, context: Context) -> Config:
-    from muster.ground.config.load import ConfigHost, load_alone
-
-    host = ConfigHost(context.environ, os.geteuid(), os.uname().nodename)
-    is_missing = args.config is not None and not Path(args.config).exists()
-    return load_alone(os.devnull if is_missing else args.config, host=host).config
-
-
-# --- the first step -------------------------------------------------------------------------------
-
-
-def _found(args: argparse.Namespace, context: Context, backup: Path) -> int:
-    """Make this host the first member of the restored cluster."""
-    from muster.backups.commands.backup import check
-    from muster.ground.config.schema import NODE_PORT
-    from muster.ground.world import SystemEntropy
-    from muster.node.commands.setting_up import NewNode
-    from muster.store.disk.superblock import SUPERBLOCK_NAME
-    from muster_protocol.ground.crypto.keyring import SECRET_BYTES
-
-    if args.rename or args.skip:
-        raise UsageError(
-            "--rename and --skip belong to the second run, after the hosts have joined"
-        )
-    settings = _settings(args, context)
-    if context.client.path != settings.control.socket:  # this node may well be running
-        raise Unreachable(f"no cluster answers at {context.client.path}: name its node by --config")
-    manifest = check(backup)
-    is_new = not (settings.cluster.secret_file or settings.cluster.insecure)
-    is_new &= not (Path(settings.node.state_dir) / SUPERBLOCK_NAME).exists()
-    node = NewNode(args.config, context, is_new=is_new)
-    secrets = _secrets(args, context, settings, is_new=is_new)
-    if is_new and not secrets:
-        secrets = (SystemEntropy().token_bytes(SECRET_BYTES),)
-    _check_sealed(args, context, backup, manifest, secrets, settings.cluster.label)
-    if is_new:
-        node.check(secrets)
-        node.write(secrets, creates_cluster=False)
-    cluster = _restore_state(args, context, backup, manifest, node)
-    if not cluster:
-        return Exit.FAILED
-    status = node.start(is_restored=True)
-    steps = [] if status is not None else [f"start it: {node.start_command}"]
-    address = status.address.removesuffix(f":{NODE_PORT}") if status is not None else "THIS_HOST"
-    secret = settings.cluster.secret_file or node.secret
-    steps.append(f"on each other host: muster join {address}, with the secret in {secret}")
-    if manifest.contents.programs:
-        steps.append("on each host that runs programs: systemctl enable --now muster-worker")
-        steps.append(f"then, for volumes and programs: muster restore {quote(args.directory)}")
-    shared = counted(manifest.shared_keys, "shared key")
-    lines = [
-        render.Styled(
-            f"new cluster {cluster[:8]}: {manifest.contents.summary()}, {shared}", "good"
-        ),
-        f"from {backup}, as of {render.local_time(manifest.store.wall)}",
-        *(f"the backup lacks {file}: {why}" for file, why in manifest.missing.items()),
-        *(f"next: {step}" for step in steps),
-    ]
-    context.show(FoundedResult(backup=str(backup), cluster=cluster, next=steps), lambda _: lines)
-    return Exit.OK
-
-
-def _secrets(
-    args: argparse.Namespace, context: Context, settings: Config, *, is_new: bool
-) -> Sequence[bytes]:
-    """Those of this host, else those of `--secret-file`. Errors: UsageError if they differ."""
-    from muster.ground.config.secret_file import read_secret_file
-
-    own, given = (
-        read_secret_file(file, environ=context.environ, uid=os.geteuid()) if file else ()
-        for file in (settings.cluster.secret_file, args.secret_file)
-    )
-    if given and not is_new and own != given:
-        file = settings.cluster.secret_file or "the cluster.secret_file of its settings"
-        raise UsageError(f"this host is set up without this secret: to use it, copy it to {file}")
-    return own or given
-
-
-def _check_sealed(
-    args: argparse.Namespace,
-    context: Context,
-    backup: Path,
-    manifest: m.Manifest,
-    secrets: Sequence[bytes],
-    label: str,
-) -> None:
-    """Errors: Conflict if the new cluster could not open the secret files of programs."""
-    from muster.backups.commands.backup import read_store
-    from muster_protocol.ground.crypto.keyring import InsecureKeys, Keyring
-    from muster_protocol.programs.program_records import SECRETS
-    from muster_protocol.programs.secret_files import unseal
-    from muster_protocol.programs.stored import items
-
-    keys, closed = Keyring(secrets, label=label) if secrets else InsecureKeys(label=label), []
-    for item in items(read_store(backup, manifest).read, SECRETS):
-        try:
-            unseal(keys, item.key, item.value)
-        except LocalError:
-            closed.append(item.key.removeprefix(SECRETS))
-    if not closed:
-        return
-    needs = "the old cluster's secret"
-    if label != manifest.label:
-        needs += f', and label = "{manifest.label}" under [cluster] in the settings'
-    if not args.without_secrets:
-        raise Conflict(
-            f"the secret files {listed(closed)} need {needs}; nothing changed",
-            "name it by --secret-file, or go on --without-secrets and declare these programs again",
-        )
-    context.terminal.note(f"declare these secret files again: {listed(closed)}")
-
-
-def _restore_state(
-    args: argparse.Namespace, context: Context, backup: Path, manifest: m.Manifest, node: NewNode
-) -> str:
-    """Write the state directory. Returns the id of the new cluster; "" if the user declines."""
-    from muster.backups.founding import found_cluster, read_parts, restored_cluster
-    from muster.ground.identity import read_machine_id
-    from muster.store.commands.recovery import opened_state
-    from muster.store.commands.store import present_cluster
-
-    # Read all as this user: the owner of the state directory may see less.
-    machine, (store, shared) = read_machine_id(), read_parts(backup, manifest)
-    node.stop()
-    node.state.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with opened_state(node.state) as files:
-        former = present_cluster(files, node.state)
-        if cluster := restored_cluster(files, manifest.store.sha256):
-            return cluster
-        question = f"This node leaves its cluster {former[:8]}, and sets its state aside. Go on?"
-        if former and not args.yes and not context.is_confirmed(question):
-            return ""
-        return found_cluster(files, store, shared, machine=machine)
+    return restoring.run(args, context)
 
 
 RESTORE = Command(_run, EXAMPLES, _arguments)

@@ -52,7 +52,7 @@ def acl_text(entries: Acl) -> str:
 def acl_entries(text: str) -> Acl:
     """The reverse of `acl_text`. Errors: ValueError."""
     entries = []
-    for line in text.replace(",", "\n").splitlines():
+    for line in filter(None, text.replace(",", "\n").split("\n")):
         kind, name, rights, *_ = line.partition("#")[0].strip().split(":")
         if (kind, bool(name)) not in _TAGS:
             raise ValueError(f"{line!r} is no entry of an ACL")

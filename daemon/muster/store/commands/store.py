@@ -17,8 +17,8 @@ import msgspec
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Verbs
 from muster.control.cli.render import Block, Styled, size
-from muster.store.backup_contents import LACKS, Contents, contents_of
 from muster.store.commands import recovery
+from muster.store.commands.contents import Contents, contents_of
 from muster_protocol.errors import LocalError, UsageError
 
 if TYPE_CHECKING:
@@ -94,6 +94,7 @@ class RestoreResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 ENDED: Final = "the daemon stopped before the backup was complete; no file was written"
+LACKS: Final = "not in it: shared data and volumes (muster backup saves them, too), and the secret"
 STALE: Final = (
     "this backup is one node's own copy: it may lack newer writes, and may hold writes "
     "that were never confirmed"

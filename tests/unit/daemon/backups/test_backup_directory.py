@@ -7,8 +7,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from muster.backups import manifest as m
-from muster.store.backup_contents import Contents
+from muster.backups.commands import manifest as m
+from muster.store.commands.contents import Contents
 from muster_protocol.errors import LocalError, StorageCorrupt
 
 

@@ -27,7 +27,7 @@ from typing import Annotated, Final
 import msgspec
 
 from muster.ground.files import sync_directory
-from muster.store.backup_contents import Contents
+from muster.store.commands.contents import Contents
 from muster_protocol.errors import LocalError, StorageCorrupt
 from muster_protocol.programs.archives import PIECE_BYTES
 from muster_protocol.programs.program_records import ProgramName

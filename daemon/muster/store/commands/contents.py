@@ -1,20 +1,17 @@
-"""What a backup of the store has for its users, what it lacks, and what may run again after it."""
+"""What a backup of the store has for its users, and what may run again after it."""
 
 from __future__ import annotations
 
 import collections
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from muster_protocol.errors import RemoteError
-from muster_protocol.programs.program_records import ENTRIES, SECRETS, STATES, Program
-from muster_protocol.programs.stored import StoredReader, items
-from muster_protocol.store.registry import Registry
-from muster_protocol.user_agents.queue import is_unfinished
-from muster_protocol.user_agents.state import SAVED_STATES
 
-LACKS: Final = "not in it: shared data and volumes (muster backup saves them, too), and the secret"
+if TYPE_CHECKING:
+    from muster_protocol.programs.program_records import Program
+    from muster_protocol.store.registry import Registry
 
 NAMES_MAX: Final = 10
 """Names in one line for people."""
@@ -70,12 +67,18 @@ def listed(names: list[str]) -> str:
 
 def programs_of(state: Registry) -> dict[str, Program]:
     """All declarations, by name."""
+    from muster_protocol.programs.stored import StoredReader
+
     stored = StoredReader().read(state.read, "")
     return {name: entry.record for name, entry in stored.programs.items()}
 
 
 def contents_of(state: Registry) -> Contents:
     """Count what a state of the store has."""
+    from muster_protocol.programs.program_records import ENTRIES, SECRETS, STATES
+    from muster_protocol.programs.stored import StoredReader, items
+    from muster_protocol.user_agents.queue import is_unfinished
+
     stored, programs = StoredReader().read(state.read, ""), programs_of(state)
     queued, planned = collections.Counter[str](), collections.Counter[str]()
     for item in items(state.read, ENTRIES):
@@ -113,6 +116,8 @@ def _program_of(key: str) -> str:
 
 def _plans(saved: bytes) -> int:
     """The planned actions of one agent, without its `schedules`."""
+    from muster_protocol.user_agents.state import SAVED_STATES
+
     try:
         return sum(not timer.period_s for timer in SAVED_STATES.decode(saved).timers)
     except RemoteError:

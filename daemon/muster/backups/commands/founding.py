@@ -6,7 +6,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from muster.backups import manifest as m
+from muster.backups.commands import manifest as m
 from muster.ground.files import Files, write_atomically
 from muster.ground.identity import load_or_create
 from muster.ground.world import SystemEntropy
