@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from integration.conftest import make_cluster, pickle_hits
-from testkit.releases import RELEASES, Missing, knowing_no_version, rewrite, unpack
+from testkit.releases import RELEASES, Missing, knowing_no_version, unpack
 
 __all__ = ["make_cluster", "pickle_hits"]
 
@@ -35,9 +35,7 @@ def before_volumes(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The release before this one. With `-I`, its worker would send volumes with today's code."""
-    packages = release(RELEASES[-1], tmp_path_factory)
-    rewrite(packages / "muster/programs/worker/pictures.py", '"-Im"', '"-Pm"')
-    return packages
+    return release(RELEASES[-1], tmp_path_factory)
 
 
 @pytest.fixture(scope="session")

@@ -16,7 +16,7 @@ from muster.ground.config.schema import Config, WorkerSection
 from muster.runtime.queue import Queue
 from muster_protocol import limits
 from muster_protocol.membership.config import MembershipConfig
-from muster_protocol.programs.program_records import DataRules, Health
+from muster_protocol.programs.program_records import DIRECTORIES_MAX, DataRules, Health
 from muster_protocol.store import leases
 
 PAGE = (Path(__file__).parents[2] / "docs" / "limits.md").read_text(encoding="utf-8")
@@ -189,11 +189,16 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             protocol("programs.rebalancing:PLAN_S")],
     },
     "Volumes": {
-        "files": [daemon("programs.data.picture:FILES_MAX")],
+        "files": [daemon("programs.data.picture:FILES_MAX"),
+                  100 * daemon("programs.data.picture:FILES_WARNING")],
+        "directories": [DIRECTORIES_MAX],
         "freeze for a snapshot": [daemon("programs.data.freeze:PAUSE_MAX_S")],
         "changes read during a freeze": [daemon("programs.data.picture:LATE_BYTES_MAX")],
         "time between snapshots": [DataRules().every_s,
                                    100 * daemon("programs.worker.pictures:FROZEN_MAX")],
+        "time between scrubs": [CONFIG.worker.scrub_every_s],
+        "rate of a scrub": [CONFIG.worker.scrub_mb_per_s * 1e6],
+        "reading for the check of a move": [daemon("programs.data.scrub:REUSE_S")],
         "replicas on other hosts": [DataRules().copies, field(DataRules, "copies").le],
         "changes that a failover may lose": [DataRules().max_loss_s],
         "wait for the last host after a power cut of all hosts": [

@@ -45,6 +45,9 @@ def unpack(commit: str, directory: Path) -> Path:
         check=True,
     )
     rewrite(directory / "muster" / "__init__.py", r'(__version__ = "[^"]+)', rf"\1+{commit[:7]}")
+    sender = directory / "muster" / "programs" / "worker" / "pictures.py"
+    if sender.exists():  # otherwise, its worker would replicate volumes with the installed release
+        rewrite(sender, '"-Im"', '"-Pm"')
     return directory
 
 
