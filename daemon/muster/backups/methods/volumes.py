@@ -84,7 +84,7 @@ class VolumeMethods(Methods):
             else:
                 yield b.StreamItem(is_last=True)
                 return
-        raise Refused("conflict", "; ".join(failures))
+        raise Refused("failed", "; ".join(failures))
 
     async def _settled(self, params: b.ExportParams, caller: Caller) -> Overview:
         """The leader's view, once it knows who has all that the program has written until now."""
@@ -97,7 +97,7 @@ class VolumeMethods(Methods):
                     await self._programs.programs_explain(program, caller)
                 elif rules is not None and not rules.copies:
                     how = "give it --data-copies 1, or stop it for the backup"
-                    raise Refused("conflict", f"{name} runs, and has no replica to read: {how}")
+                    raise Refused("failed", f"{name} runs, and has no replica to read: {how}")
                 elif not params.stale:
                     await DataMethods(self._node, self._audit).programs_sync(program, caller)
                 overview = await self._overview(name)

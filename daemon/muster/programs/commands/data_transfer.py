@@ -65,7 +65,8 @@ def run_export(args: argparse.Namespace, context: Context) -> int:
     try:
         result = export(context, args.name, args.file, within_s=args.timeout, stale=args.stale)
     except Conflict as error:
-        error.hint = error.hint or "--stale takes the newest replica in reach, if there is one"
+        if not args.stale:
+            error.hint = "--stale takes the newest replica in reach, if there is one"
         raise
     size = render.size(result.bytes if is_piped else Path(args.file).stat().st_size)
     line = f"{args.file}: {size}, {args.name} as of {render.local_time(result.wall)}"
