@@ -34,7 +34,7 @@ def before_volumes(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The release before this one. With `-I`, its worker would send volumes with today's code."""
+    """The release before this one."""
     return release(RELEASES[-1], tmp_path_factory)
 
 
