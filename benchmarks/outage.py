@@ -1,8 +1,8 @@
 """The outage of a move with a volume, beside the last release.
 
-Run by `make bench NAME=outage`. Each release has a cluster of two nodes on this machine, and the two
-take turns. The program notes the time every 5 ms, outside of its volume, and changes one file of
-the volume every second. The outage is the gap between its last note on one host and its first on
+Run by `make bench NAME=outage`. Each release has a cluster of two nodes on this machine, and the
+two take turns. The program notes the time every 5 ms, outside of its volume, and changes one file
+of the volume every second. The outage is the gap between its last note on one host and its first on
 the other. Both hosts share the processors, the disk and the page cache.
 """
 
