@@ -154,8 +154,8 @@ def test_run_says_once_what_only_differs_in_its_numbers(
     """curl tells after how many milliseconds it has failed."""
     overview = cluster.overview
 
-    async def with_times(explain: str, *, sync: str, deadline: float) -> Overview:
-        found = await overview(explain, sync=sync, deadline=deadline)
+    async def with_times(explain: str, **options) -> Overview:
+        found = await overview(explain, **options)
         now = cluster.cluster.heap.now
         return replace(found, copies=tuple(replace(c, note=f"{now} ms") for c in found.copies))
 
@@ -480,7 +480,9 @@ def test_a_long_note_is_cut_in_the_table_alone(at: Muster) -> None:
     why = f"the host lacks the label disk={'x' * 60}"
     refused = at("run", "--name", "web", f"--label=disk={'x' * 60}", "--", "serve")
     assert why in refused.stderr
-    assert why not in at("ps").out
+    _, row, below = at("ps").out.splitlines()
+    assert why not in row
+    assert below.endswith(why)
     assert why in at("explain", "web").out
 
 

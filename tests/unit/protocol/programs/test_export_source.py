@@ -36,8 +36,7 @@ def test_a_running_program_is_exported_from_its_newest_replica() -> None:
     running = Place(session="s", node="a", origin=Origin())
     here = HostData("wiki", Mark(9, LIVE), copies=(SentCopy("c", Mark(9, 5)),))
     assert found(running, a=here, b=Mark(9, 4), c=Mark(9, 3)) == Sources(("c",), Mark(9, 5))
-    with pytest.raises(Refused, match="no host in reach"):
-        found(running, a=Mark(9, LIVE), b=NO_MARK)
+    assert found(running, a=Mark(9, LIVE), b=NO_MARK) == Sources(("a",))
 
 
 def test_a_stopped_program_is_exported_where_it_ran() -> None:

@@ -311,3 +311,26 @@ async def test_a_unit_of_root_may_have_files_of_all_users(
     assert await host.offer(DataStream(B, "wiki")) == ""
     await until(lambda: bool(host.asked("receive")))
     assert host.asked("receive")[0].get("users") == users
+
+
+async def test_what_a_host_knows_of_one_directory_does_not_count_for_another(host: Host) -> None:
+    await host.data.look(CheckProgram("wiki", 1, host.task))
+    assert host.told
+    assert await host.data.look(CheckProgram("wiki", 2, replace(host.task, data="/elsewhere")))
+    assert not host.told
+
+
+@pytest.mark.parametrize("is_lasting", [False, True])
+async def test_only_a_lasting_obstacle_is_a_problem_at_once(host: Host, is_lasting: bool) -> None:
+    host.answers(send={"why_not": "the reason", "is_lasting": is_lasting})
+
+    async def live() -> ExitStatus:
+        await until(lambda: bool(host.told["wiki"].copies))
+        assert host.told["wiki"].trouble == "the reason" * is_lasting
+        host.answers()
+        host.data.follow("wiki", DataOrder(to=(A,), asked=1))
+        await until(lambda: host.told["wiki"].asked == 1)
+        assert not host.told["wiki"].trouble
+        return ExitStatus(0)
+
+    await host.run(live, DataOrder(to=(A,)))
