@@ -1,7 +1,8 @@
-"""An export from a host that is not upgraded yet says what to do there."""
+"""Export and import while some hosts have an older daemon or worker."""
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
@@ -14,7 +15,7 @@ from testkit.releases import environment
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("compat")]
 
 
-def test_an_older_daemon_or_worker_is_named(
+def test_an_older_host_is_named_and_its_own_commands_keep_working(
     make_cluster: Callable[..., LocalCluster], previous: Path, tmp_path: Path
 ) -> None:
     new, half, old = make_cluster().nodes
@@ -32,3 +33,13 @@ def test_an_older_daemon_or_worker_is_named(
         said = muster(new, "data", "export", node.name, str(tmp_path / "x.tar"), code=1)
         assert said.startswith(f"muster: {node.name}: {why}")
     assert not (tmp_path / "x.tar").exists()
+
+    archive, where = str(tmp_path / "app.tar"), ("--on", "n2,n3", "--prefer", "n3")
+    muster(new, "run", "--name", "app", "--data", "/srv/app", *where, "--", "sleep", "600")
+    (old.directory / "data/srv/app/db").write_text("just written")
+    assert "from n2" in muster(half, "data", "export", "app", archive)
+    assert subprocess.check_output(["tar", "-xOf", archive, "./db"]) == b"just written"
+    (old.directory / "data/srv/app/db").write_text("a mistake")
+    muster(new, "stop", "app")
+    assert "app runs on n2" in muster(half, "data", "import", "app", archive)
+    assert (half.directory / "data/srv/app/db").read_text() == "just written"

@@ -97,13 +97,16 @@ def test_an_export_yields_to_a_move_and_a_missing_volume_fails_the_backup(
             list(items)
     alone = ("--data", "/srv/lone", "--data-copies", "0")
     muster(n1, "run", "--name", "lone", *alone, "--", "sleep", "600")
+    for node in (n1, *cluster.nodes[1:]):
+        if (node.directory / "data/srv/lone").exists():
+            foreign = (node.directory / "data/srv/lone/db").open("w")  # so no snapshot is possible
     fourth = LocalNode(cluster, 4, secret_file=cluster.secret_file)  # it has no vote and no worker
     cluster.nodes.append(fourth)
     fourth.start()
     until_members(fourth, 4)
-    assert "lacks volumes/lone.tar: lone runs, and has no replica" in muster(
-        fourth, "backup", backups, code=1
-    )
+    with foreign:
+        said = muster(fourth, "backup", backups, code=1)
+    assert re.search("lacks volumes/lone.tar: .* is no process of the program", said)
     (backup,) = Path(backups).glob("*-incomplete")
     assert list(json.loads((backup / "manifest.json").read_text())["volumes"]) == ["app"]
     subprocess.run(["sha256sum", "--check", "SHA256SUMS"], cwd=backup, check=True)
@@ -111,6 +114,34 @@ def test_an_export_yields_to_a_move_and_a_missing_volume_fails_the_backup(
         file.seek(1_000_000)
         file.write(b"damage")
     assert "volumes/app.tar is damaged" in muster(n1, "backup", "check", backups, code=1)
+
+
+def test_a_running_program_without_a_replica_is_exported_at_one_moment(
+    make_cluster: Callable[..., LocalCluster], tmp_path: Path
+) -> None:
+    (node,) = make_cluster(1).nodes
+    node.start_host()
+    until_members(node, 1)
+    count = "while i=$((i+1)); do echo $i >>$MUSTER_DATA/n; echo $i >>$MUSTER_DATA_2/n; done"
+    muster(node, "run", "--name", "app", *TWO, "--", "sh", "-c", count)
+    top, big = node.directory / "data/srv", os.urandom(30_000_000)
+    (top / "app/z").write_bytes(big)  # it is read between the two others
+    muster(node, "data", "export", "app", str(tmp_path / "app.tar"))
+    subprocess.run(["tar", "-xf", "app.tar"], cwd=tmp_path, check=True)
+    first, second = (len((tmp_path / f"srv/{e}/n").read_text().split()) for e in ("app", "conf"))
+    assert 0 < second <= first <= second + 1
+    assert (tmp_path / "srv/app/z").read_bytes() == big
+    wait_for(lambda: not list(top.glob(".*/stage")), IN_TIME_S, "the snapshot stays")
+    with node.client(IN_TIME_S) as client:
+        items = client.stream("volumes.export", name="app")
+        next(item for item in items if item.node)
+        muster(node, "stop", "app")
+        assert list(top.glob(".*/stage"))
+        node.kill_host()
+    node.start_host()
+    wait_for(lambda: (told := ask(node, "programs.list")) and told.hosts, IN_TIME_S, "no worker")
+    muster(node, "data", "export", "app", str(tmp_path / "app.tar"))
+    assert not list(top.glob(".*/stage"))
 
 
 @pytest.mark.skipif(shutil.which("restic") is None, reason="needs restic")

@@ -27,8 +27,6 @@ if TYPE_CHECKING:
 CONNECT_S: Final = 10.0
 
 NO_WORKER: Final = "its service muster-worker is not running"
-OLD_WORKER: Final = "its muster-worker is older: drain that host, and restart muster-worker there"
-OLD_DAEMON: Final = "its musterd is older: upgrade that host"
 
 
 class Transfer(msgspec.Struct, eq=False):
@@ -37,7 +35,7 @@ class Transfer(msgspec.Struct, eq=False):
     node: Node
     host: str
     stream: FrameStream | PeerConnection
-    why_ended: str = OLD_WORKER
+    why_ended: str = a.OLD_WORKER
     """An older worker closes a connection whose purpose it does not know."""
 
     async def send(self, message: a.Message | a.ArchiveWanted | a.StoreWanted) -> None:
@@ -75,7 +73,7 @@ async def transfer(
             stream = await (_worker(node) if to == node.running.me else _member(node, to))
     except GONE as error:
         is_older = isinstance(error, RemoteError) and error.cause == "purpose"
-        why_not = OLD_DAEMON if is_older else str(error)
+        why_not = a.OLD_DAEMON if is_older else str(error)
     if stream is None:
         raise Refused("failed", f"{host}: {why_not}")
     try:

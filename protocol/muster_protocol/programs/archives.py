@@ -35,6 +35,10 @@ BROKEN: Final = "the transfer broke off: the program may have started there, or 
 RUNS_THERE: Final = "the program runs there"
 """Two reasons after which an export may succeed from another host."""
 
+OLD_WORKER: Final = "its muster-worker is older: drain that host, and restart muster-worker there"
+OLD_DAEMON: Final = "its musterd is older: upgrade that host"
+"""Two reasons after which a command may use the files of its own host."""
+
 
 class ArchiveWanted(msgspec.Struct, frozen=True, array_like=True, tag="archive"):
     """The first message. `version`, `task`: of the program. `at_least`: an export fails if the

@@ -1,8 +1,8 @@
 """Which hosts have data that an export of a volume may save.
 
 A volume that a program writes is no snapshot, so the export of a running program comes from a
-replica. The caller has synced it. A stopped program is exported from a host that has all that it
-ever wrote.
+replica, which the caller has synced. Without one, the program's host takes a snapshot for the
+export. A stopped program is exported from a host that has all that it ever wrote.
 """
 
 from __future__ import annotations
@@ -50,6 +50,8 @@ def sources(
             marks[replica.node] = max(replica.mark, marks.get(replica.node, NO_MARK))
         marks = {n: mark for n, mark in marks.items() if n != place.node and mark != NO_MARK}
     marks = {node: mark for node, mark in marks.items() if not is_lost(mark, origin.lost)}
+    if not marks and place.session:
+        return Sources((NodeId(place.node),))
     if not marks:
         raise Refused("conflict", f"no host in reach has a snapshot of {name}: muster data {name}")
     best = max(marks.values())

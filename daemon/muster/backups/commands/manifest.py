@@ -159,6 +159,8 @@ def staged(directory: Path) -> Iterator[Path]:
     the block. Errors: LocalError while another backup goes there; OSError."""
     if (directory / MANIFEST).exists():
         raise LocalError(f"{directory} is a backup itself: name the directory above it")
+    if not directory.parent.is_dir():  # creating it could hide a disk that is not mounted
+        raise LocalError(f"there is no directory {directory.parent}: create it, or mount its disk")
     directory.mkdir(mode=0o700, exist_ok=True)
     stage, lock = directory / PARTIAL, os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     with contextlib.ExitStack() as stack:

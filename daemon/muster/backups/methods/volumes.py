@@ -63,8 +63,8 @@ class VolumeMethods(Methods):
     async def volumes_export(
         self, params: b.ExportParams, caller: Caller
     ) -> AsyncGenerator[b.StreamItem]:
-        name, overview = params.name, await self._settled(params, caller)
-        program, found = overview.programs[name], self._sources(overview, params)
+        overview, found = await self._settled(params, caller)
+        name, program = params.name, overview.programs[params.name]
         self._audit.command(caller, "data export", {"program": name})
         wanted = a.ArchiveWanted("export", name, program.version, program.task, found.mark)
         failures, has_begun = [], False
@@ -86,25 +86,42 @@ class VolumeMethods(Methods):
                 return
         raise Refused("failed", "; ".join(failures))
 
-    async def _settled(self, params: b.ExportParams, caller: Caller) -> Overview:
-        """The leader's view, once it knows who has all that the program has written until now."""
-        name, program = params.name, ProgramParams(name=params.name)
+    async def _settled(self, params: b.ExportParams, caller: Caller) -> tuple[Overview, Sources]:
+        """The leader's view, and who has all that the program has written until now."""
+        name = params.name
         with self._clock.move_on_after(params.within_s):
             while True:
                 overview = await self._overview(name)
-                place, rules = place_of(overview, name), overview.programs[name].data
+                place, is_alone = place_of(overview, name), False
                 if not place.session:  # the hosts look at their directories again
-                    await self._programs.programs_explain(program, caller)
-                elif rules is not None and not rules.copies:
-                    how = "give it --data-copies 1, or stop it for the backup"
-                    raise Refused("failed", f"{name} runs, and has no replica to read: {how}")
+                    await self._programs.programs_explain(ProgramParams(name=name), caller)
                 elif not params.stale:
-                    await DataMethods(self._node, self._audit).programs_sync(program, caller)
+                    is_alone = not await self._sync(overview, name, caller)
                 overview = await self._overview(name)
                 if place_of(overview, name) == place:  # else it has started or ended meanwhile
-                    return overview
+                    own = Sources((NodeId(place.node),))
+                    return overview, own if is_alone else self._sources(overview, params)
         why = f"no replica has got a new snapshot of {name} within {params.within_s:g} s"
         raise Refused("timed-out", f"{why}: muster data {name}")
+
+    async def _sync(self, overview: Overview, name: str, caller: Caller) -> bool:
+        """Send a new snapshot of a running program to a replica. False if it has none. Errors:
+        Refused if its replicas get no snapshots."""
+        program = overview.programs[name]
+        has_one_host = len(program.on or overview.hosts) == 1
+        if has_one_host or not (program.data or DataRules()).copies:
+            return False
+        try:
+            methods = DataMethods(self._node, self._audit)
+            await methods.programs_sync(ProgramParams(name=name), caller)
+        except Refused:
+            overview = await self._overview(name)
+            hosts = overview.data.get(name, DataView()).hosts
+            here = hosts.get(NodeId(place_of(overview, name).node))
+            if here is None or here.copies:
+                raise
+            return False  # no other host is fit for one
+        return True
 
     def _sources(self, overview: Overview, params: b.ExportParams) -> Sources:
         name, names = params.name, self._node.names()

@@ -2,7 +2,8 @@
 
 The worker starts this process with a connection to the daemon, on which it speaks the messages of
 `muster_protocol.programs.archives`. Its standard input has the request, the first directory of the
-volume and a `Begin`, as JSON. The worker kills it if the program needs the volume.
+volume, a `Begin`, and the program's processes as in `TakePicture`, as JSON. The worker kills it if
+the program needs the volume.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from pathlib import Path
 
 import msgspec
 
+from muster.programs.archives.live import live_snapshot
 from muster.programs.archives.pack import pack
 from muster.programs.archives.volumes import replace_volume, snapshot
 from muster.programs.data.files import Volume
@@ -73,31 +75,36 @@ class Daemon:
 def main(descriptor: str) -> None:
     os.nice(10)  # if the host is busy, programs come first
     Path("/proc/self/oom_score_adj").write_text("0")  # if memory runs out, the worker stays
-    kind = tuple[a.ArchiveWanted, str, Begin]
-    wanted, directory, begin = msgspec.json.decode(sys.stdin.buffer.read(), type=kind)
+    kind = tuple[a.ArchiveWanted, str, Begin, str | int]
+    wanted, directory, begin, source = msgspec.json.decode(sys.stdin.buffer.read(), type=kind)
     daemon = Daemon(int(descriptor))
     threading.Thread(target=daemon.beat, daemon=True).start()
     try:
         keep = Keep.of(Path(directory), begin)
-        if wanted.kind == "export":
-            _export(daemon, keep, wanted, begin)
-        else:
+        if wanted.kind == "import":
             daemon.send(a.Began())
             replace_volume(keep, daemon.pieces(), wanted.task.volume, begin)
+        elif source:
+            processes = Path(source) if isinstance(source, str) else source
+            with live_snapshot(keep, processes, is_numeric=begin.is_numeric) as (volume, wall):
+                _export(daemon, volume, wanted, wall)
+        else:
+            with snapshot(keep, wanted.at_least) as wall:
+                volume = Volume(*keep.directories, is_numeric=begin.is_numeric)
+                _export(daemon, volume, wanted, wall)
         daemon.send(a.Finished())
     except (MusterError, OSError) as error:
         daemon.fail(reason(error))
 
 
-def _export(daemon: Daemon, keep: Keep, wanted: a.ArchiveWanted, begin: Begin) -> None:
-    volume, waiting = Volume(*keep.directories, is_numeric=begin.is_numeric), bytearray()
-    with snapshot(keep, wanted.at_least) as wall:
-        daemon.send(a.Began(wall or time.time()))
-        for part in pack(volume, wanted.task.volume):
-            waiting += part
-            while len(waiting) >= a.PIECE_BYTES:
-                daemon.send(a.Piece(bytes(waiting[: a.PIECE_BYTES])))
-                del waiting[: a.PIECE_BYTES]
+def _export(daemon: Daemon, volume: Volume, wanted: a.ArchiveWanted, wall: float) -> None:
+    daemon.send(a.Began(wall))
+    waiting = bytearray()
+    for part in pack(volume, wanted.task.volume):
+        waiting += part
+        while len(waiting) >= a.PIECE_BYTES:
+            daemon.send(a.Piece(bytes(waiting[: a.PIECE_BYTES])))
+            del waiting[: a.PIECE_BYTES]
     daemon.send(a.Piece(bytes(waiting)))
 
 

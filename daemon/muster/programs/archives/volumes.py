@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
+import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from muster.ground.files import sync_directory
@@ -17,14 +17,11 @@ from muster.programs.data.messages import Begin
 from muster_protocol.errors import LocalError, StorageCorrupt
 from muster_protocol.programs.program_records import Mark
 
-STAGE = "import"
-"""The directory beside each one of a volume, into which an archive is unpacked."""
-
 
 @contextlib.contextmanager
 def snapshot(keep: Keep, at_least: Mark) -> Iterator[float]:
     """In this block, the files are one whole snapshot, and no later one reaches them. Yields its
-    moment; 0 if the program ran here last.
+    moment, which is now if the program ran here last.
 
     Errors: LocalError if this host has no such snapshot, OSError.
     """
@@ -38,7 +35,7 @@ def snapshot(keep: Keep, at_least: Mark) -> Iterator[float]:
             raise LocalError(f"somebody has changed its replica in {keep.directory}")
         if not told.exists or min(kept.mark, told.mark) < at_least:
             raise LocalError(f"its replica in {keep.directory} is not the newest one")
-        yield kept.wall
+        yield kept.wall or time.time()
 
 
 def replace_volume(
@@ -46,27 +43,18 @@ def replace_volume(
 ) -> None:
     """Unpack an archive beside the volume. If it is whole, set the volume aside, and put the new
     files in its place. Errors: MusterError, OSError."""
-    with keep.locked():
-        stages = [path / STAGE for path in keep.paths]
-        try:
-            for stage in stages:
-                if stage.exists():  # of an import that was killed
-                    shutil.rmtree(stage)
-                stage.mkdir(mode=0o700)
-            records = unpack(parts, declared, is_numeric=begin.is_numeric)
-            copy.write(stages[0], _accepted(records, begin.users), stages[1:])
-            with contextlib.suppress(StorageCorrupt):  # a damaged replica is a reason to import
-                copy.settle(keep)
-            keep.set_aside()
-            (keep.path / "journal").unlink(missing_ok=True)
-            keep.write(Kept(is_whole=False))  # until all directories are there
-            for stage, directory in zip(stages, keep.directories, strict=True):
-                stage.rename(directory)
-                sync_directory(directory.parent)
-            keep.write(Kept())
-        finally:
-            for stage in stages:
-                shutil.rmtree(stage, ignore_errors=True)  # the first error says more
+    with keep.staged() as stages:
+        records = unpack(parts, declared, is_numeric=begin.is_numeric)
+        copy.write(stages[0], _accepted(records, begin.users), stages[1:])
+        with contextlib.suppress(StorageCorrupt):  # a damaged replica is a reason to import
+            copy.settle(keep)
+        keep.set_aside()
+        (keep.path / "journal").unlink(missing_ok=True)
+        keep.write(Kept(is_whole=False))  # until all directories are there
+        for stage, directory in zip(stages, keep.directories, strict=True):
+            stage.rename(directory)
+            sync_directory(directory.parent)
+        keep.write(Kept())
 
 
 def _accepted(records: Iterable[Record], users: Collection[str]) -> Iterator[Record]:

@@ -1,7 +1,8 @@
 """`muster data export` and `import`: the volume of a program as a tar archive, on any host.
 
 The archive of a running program comes from a replica, so the program does not stand still for it.
-The host with the files writes and reads the archive (`programs.archives`).
+Without one, it comes from a snapshot on the program's host. The host with the files writes and
+reads the archive (`programs.archives`).
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import itertools
-from collections.abc import Iterable
+from collections.abc import Generator, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -18,12 +19,15 @@ import msgspec
 from muster.client.errors import Conflict, RequestError
 from muster.control.cli import render
 from muster.control.cli.context import Exit
+from muster.programs.archives.volumes import replace_volume
 from muster.programs.commands.archive_files import is_stream, parts_of, writing
+from muster.programs.commands.local_volume import local_export, local_volume
 from muster.programs.commands.run import settle
-from muster_protocol.control.backups import SYNC_S
+from muster.programs.data.messages import Begin
+from muster_protocol.control.backups import SYNC_S, StreamItem, VolumeHostRow
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import LocalError, UsageError
-from muster_protocol.programs.archives import BROKEN, RUNS_THERE, SILENCE_S
+from muster_protocol.programs.archives import BROKEN, OLD_DAEMON, OLD_WORKER, RUNS_THERE, SILENCE_S
 from muster_protocol.programs.volume_hosts import choose_host
 
 if TYPE_CHECKING:
@@ -94,17 +98,27 @@ def export(
     return _export_once(context, name, file, within_s or SYNC_S, stale=stale)
 
 
+def _items(context: Context, name: str, within_s: float, *, stale: bool) -> Generator[StreamItem]:
+    """The archive from any host; from this one's files if the hosts with the data are older."""
+    try:
+        yield from context.client.stream(
+            "volumes.export",
+            item_timeout_s=within_s + ANSWER_S,
+            name=name,
+            within_s=within_s,
+            stale=stale,
+        )
+    except RequestError as error:
+        is_older = OLD_WORKER in str(error) or OLD_DAEMON in str(error)  # so no byte has come
+        if not is_older or (items := local_export(context, name, within_s, stale=stale)) is None:
+            raise
+        yield from items
+
+
 def _export_once(
     context: Context, name: str, file: str, within_s: float, *, stale: bool
 ) -> ExportResult:
-
-    items = context.client.stream(
-        "volumes.export",
-        item_timeout_s=within_s + ANSWER_S,
-        name=name,
-        within_s=within_s,
-        stale=stale,
-    )
+    items = _items(context, name, within_s, stale=stale)
     digest, size, node, wall = hashlib.sha256(), 0, "", 0.0
     with writing(file) as output, contextlib.closing(items), contextlib.ExitStack() as stack:
         stack.callback(context.terminal.progress, "")
@@ -133,15 +147,22 @@ def run_import(args: argparse.Namespace, context: Context) -> int:
     program = listed.programs[0].program
     if result.programs[0].node:
         raise UsageError(f"{name} runs: muster stop {name}")
-    parts = parts_of(args.file)
-    first = next(parts, b"")  # a file that is missing is reported before all else
-    hosts = context.client.call("volumes.hosts", timeout_s=ANSWER_S, name=name).hosts
-    if args.to is not None:
-        node = context.ask("info", node=args.to).member.name
-        hosts = [host for host in hosts if host.node == node]
+    rest = parts_of(args.file)
+    parts = itertools.chain([next(rest, b"")], rest)  # a missing file is reported before all else
+    answers = context.client.call("volumes.hosts", timeout_s=ANSWER_S, name=name).hosts
+    hosts = {host.node: host for host in answers}
+    keep = local_volume(result) if hosts[result.here].why_not == OLD_WORKER else None
+    if keep is not None:
+        hosts[result.here] = VolumeHostRow(node=result.here, labels=dict(program.labels))
+    to = context.ask("info", node=args.to).member.name if args.to is not None else ""
+    asked = [host for host in hosts.values() if to in ("", host.node)]
     drained = [host.name for host in listed.hosts if host.is_drained]
-    node = choose_host(name, program, hosts, first=(result.here,), last=drained).node
-    send_archive(context, name, node, itertools.chain([first], parts))
+    node = choose_host(name, program, asked, first=(result.here,), last=drained).node
+    if keep is not None and node == result.here:
+        begin = Begin(is_numeric=program.task.container is not None)
+        replace_volume(keep, parts, program.task.volume, begin)
+    else:
+        send_archive(context, name, node, parts)
     context.terminal.note(f"{args.file} is unpacked on {node}; former files there are set aside")
     context.ask("programs.explain", name=name)  # so that the hosts look at their data again
     context.ask("programs.use", name=name, node=node)

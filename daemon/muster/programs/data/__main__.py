@@ -33,7 +33,9 @@ def main(work: str, path: str, descriptor: str = "-1") -> None:
             case "prepare":
                 tell(prepare(directory, begin))
             case "look":
-                tell(Keep.of(directory, begin).look())
+                keep = Keep.of(directory, begin)
+                keep.tidy()
+                tell(keep.look())
     except (MusterError, OSError) as error:
         tell(Told(why_not=reason(error)))
 

@@ -8,14 +8,15 @@ For `/srv/wiki`, that is `/srv/.wiki.muster/`:
     seal       what it contained when its program ended (`seal`)
     freeze     held by each process that freezes the program
     clock      its time stamp is the present time of this file system
+    stage      the files of an import, or the snapshot of an export, while that holds the lock
     aside-…    a whole former directory; its time stamp is that of its contents, or 0 if no program
                of muster has written them
 
-Each further directory of a volume has such a folder, too, with only `clock` and `aside-…`.
+Each further directory of a volume has such a folder, too, with `clock`, `stage` and `aside-…`.
 
 The folder is locked while pictures come, and while a start is prepared. It stands on the same file
 system, so a rename is enough to set a directory aside. Nothing here is ever deleted without a
-person's command, except journals.
+person's command, except journals and stages.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import shutil
 import stat
 import time
 from collections.abc import Iterable, Iterator
@@ -62,6 +64,7 @@ class Kept(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 KEPT: Final = msgspec.json.Decoder(Kept)
+STAGE: Final = "stage"
 _FOLDER: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
 
@@ -113,10 +116,35 @@ class Keep:
             yield
 
     @contextlib.contextmanager
-    def locked(self) -> Iterator[None]:
-        """One process at a time takes pictures, or prepares a start. Errors: as `opened`."""
-        with self.opened(), _locked(f"{self.path}/."):
+    def locked(self, *, waits: bool = True) -> Iterator[None]:
+        """One process at a time takes pictures, or prepares a start. Errors: as `opened`;
+        BlockingIOError unless it `waits`."""
+        with self.opened(), _locked(f"{self.path}/.", waits=waits):
+            self._remove_stages()  # of a process that was killed
             yield
+
+    @contextlib.contextmanager
+    def staged(self) -> Iterator[list[Path]]:
+        """As `locked`, with an empty directory beside each one of the volume for this block."""
+        with self.locked():
+            stages = [path / STAGE for path in self.paths]
+            try:
+                for stage in stages:
+                    stage.mkdir(mode=0o700)
+                yield stages
+            finally:
+                self._remove_stages()
+
+    def tidy(self) -> None:
+        """Remove the stages that no process uses. Errors: as `opened`."""
+        if any((path / STAGE).exists() for path in self.paths):
+            with contextlib.suppress(BlockingIOError), self.locked(waits=False):
+                pass
+
+    def _remove_stages(self) -> None:
+        for path in self.paths:
+            # No program has to wait for this. The next `staged` fails on what is left.
+            shutil.rmtree(path / STAGE, ignore_errors=True)
 
     def still(self) -> contextlib.AbstractContextManager[int]:
         """No journal goes to the files meanwhile. Without one, they are a whole picture."""
@@ -238,11 +266,11 @@ def _newest(statuses: Iterable[os.stat_result]) -> float:
 
 
 @contextlib.contextmanager
-def _locked(directory: Path | str) -> Iterator[int]:
+def _locked(directory: Path | str, *, waits: bool = True) -> Iterator[int]:
     """Wait until no other process has locked it. The lock ends with the process."""
     descriptor = os.open(directory, _FOLDER)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        fcntl.flock(descriptor, fcntl.LOCK_EX if waits else fcntl.LOCK_EX | fcntl.LOCK_NB)
         yield descriptor
     finally:
         os.close(descriptor)

@@ -15,12 +15,14 @@ import msgspec
 import trio
 
 from muster.programs.worker.fits import Fits
+from muster.programs.worker.pictures import STARTS_S, started
 from muster.runtime.lines import Frames
 from muster_protocol.errors import LocalError
 from muster_protocol.ground.wire.framing import encode
 from muster_protocol.programs.archives import (
     ARCHIVES_WANTED,
     RUNS_THERE,
+    SILENCE_S,
     ArchiveWanted,
     Capacity,
     Failed,
@@ -51,17 +53,26 @@ async def serve_archive(worker: Worker, frames: Frames) -> None:
 async def _transfer(worker: Worker, wanted: ArchiveWanted, first: Path, descriptor: int) -> None:
     """Run the child until it ends, or the program needs its volume. The daemon then sees a stream
     without an end. Errors: LocalError, OSError."""
-    order = msgspec.json.encode((wanted, str(first), await worker.data.begin(wanted.task)))
-    if worker.data.is_running(wanted.name):
+    data, name = worker.data, wanted.name
+    begin = await data.begin(wanted.task)
+    with worker.clock.move_on_after(SILENCE_S / 2):
+        while wanted.kind == "export" and data.is_running(name) and not data.source(name):
+            await worker.clock.sleep(STARTS_S)  # it starts, or stops
+    source = data.source(name) or ""
+    if data.is_running(name) and not (source and wanted.kind == "export"):
         raise LocalError(RUNS_THERE)
-    with worker.data.reading(wanted.name):
-        await trio.run_process(
+    order = (wanted, str(first), begin, source if isinstance(source, int) else str(source))
+    with data.reading(name):
+        child = await trio.run_process(
             (*COMMAND, str(descriptor)),
-            stdin=order,
+            stdin=msgspec.json.encode(order),
             pass_fds=(descriptor,),
             check=False,
             deliver_cancel=_kill,
         )
+        if child.returncode:
+            async with started("look", str(first), begin) as process:  # this removes its stage
+                await process.told()
 
 
 async def _kill(process: trio.Process) -> None:

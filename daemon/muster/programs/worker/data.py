@@ -25,6 +25,7 @@ from muster.programs.data.messages import Begin, Told
 from muster.programs.worker import systemctl
 from muster.programs.worker.copies import NOT_STARTED, ExitStatus, OrderedCopy, not_allowed
 from muster.programs.worker.pictures import Connected, Pictures, started
+from muster.programs.worker.usage import Source
 from muster.runtime.lines import Frames
 from muster_protocol.errors import LocalError
 from muster_protocol.ground.wire.framing import encode
@@ -137,6 +138,10 @@ class ProgramData(msgspec.Struct, eq=False):
     def is_running(self, name: str) -> bool:
         """Whether the program runs here, or sends its final snapshot."""
         return name in self._running
+
+    def source(self, name: str) -> Source | None:
+        """The processes of a program, unless it starts, stops or does not run here."""
+        return self._running[name].source() if name in self._running else None
 
     @contextlib.contextmanager
     def reading(self, name: str) -> Iterator[trio.CancelScope]:

@@ -111,7 +111,7 @@ class Pictures:
         tell: Callable[[HostData], object],
     ) -> None:
         """`source` gives the program's processes. `tell` gets what this host has, and sends."""
-        self._source = source
+        self.source = source
         self._clock = clock
         self._connect = connect
         self._tell = tell
@@ -207,7 +207,7 @@ class Pictures:
     async def _take_one(self, node: NodeId, process: DataProcess) -> None:
         """Send a picture of the running program, and wait until the next one is due."""
         order, began, rest_s = self._order, self._clock.now(), STARTS_S
-        if source := self._source():
+        if source := self.source():
             self._number = number = self._number + 1
             group = source if isinstance(source, int) else str(source)
             verify = order.verify > self._copies[node].verify
@@ -250,7 +250,7 @@ class Pictures:
         if told.why_not:
             self._copies[node] = replace(former, why_not=told.why_not)
             # A program that is asked to stop is thawed, and that ends its snapshot.
-            if told.is_lasting and (self._has_ended or self._source()):
+            if told.is_lasting and (self._has_ended or self.source()):
                 self._obstacles[node] = told.why_not
         else:
             # A new connection may meet the same obstacle, until more data have arrived.

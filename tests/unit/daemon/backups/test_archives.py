@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from muster.programs.archives import live
 from muster.programs.archives.pack import pack
 from muster.programs.archives.unpack import unpack
 from muster.programs.archives.volumes import replace_volume, snapshot
@@ -21,7 +22,7 @@ from muster.programs.data.files import ACLS, Volume, acl_value
 from muster.programs.data.keep import Keep, Kept
 from muster.programs.data.messages import Begin
 from muster_protocol.errors import LocalError, MusterError
-from muster_protocol.programs.program_records import Mark
+from muster_protocol.programs.program_records import LIVE, Mark
 
 ONE = ["/srv/wiki"]
 ACL = acl_value(((1, 6, ""), (2, 4, "nobody"), (4, 0, ""), (16, 4, ""), (32, 0, "")))
@@ -209,6 +210,28 @@ def test_an_export_gets_no_end_if_a_file_changes_meanwhile(wiki: Path) -> None:
     (wiki / "pages/home").write_text("changed")
     with pytest.raises(LocalError, match="changed its files"):
         list(parts)
+
+
+def test_no_snapshot_fills_the_disk_of_a_running_program(
+    keep: Keep, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keep.write(Kept(mark=Mark(8, LIVE)))
+    monkeypatch.setattr(live, "RESERVE_BYTES", 2**60)
+    with (
+        pytest.raises(LocalError, match="a snapshot needs"),
+        live.live_snapshot(keep, os.getpid(), is_numeric=False),
+    ):
+        pass
+    assert [each.name for each in keep.name.iterdir()] == ["mark"]
+
+
+def test_only_a_stage_that_nobody_uses_is_removed(keep: Keep) -> None:
+    with keep.staged():
+        Keep(keep.directory).tidy()
+        assert (keep.name / "stage").exists()
+    (keep.name / "stage/left").mkdir(parents=True)
+    keep.tidy()
+    assert_untouched(keep)
 
 
 def test_an_export_has_the_newest_whole_snapshot(keep: Keep) -> None:

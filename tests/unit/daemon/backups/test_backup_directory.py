@@ -57,6 +57,11 @@ def test_a_second_backup_is_refused_and_a_killed_one_is_removed(tmp_path: Path) 
     assert list(tmp_path.iterdir()) == []
 
 
+def test_a_missing_parent_is_named(tmp_path: Path) -> None:
+    with pytest.raises(LocalError, match="/mnt: create it, or mount"):
+        night(tmp_path / "mnt/muster", 1)
+
+
 def test_keep_deletes_no_complete_backup_for_an_incomplete_one(tmp_path: Path) -> None:
     foreign, good = night(tmp_path, 1, cluster="b"), night(tmp_path, 2)
     first, second = (night(tmp_path, day, is_complete=False) for day in (3, 4))
