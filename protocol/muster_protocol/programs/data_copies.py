@@ -53,6 +53,7 @@ NO_COPY: Final = "it has no copy of its data yet"
 
 OLDER: Final = "its muster-worker is older: restart it"
 UNVERIFIED: Final = "its data were not verified, because one of the hosts has an older release"
+EDITED: Final = "its volume was edited while it was stopped"
 
 REPAIR_S: Final = 30.0
 """A new leader announces repairs of this time again, rather than miss one."""
@@ -73,6 +74,8 @@ class Receivers(msgspec.Struct):
     chosen: float = -math.inf
     since: Mapping[NodeId, tuple[float, float]] = {}
     """How long to bear with each of them, and since when."""
+    is_urgent: bool = False
+    """Somebody waits for a snapshot, as a backup does, and cannot wait for a host to boot."""
 
     def choose(
         self, others: Mapping[NodeId, str], wanted: int, *, boot_s: float, now: float
@@ -85,6 +88,8 @@ class Receivers(msgspec.Struct):
             was, since = before.get(node, (patience_s, now))
             self.since[node] = patience_s, since if was == patience_s else now
         poor = [node for node, (for_s, since) in self.since.items() if now - since > for_s]
+        if self.is_urgent and not any(node in others for node in self.to):
+            poor = list(self.to)
         kept = [node for node in self.to if node not in poor]
         new = [node for node, why_not in others.items() if not why_not and node not in self.to]
         self.to = (*kept, *new, *poor)[:wanted]
@@ -234,6 +239,7 @@ class DataCopies:
         found = self._receivers.get(copy)
         if found is None or found.epoch != entry.revision:
             found = self._receivers[copy] = Receivers(entry.revision, tuple(sent))
+        found.is_urgent &= report.asked < self._asked.get(name, 0)
         if now - found.chosen >= CHOOSE_S:
             choices = [
                 replace(each, why_not=each.why_not or sent.get(each.node, ""))
@@ -311,8 +317,10 @@ class DataCopies:
     def arrival(self, name: str, program: Program, place: Place, node: NodeId) -> dict[str, str]:
         """The data of the signal about a free program that starts on this host."""
         data = self._found(name, program, place).get(node)
-        if not data or data.mark.number != LIVE or not place.ended or place.ended.node == node:
+        if not data or data.mark.number != LIVE or not place.ended:
             return {}
+        if data.edits or place.ended.node == node:
+            return {"note": EDITED} if data.edits else {}
         senders = [
             each for each in self._sessions.workers.values() if each.node == place.ended.node
         ]
@@ -386,6 +394,8 @@ class DataCopies:
             # Above all that its host has answered, also to a former leader.
             asked = self._report(entry.record, sync).asked
             self._asked[sync] = max(self._asked.get(sync, 0), asked) + 1
+            if receivers := self._receivers.get((sync, "0")):
+                receivers.is_urgent = True
             if verify:
                 self._verify = {key: at for key, at in self._verify.items() if key[0] != sync}
                 self._verify[sync, entry.revision] = self._asked[sync]

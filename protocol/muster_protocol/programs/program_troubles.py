@@ -63,7 +63,10 @@ def troubles_of_programs(
 
     if overview.is_held and overview.programs:
         text = "all programs are on hold"
-        return [Trouble("programs", "", Severity.ERROR, text, "muster resume", wall)]
+        then = "muster resume"
+        if any(program.data for program in overview.programs.values()):
+            then += "; or on new hosts, which need the volumes: muster restore DIR"
+        return [Trouble("programs", "", Severity.ERROR, text, then, wall)]
     found: dict[str, list[Trouble]] = {}
     running = {copy.name for copy in overview.copies if copy.epoch}
     for copy in overview.copies:
@@ -237,7 +240,8 @@ def _of_lost_changes(
     name, origin, kept = copy.name, copy.place.origin or Origin(), list[tuple[float, NodeId, str]]()
     for node, data in view.hosts.items():
         kept += [(each.wall, node, each.path) for each in data.aside if each.wall]
-        if is_lost(data.mark, origin.lost):
+        has_edits = data.edits and data.is_original and copy.epoch and node != copy.place.node
+        if is_lost(data.mark, origin.lost) or has_edits:
             kept.append((data.wall, node, program.task.data))
     if kept:
         until, node, path = max(kept)
@@ -247,6 +251,8 @@ def _of_lost_changes(
         text += f"until {_local(until)}: {path}"
         text += f" (the newest of {len(kept)}: muster data {name})" if len(kept) > 1 else ""
         then = "fetch what you need from that directory, and delete it"
+        if path == program.task.data:
+            then = "fetch what you need from it; muster keeps it aside before it uses that host"
         yield Trouble(f"data:{name}", "", Severity.WARNING, text, then, until)
 
 

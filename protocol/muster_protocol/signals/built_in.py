@@ -77,6 +77,7 @@ _QUORUM: Final = Family(
 )
 
 _ENDED: Final = {"code": "its exit code; null if its host was lost", "why": "why it ended"}
+_NOTE: Final = {"note": "only if its volume was edited, was not verified, or lacks metadata"}
 _LOST: Final = {
     "lost": "only if its volume lacks the newest changes: which ones",
     "lost_since": "with `lost`: from when, in seconds since 1970",
@@ -95,7 +96,7 @@ _PROGRAMS: Final = Family(
             "cluster.agent.started",
             Scope.CLUSTER,
             "the leader has assigned a new instance, a restart or a scheduled run to a host",
-            {"is_planned": "it is a scheduled run", "previous": "always empty", **_LOST},
+            {"is_planned": "it is a scheduled run", "previous": "always empty", **_NOTE, **_LOST},
         ),
         BuiltIn(
             "cluster.agent.displaced",
@@ -110,7 +111,7 @@ _PROGRAMS: Final = Family(
             {
                 "previous": "its previous host",
                 "is_planned": "always false",
-                "note": "only if its volume was not verified, or its metadata differ: why",
+                **_NOTE,
                 **_LOST,
             },
         ),

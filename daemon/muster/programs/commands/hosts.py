@@ -58,6 +58,9 @@ def _move(args: argparse.Namespace, context: Context) -> int:
         raise
     for warning in before.warnings if before is not None else ():
         context.terminal.note(f"{args.name}: {warning}")
+        is_asked = warning.startswith("the link ") and context.may_prompt
+        if is_asked and not context.is_confirmed(f"Move {args.name} without these files?"):
+            return Exit.FAILED
     if before is not None and not before.node:
         program_data.until_volume_moved(context, args.name, host)
         context.show(DoneResult(message=f"the volume of {args.name} is on {host}"), render.done)
@@ -66,7 +69,9 @@ def _move(args: argparse.Namespace, context: Context) -> int:
         until_moved(context, args.name, host)
     except NotDone as error:
         row = volume()
-        if row is None or not row.failure.count(f"{host}: "):
+        if row is None or f"{host}: " not in row.failure:
+            if row is not None and row.node:
+                error.hint = f"it still moves if that ends within a minute: muster data {args.name}"
             raise
         why = f"{args.name} stays on {row.home}: its final snapshot failed on {row.failure}"
         raise NotDone(why, f"muster data {args.name} shows its replicas") from error

@@ -6,6 +6,8 @@ import contextlib
 import os
 import sys
 import threading
+import time
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -13,7 +15,7 @@ import msgspec
 from muster.programs.data.keep import Keep
 from muster.programs.data.messages import MESSAGE_BYTES_MAX, Begin, Told, reason
 from muster.programs.data.receive import prepare, receive
-from muster.programs.data.send import send
+from muster.programs.data.send import TELL_S, send
 from muster_protocol.errors import MusterError
 
 
@@ -35,9 +37,25 @@ def main(work: str, path: str, descriptor: str = "-1") -> None:
             case "look":
                 keep = Keep.of(directory, begin)
                 keep.tidy()
-                tell(keep.look())
+                tell(keep.look(tell=_progress(begin)))
     except (MusterError, OSError) as error:
         tell(Told(why_not=reason(error)))
+    except Exception as error:  # a fault of muster must not end the snapshots in silence
+        tell(Told(why_not=f"its process has crashed: {error!r:.200}", is_lasting=True))
+        raise
+
+
+def _progress(begin: Begin) -> Callable[[], None]:
+    """A function that tells the worker once a second that this process goes on."""
+    told_at = time.monotonic()
+
+    def go_on() -> None:
+        nonlocal told_at
+        if begin.takes_progress and time.monotonic() - told_at > TELL_S:
+            told_at = time.monotonic()
+            tell(Told(is_busy=True))
+
+    return go_on
 
 
 def tell(told: Told) -> None:

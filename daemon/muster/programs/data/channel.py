@@ -48,6 +48,14 @@ _LENGTH: Final = struct.Struct(">I")
 _NONCE: Final = struct.Struct(">4sQ")
 
 
+class Base(msgspec.Struct, frozen=True, array_like=True):
+    """The volume with which a term began. `edits`: as in `seal.Seal`. `wall`: of its snapshot."""
+
+    mark: Mark = NO_MARK
+    edits: int = 0
+    wall: float = 0.0
+
+
 class Offer(msgspec.Struct, frozen=True, array_like=True, tag="offer"):
     """Pictures of this term. `lost`: as in `Origin`. `size_bytes`: how much room a copy needs."""
 
@@ -58,6 +66,7 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag="offer"):
     is_numeric: bool = False
     """Owners are numbers on both hosts."""
     directories: int = 1
+    base: Base = Base()
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag="refused"):
@@ -146,7 +155,7 @@ class Gone(msgspec.Struct, frozen=True, array_like=True, tag="gone"):
 
 
 class Other(msgspec.Struct, frozen=True, array_like=True, tag="other"):
-    """Only in the receiver's first answer: a socket, a pipe or a device."""
+    """Only in the receiver's first answer: what has to be replaced, such as a socket."""
 
     path: bytes
 

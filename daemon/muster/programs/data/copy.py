@@ -17,11 +17,11 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import errno
 import grp
 import itertools
 import os
 import pwd
-import shutil
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -34,10 +34,19 @@ import xxhash
 from muster.ground.files import sync_directory
 from muster.programs.data import channel
 from muster.programs.data.channel import Data, End, Facts, Record
-from muster.programs.data.files import ACLS, TOP, Volume, acl_value, owner_number, top_of
+from muster.programs.data.files import (
+    ACLS,
+    TOP,
+    Volume,
+    acl_value,
+    attributes_of,
+    owner_number,
+    top_of,
+)
 from muster.programs.data.keep import Keep, Kept
 from muster_protocol.errors import LocalError, RemoteError, StorageCorrupt
 from muster_protocol.ground.wire.framing import Decoder, encode
+from muster_protocol.programs.program_records import LIVE, Mark
 
 START_BYTES: Final = 256
 """A journal begins with a line of this length: the `Kept` of the directory after it."""
@@ -55,6 +64,7 @@ _HEAD: Final = struct.Struct("<IQ")
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _FOLDER: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 _FILE: Final = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
+_CANNOT_STORE: Final = (errno.ENOTSUP, errno.E2BIG, errno.ENOSPC, errno.ERANGE)
 _ZEROS: Final = bytes(channel.BLOCK)
 _PUNCH_HOLE: Final = 3
 """FALLOC_FL_PUNCH_HOLE and FALLOC_FL_KEEP_SIZE."""
@@ -76,7 +86,9 @@ def keep_picture(keep: Keep, records: Iterable[Record], end: Callable[[], End]) 
             room += len(body) if isinstance(record, Data) else PATH_BYTES
         os.posix_fallocate(file.fileno(), file.tell(), room)
         file.seek(0)
-        if end().mark < keep.read().mark:
+        # A final snapshot may come again, with edits. Until it is verified, it has a lower number.
+        newest = keep.read().mark
+        if end().mark < Mark(newest.term, min(newest.number, LIVE - 1)):
             raise LocalError("this host has a newer picture already")
         kept = Kept(mark=end().mark, wall=end().wall, more=keep.more)
         file.write(msgspec.json.encode(kept).ljust(START_BYTES - 1) + b"\n")
@@ -236,7 +248,7 @@ def _change_name(tops: Mapping[bytes, int], folder: int, name: bytes, record: Re
         try:
             os.unlink(name, dir_fd=folder)
         except IsADirectoryError:
-            shutil.rmtree(name, dir_fd=folder)
+            _remove_tree(folder, name)
     if isinstance(record, channel.Symlink):
         os.symlink(record.target, name, dir_fd=folder)
         os.chown(name, *owner_of(record.facts), dir_fd=folder, follow_symlinks=False)
@@ -245,19 +257,47 @@ def _change_name(tops: Mapping[bytes, int], folder: int, name: bytes, record: Re
             os.link(first, name, src_dir_fd=other, dst_dir_fd=folder, follow_symlinks=False)
 
 
+def _remove_tree(folder: int, name: bytes) -> None:
+    """As `shutil.rmtree`, which fails at a depth of 1,000. This follows no link."""
+    here = os.dup(folder)
+    waiting, way = [[os.fsdecode(name)]], list[str]()  # the folders left at each depth
+    try:
+        while waiting[-1] or way:
+            below = waiting[-1].pop() if waiting[-1] else None
+            here, left = os.open(below or "..", _FOLDER, dir_fd=here), here
+            os.close(left)
+            if below is None:
+                waiting.pop()
+                os.rmdir(way.pop(), dir_fd=here)
+                continue
+            way.append(below)
+            waiting.append([])
+            for each in list(os.scandir(here)):
+                if each.is_dir(follow_symlinks=False):
+                    waiting[-1].append(each.name)
+                else:
+                    os.unlink(each.name, dir_fd=here)
+    finally:
+        os.close(here)
+
+
 def _set_facts(descriptor: int, facts: Facts, allowed: int) -> None:
     """Capabilities and setuid bits are not taken over. Without root, the owner may always write, as
     the next picture has to."""
     os.chown(descriptor, *owner_of(facts))
     wanted = {name: value for name, value in facts.attributes.items() if name.startswith("user.")}
     wanted |= {name: acl_value(facts.acls[name]) for name in ACLS if name in facts.acls}
-    for name in os.listxattr(descriptor):
-        is_ours = name.startswith("user.") or name in ACLS
+    for name, value in attributes_of(descriptor).items():
         # All share one block, so one that shrinks has to go before another one grows.
-        if is_ours and os.getxattr(descriptor, name) != wanted.get(name):
+        if (name.startswith("user.") or name in ACLS) and value != wanted.get(name):
             os.removexattr(descriptor, name)
     for name, value in wanted.items():
-        os.setxattr(descriptor, name, value)
+        try:
+            os.setxattr(descriptor, name, value)
+        except OSError as error:
+            # The snapshot is confirmed already, and the check of a move warns of this.
+            if error.errno not in _CANNOT_STORE:
+                raise
     os.chmod(descriptor, facts.mode & allowed | (0o600 if os.geteuid() else 0))
 
 

@@ -35,26 +35,26 @@ _NOBODY: Final = 2**32 - 1
 PAGE: Final = BATCH_BYTES
 """Files are read in pages of this size. A page that is a hole is skipped."""
 
-_VANISHED: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+VANISHED: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+"""A program may remove a file at any time, or put a file or a link in place of its folder."""
+
+MTIME_NS_MAX: Final = 2**63 - 1
 
 
-def has_vanished(error: OSError) -> bool:
-    """A program may remove a file at any time, or put a file or a link in place of its folder."""
-    return error.errno in _VANISHED
-
-
-def walk(directory: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
+def walk(
+    directory: bytes, skipped: Container[int | None] = VANISHED
+) -> Iterator[tuple[bytes, os.stat_result]]:
     """The directory itself as `TOP`, and all below it, each folder before its contents. The order
     is always the same, so the first name of a file with several stays the first one.
 
-    Errors: UsageError at another file system, OSError.
+    Errors: UsageError at another file system; OSError, unless its number is `skipped`.
     """
     top = os.lstat(directory)
     yield TOP, top
     folders = [b""]
     while folders:
         folder = folders.pop()
-        for name, status in _listing(directory + b"/" + folder):
+        for name, status in _listing(directory + b"/" + folder, skipped):
             if stat.S_ISDIR(status.st_mode):
                 if status.st_dev != top.st_dev:
                     shown = printable(directory + b"/" + folder + name)
@@ -63,18 +63,20 @@ def walk(directory: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
             yield folder + name, status
 
 
-def _listing(folder: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
+def _listing(
+    folder: bytes, skipped: Container[int | None]
+) -> Iterator[tuple[bytes, os.stat_result]]:
     names = []
     try:
         names = sorted(os.listdir(folder))  # noqa: PTH208 (bytes)
     except OSError as error:
-        if not has_vanished(error):
+        if error.errno not in skipped:
             raise
     for name in names:
         try:
             yield name, os.lstat(folder + name)
         except OSError as error:
-            if not has_vanished(error):
+            if error.errno not in skipped:
                 raise
 
 
@@ -128,7 +130,13 @@ class Volume:
         """A record for each path, and the hashes of each file. `read`: only of these; each of them
         has a `Hashes`, if only an empty one. `holes`: hash these, too, for release 3abc00f7.
         Errors: as `walk`."""
+        tops: dict[tuple[int, int], bytes] = {}
         for path, status, target in self.walk():
+            top, inode = top_of(path), (status.st_dev, status.st_ino)
+            if status.st_nlink > 1 and tops.setdefault(inode, top) != top:
+                # The program has linked it on this host. A write to one name would change both.
+                yield channel.Other(path)
+                continue
             if target != path:
                 yield channel.Link(path, target)
                 continue
@@ -155,13 +163,13 @@ class Volume:
 
     def _facts(self, path: bytes, status: os.stat_result) -> Facts:
         is_file, is_link = stat.S_ISREG(status.st_mode), stat.S_ISLNK(status.st_mode)
-        values = {} if is_link else _attributes(path)
+        values = {} if is_link else attributes_of(path)
         return Facts(
             self._owner(status.st_uid, pwd.getpwuid),
             self._owner(status.st_gid, grp.getgrgid),
             # A replica gets no rights that its host has not given: no setuid, no capabilities.
             stat.S_IMODE(status.st_mode) & (0o777 if is_file else 0o3777),
-            status.st_mtime_ns if is_file else 0,
+            max(-MTIME_NS_MAX, min(status.st_mtime_ns, MTIME_NS_MAX)) if is_file else 0,
             {name: value for name, value in values.items() if name.startswith("user.")},
             {name: self._acl(value) for name, value in values.items() if name in ACLS},
         )
@@ -176,10 +184,15 @@ class Volume:
         return str(number) if self.is_numeric else owner_name(number, find)
 
 
-def _attributes(path: bytes) -> dict[str, bytes]:
-    """The extended attributes. A program may remove one at any time."""
-    values = {}
-    for name in os.listxattr(path):
+def attributes_of(path: bytes | int) -> dict[str, bytes]:
+    """The extended attributes with printable names. A program may remove one at any time."""
+    values, names = {}, []
+    try:
+        names = [name for name in os.listxattr(path) if name.isprintable()]
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
+    for name in names:
         try:
             values[name] = os.getxattr(path, name)
         except OSError as error:

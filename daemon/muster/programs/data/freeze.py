@@ -107,14 +107,15 @@ def _runs(pid: int) -> bool:
     return False
 
 
-def mapped(source: Source) -> set[int]:
+def mapped(source: Source, *, only_writable: bool = True) -> set[int]:
     """The inodes of all files that the program maps shared and writable. What it stores there may
-    leave the time stamps alone."""
+    leave the time stamps alone. A mapping may also be writable only during each store."""
     found = set[int]()
+    line = rb"^\S+ .%b.s \S+ \S+ (\d+)" % (b"w" if only_writable else b".")
     for pid in processes(source):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
             maps = Path(f"/proc/{pid}/maps").read_bytes()
-            found.update(map(int, re.findall(rb"^\S+ .w.s \S+ \S+ (\d+)", maps, re.MULTILINE)))
+            found.update(map(int, re.findall(line, maps, re.MULTILINE)))
     return found
 
 

@@ -22,12 +22,13 @@ person's command, except journals and stages.
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import os
 import shutil
 import stat
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -37,7 +38,7 @@ from msgspec.structs import replace
 
 from muster.ground.files import sync_directory
 from muster.ground.mounts import mounts
-from muster.programs.data.files import space_of, walk
+from muster.programs.data.files import VANISHED, space_of, walk
 from muster.programs.data.links import outside
 from muster.programs.data.manifest import stamp_of
 from muster.programs.data.messages import Begin, Told
@@ -59,7 +60,7 @@ class Kept(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def has_run(self) -> bool:
-        """Whether the program runs here, or ran here last."""
+        """Whether the program runs here, ran here last, or was moved here while it was stopped."""
         return self.mark.number == LIVE and not self.wall
 
 
@@ -221,10 +222,10 @@ class Keep:
                 sync_directory(path)
                 sync_directory(directory.parent)
 
-    def look(self, begin: Begin | None = None) -> Told:
+    def look(self, begin: Begin | None = None, tell: Callable[[], None] = lambda: None) -> Told:
         """Describe what this host has. A sealed volume with new time stamps is read whole.
-        `begin`: also name a link that leads outside."""
-        found, paths = self.found(), self._statuses()
+        `begin`: also name a link that leads outside. `tell` is called all the time meanwhile."""
+        found, paths = self.found(), self._statuses(tell)
         statuses = paths.values()
         links = (path for path, status in paths.items() if stat.S_ISLNK(status.st_mode))
         mark = found.mark if found else self.read().mark
@@ -240,16 +241,21 @@ class Keep:
         if found is None or (seal := self.seal()) is None or seal.mark != mark:
             return told
         told = replace(told, is_original=seal.is_original)
-        is_touched = seal.stamps != sum(map(stamp_of, statuses)) or found.more != self.more
-        if not is_touched or (found.more == self.more and seal.holds(self.directories)):
+        is_touched = seal.stamps != sum(map(stamp_of, statuses))
+        if found.more != self.more or not is_touched or seal.holds(self.directories, tell):
             return replace(told, edits=seal.edits, verified=seal.verified)
         if seal.is_original:
             return replace(told, edits=seal.edits + 1, wall=_newest(statuses))
         return replace(told, mark=NO_MARK, is_changed=True)
 
-    def _statuses(self) -> dict[bytes, os.stat_result]:
-        there = (os.fsencode(each) for each in self.directories if each.exists())
-        return {top + b"/" + path: status for top in there for path, status in walk(top)}
+    def _statuses(self, tell: Callable[[], None] = lambda: None) -> dict[bytes, os.stat_result]:
+        """By path. One that is too long ends the snapshots, but must not prevent a start."""
+        found = {}
+        for top in (os.fsencode(each) for each in self.directories if each.exists()):
+            for path, status in walk(top, skipped=(*VANISHED, errno.ENAMETOOLONG)):
+                found[top + b"/" + path] = status
+                tell()
+        return found
 
     def aside(self) -> tuple[SetAside, ...]:
         """All former directories that nobody has deleted."""

@@ -34,10 +34,10 @@ def outside(directories: Sequence[Path], links: Iterable[bytes], begin: Begin) -
         return ""
     name, target = (printable(os.fsencode(each)) for each in min(found))
     others = f" (so do {len(found) - 1:,} more)" * (len(found) > 1)
-    return (
-        f"the link {name} leads to {target}, which does not move along{others}: "
-        "add its directory with --data, or name shared storage with --needs-mount"
-    )
+    fix = "add its directory with --data, or name shared storage with --needs-mount"
+    if not min(found)[0].exists():
+        fix = f"it is missing on this host, so bring it here first; then {fix}"
+    return f"the link {name} leads to {target}, which does not move along{others}: {fix}"
 
 
 def _as_declared(path: str, begin: Begin) -> str:

@@ -33,7 +33,7 @@ ENTRY_COST_BYTES: Final = 16 * 1024
 _CHUNK: Final = 256 * 1024
 _ZEROS: Final = bytes(_CHUNK)
 _OPEN: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
-_ACL_USER, _ACL_GROUP = 2, 8
+_ACL_OWNER, _ACL_USER, _ACL_GROUP = 1, 2, 8
 
 Stamp = tuple[int, int, int, int]
 """Inode, size, mtime and ctime."""
@@ -181,8 +181,8 @@ class Manifest:
             return owner
         attributes = [
             (name, self._attribute(whole, name))
-            for name in sorted(os.listxattr(whole))
-            if name.startswith(("user.", "system.posix_acl_"))
+            for name in sorted(_attribute_names(whole))
+            if name.startswith(("user.", "system.posix_acl_")) and name.isprintable()
         ]
         mode = status.st_mode | (0 if self._is_root else 0o600)
         if kind == stat.S_IFDIR:
@@ -197,10 +197,20 @@ class Manifest:
         return sorted(
             (tag, self._name(finds[tag], number) if tag in finds else "", rights)
             for tag, rights, number in struct.iter_unpack("<HHI", value[4:])
+            if tag != _ACL_OWNER or name.endswith("default")  # that is a part of the mode
         )
 
     def _name(self, find: Callable[[int], Any], number: int) -> str:
         return str(number) if self.is_numeric else _name_of(find, number)
+
+
+def _attribute_names(path: bytes) -> list[str]:
+    try:
+        return os.listxattr(path)
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
+        return []
 
 
 @functools.cache

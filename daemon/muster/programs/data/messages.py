@@ -63,6 +63,11 @@ class Begin(msgspec.Struct, frozen=True, omit_defaults=True):
     scrub_bytes_per_s: float = SCRUB_BYTES_PER_S
     hands_over: bool = False
     """The program does not run, and will start on the receiver's host."""
+    base_edits: int = 0
+    base_wall: float = 0.0
+    """Both as `prepare` has found them."""
+    takes_progress: bool = False
+    """The worker knows `Told.is_busy`."""
 
 
 class TakePicture(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -106,7 +111,7 @@ class Told(msgspec.Struct, frozen=True, omit_defaults=True):
     is_changed: bool = False
     """This replica has changed since it was sealed. Then it has no mark."""
     is_busy: bool = False
-    """The sender does not know yet what the receiver has. This only says that it goes on."""
+    """This only says that the process goes on."""
     is_awaited: bool = False
     """The final snapshot comes now, and a program waits for this replica."""
 

@@ -35,8 +35,8 @@ from muster.programs.data.files import (
     HASH_BYTES,
     PAGE,
     TOP,
+    VANISHED,
     Volume,
-    has_vanished,
     hashes_of,
     pages,
     space_of,
@@ -185,7 +185,8 @@ class Pictures:
         """
         clocks = dict(zip(self._volume.tops, map(_clock, self._folders), strict=False))
         always = mapped(source) if source else set()
-        self.mapped |= always
+        if source and not is_still:
+            self.mapped |= always | mapped(source, only_writable=False)
         found: Found = {}
         for path, status, target in self._volume.walk():
             yield None
@@ -257,7 +258,7 @@ class Pictures:
         try:
             return os.lstat(self._volume.whole(path))
         except OSError as error:
-            if has_vanished(error):
+            if error.errno in VANISHED:
                 return None
             raise
 

@@ -11,6 +11,7 @@ import itertools
 import os
 import shutil
 import socket
+import stat
 import time
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from pathlib import Path
@@ -41,7 +42,8 @@ ENTRIES_MAX: Final = 5_000
 
 
 def prepare(directory: Path, begin: Begin) -> Told:
-    """Make the volume ready for a program that starts here. Errors: LocalError, OSError."""
+    """Make the volume ready for a program that starts here. The answer has its new mark, and the
+    `edits` and `wall` of what it had. Errors: LocalError, OSError."""
     keep = Keep.of(directory, begin)
     with keep.locked():
         settle(keep)
@@ -64,7 +66,7 @@ def prepare(directory: Path, begin: Begin) -> Told:
         keep.write(Kept(mark=Mark(begin.term, LIVE)))
         if not told.exists:
             return keep.look()
-        return replace(told, mark=keep.read().mark, edits=0, is_changed=False, is_original=True)
+        return replace(told, mark=keep.read().mark, is_changed=False, is_original=True)
 
 
 def _give(directory: Path, user: str) -> None:
@@ -118,7 +120,7 @@ class Receiver:
     def run(self) -> None:
         self._admit()
         self._changed = self._last_change()[0]
-        self._report(self._keep.look())
+        self._report(self._keep.look(tell=self._go_on))
         for record in self._volume.describe(holes=not self._offer.verifies):
             self._put(record)
         kept = self._keep.read()
@@ -176,9 +178,10 @@ class Receiver:
         if verdict == "refuse":
             raise LocalError(f"{keep.directory} has the data of a later start")
         if mine is not None and verdict == "take" and self._may_overwrite(mine):
+            self._allow_writes()
             return
         disks = {path.stat().st_dev: shutil.disk_usage(path).free for path in keep.paths}
-        room = sum(disks.values()) + (0 if mine else keep.look().size_bytes)
+        room = sum(disks.values()) + (0 if mine else keep.look(tell=self._go_on).size_bytes)
         if offer.size_bytes > room:
             needs, has = offer.size_bytes // 10**6, room // 10**6
             raise LocalError(f"a copy needs {needs:,} MB, and this host has room for {has:,} MB")
@@ -192,8 +195,22 @@ class Receiver:
         """Whether this volume has nothing that its mark does not stand for."""
         if mine.more != self._keep.more:
             return False
-        seal = self._keep.seal()
-        return seal is None or seal.holds(self._keep.directories, self._go_on)
+        seal, base = self._keep.seal(), self._offer.base
+        if seal is None:  # an older release has sent its final snapshot, or the disk was full
+            is_final = mine.has_run and base.mark == mine.mark and base.wall
+            return not is_final or self._last_change()[0] <= base.wall * 10**9
+        if seal.edits and (base.mark != seal.mark or base.edits < seal.edits):
+            return False  # the program may have started without these edits
+        is_edited = base.mark == seal.mark and base.edits > seal.edits
+        if is_edited and 2 * self._offer.size_bytes < self._keep.look(tell=self._go_on).size_bytes:
+            return False  # somebody has deleted most of the original, perhaps by mistake
+        return seal.holds(self._keep.directories, self._go_on)
+
+    def _allow_writes(self) -> None:
+        """Without root, a snapshot needs the right to write what the program has left read-only."""
+        for path, status, _ in self._volume.walk() if os.geteuid() else ():
+            if not stat.S_ISLNK(status.st_mode) and ~status.st_mode & 0o600:
+                os.chmod(self._volume.whole(path), status.st_mode | 0o600)  # noqa: PTH101 (bytes)
 
     def _take_snapshot(self, *, is_last: bool) -> None:
         keep, channel = self._keep, self._channel
@@ -211,15 +228,20 @@ class Receiver:
             write(keep.directory, records, keep.directories[1:], self._go_on)
             keep.write(Kept(mark=channel.end.mark, wall=channel.end.wall))
         channel.put(end := channel.end)
-        if end.mark.number >= LIVE - 1:  # an export may hold the files
+        if is_final := end.mark.number >= LIVE - 1:  # an export may hold the files
             self._tell(replace(self._told, is_awaited=True))
         settle(keep, self._go_on)
         self._changed = None if is_last or self._changed is None else self._last_change()[0]
-        self._report(Told(end.mark, end.wall, True, end.size_bytes, aside=keep.aside()))
+        told = Told(end.mark, end.wall, True, end.size_bytes, aside=keep.aside())
+        self._report(replace(told, verified=0.0 if is_final else self._told.verified))
 
     def _last_change(self) -> tuple[int, bytes]:
         """The newest change of any file or name, with its path. Nobody can set this time."""
-        return max((status.st_ctime_ns, path) for path, status, _ in self._volume.walk())
+        newest = 0, b""
+        for path, status, _ in self._volume.walk():
+            newest = max(newest, (status.st_ctime_ns, path))
+            self._go_on()
+        return newest
 
     def _accepted(self, records: Iterable[Record]) -> Iterator[Record]:
         """The same records. Errors: LocalError if this host does not take one."""
@@ -229,17 +251,17 @@ class Receiver:
                 is_top = record.path in self._volume.tops and facts.user == "root"
                 if self._users and facts.user not in self._users and not is_top:
                     path, own = self._volume.shown(record.path), next(iter(self._users))
-                    raise LocalError(
-                        f"this host takes no files of user {facts.user}, who owns {path}: "
-                        f"chown it to {own}, or add {facts.user} to [worker] users"
-                    )
+                    why = f"the other host takes no files of user {facts.user}, who owns {path}"
+                    fix = f"chown it to {own} where the program runs"
+                    raise LocalError(f"{why}: {fix}, or add {facts.user} to [worker] users")
                 try:
                     owner_of(facts)
                     for entries in facts.acls.values():
                         acl_value(entries)
                 except UsageError as error:
                     path = self._volume.shown(record.path)
-                    raise LocalError(f"{error}, which {path} needs: create it") from error
+                    why = str(error).replace("this host", "the other host")
+                    raise LocalError(f"{why}, which {path} needs: create it") from error
             yield record
 
     # --- requests -----------------------------------------------------------------------------
@@ -292,6 +314,6 @@ class Receiver:
             verified=end.wall,
         )
         self._keep.write_seal(seal)
-        self._keep.write(Kept(mark=end.mark, wall=end.wall))
+        self._keep.write(Kept(mark=end.mark, wall=0.0 if seal.is_original else end.wall))
         told = replace(self._told, mark=end.mark, verified=seal.verified)
         self._report(replace(told, edits=seal.edits, is_original=seal.is_original))

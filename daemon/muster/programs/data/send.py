@@ -92,12 +92,14 @@ class Sender:
 
     def run(self, orders: int) -> None:
         begin, channel = self._begin, self._channel
-        here = self._keep.look()
-        if begin.hands_over and here.mark != Mark(begin.term, LIVE):
-            raise UsageError("the volume has changed since the move began")
+        here = self._keep.look(tell=self._go_on)
+        base = wire.Base(begin.base, begin.base_edits, begin.base_wall)
+        if begin.hands_over:
+            self._check_seal(here)
+            base = wire.Base(here.mark, here.edits)
         size = self._pictures.left_bytes = here.size_bytes
         count = len(self._keep.directories)
-        channel.put(Offer(begin.term, begin.lost, size, True, begin.is_numeric, count))
+        channel.put(Offer(begin.term, begin.lost, size, True, begin.is_numeric, count, base))
         self._pictures.learn(channel.turn(self._go_on))
         self._verifies, end = channel.end.verifies, channel.end
         # To the worker, `LIVE` is the answer to the final snapshot.
@@ -112,6 +114,19 @@ class Sender:
                     self._snapshot(order)
             except (UsageError, OSError) as error:
                 self._tell(replace(self._told, why_not=reason(error), is_lasting=True))
+
+    def _check_seal(self, here: Told) -> None:
+        """Damage must not replace another host's files as an edit would. Errors: UsageError."""
+        if here.mark != Mark(self._begin.term, LIVE):
+            raise UsageError("the volume has changed since the move began")
+        seal = self._keep.seal()
+        if (
+            seal
+            and seal.edits == here.edits
+            and not seal.holds(self._keep.directories, self._go_on)
+        ):
+            why = f"{self._keep.directory} has changed without a time stamp, so it may be damaged"
+            raise UsageError(f"{why}: check that disk, and choose a host with muster data use")
 
     def refused(self, why: str) -> None:
         """The receiver has ended the connection."""
@@ -188,7 +203,8 @@ class Sender:
             self._end_scrub()
         pause_s = self._send(mark, order.source)
         if pictures.missed:
-            self._count_repair(f"{self._named(pictures.missed)} had changed without a time stamp")
+            what = self._named(pictures.missed)
+            self._count_repair(f"on the program's host, {what} had changed without a time stamp")
             pictures.missed.clear()
         if is_scrubbed:
             self._told = replace(self._told, verified=time.time())
@@ -242,10 +258,8 @@ class Sender:
             return
         if not self._is_in_turn:
             self._channel.put(wire.Last())
-        # After a second try, or an edit of the original, the replica has `live` already.
-        nearly = max(Mark(self._begin.term, LIVE - 1), self._channel.end.mark)
         for is_first in (True, False):
-            self._send(nearly)
+            self._send(Mark(live.term, LIVE - 1))
             self._channel.put(wire.Check(may_reuse=is_first))
             manifest = self._read_beside_receiver(self._manifest(may_reuse=is_first))
             found = difference(manifest.entries, self._channel.entries)
@@ -261,8 +275,10 @@ class Sender:
             what = f"the owner, mode, time or attributes of {self._named(found.metadata)}"
             self._told = replace(self._told, warning=f"the other host cannot store {what}")
         end = replace(self._channel.end, mark=live)
-        edits = self._seal(manifest, verified=end.wall)
-        self._ask(wire.Agreed(end, edits, is_original=self._begin.hands_over))
+        seal = self._seal(manifest, verified=end.wall)
+        self._ask(wire.Agreed(end, seal.edits, is_original=self._begin.hands_over))
+        if self._begin.hands_over:
+            self._store(replace(seal, is_original=False))
         self._told = replace(self._told, verified=end.wall)
         self._confirm()
 
@@ -277,24 +293,27 @@ class Sender:
         finally:
             self._hear()
 
-    def _seal(self, manifest: Manifest, *, verified: float) -> int:
-        """Seal this host's volume. Returns `Seal.edits`."""
+    def _seal(self, manifest: Manifest, *, verified: float) -> Seal:
+        """Seal this host's volume."""
         former, digest = self._keep.seal(), manifest.digest()
         seal = Seal(
             mark=Mark(self._begin.term, LIVE),
             digest=digest,
             stamps=manifest.stamps,
             is_numeric=manifest.is_numeric,
-            is_original=not self._begin.hands_over,
+            is_original=former is None or former.is_original,
             edits=former.edits + (former.digest != digest) if former else 0,
             verified=verified,
         )
+        self._store(seal)
+        return seal
+
+    def _store(self, seal: Seal) -> None:
         try:
             self._keep.write_seal(seal)
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise
             # A program has to be able to leave a full disk.
-            why = "its last host had no space for a seal, so edits there are not noticed"
+            why = "its last host had no space for a seal, so edits there are only kept aside"
             self._told = replace(self._told, warning=why)
-        return seal.edits

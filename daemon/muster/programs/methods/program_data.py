@@ -13,8 +13,8 @@ from muster_protocol.programs.program_data import KnownData, Lost, is_lost
 from muster_protocol.programs.program_records import LIVE, DataRules, Mark, NewestCopy, Place
 from muster_protocol.types import NodeId
 
-APART: Final = "it has changes that the newest data lack"
-CHANGED: Final = "somebody has changed this replica, so it no longer counts"
+APART: Final = "a volume has changes that the newest data lack, and will be kept aside"
+CHANGED: Final = "somebody has changed a replica: it starts no program, and will be kept aside"
 
 TROUBLE_S: Final = 10.0
 """A copy that meets an obstacle for so long is given up by those who wait for it."""
@@ -49,6 +49,11 @@ def data_row(overview: Overview, name: str, names: Mapping[NodeId, str]) -> Data
         _host(names.get(each, each[:8]), view.hosts.get(each), sent.get(each), lost)
         for each in {**view.hosts, **sent}
     ]
+    if not node and place.ended and not view.hosts and not known.is_former(place.node):
+        # Hosts report the volume of a stopped program only while somebody asks them.
+        final, wall = Mark(place.ended.epoch, LIVE), place.ended.wall
+        home = HostDataRow(node=known.name(place.node), mark=final, wall=wall, is_original=True)
+        hosts = [home, *(each for each in hosts if each.node != home.node)]
     return DataRow(
         name=name,
         directory=program.task.data,
@@ -140,5 +145,6 @@ def verified(before: Overview, after: Overview, name: str, names: Mapping[NodeId
     hosts = ", ".join(names.get(each.node, each.node[:8]) for each in new.copies)
     message = f"the volume of {name} is equal on {names.get(node, node[:8])} and {hosts}"
     if new.repair is not None and new.repair != old.repair:
-        return f"{message}, after a repair on {names.get(new.repair.node)}: {new.repair.what}"
+        host = names.get(new.repair.node)
+        return f"{message}, after a repair of the replica on {host}: {new.repair.what}"
     return message

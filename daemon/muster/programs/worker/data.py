@@ -10,6 +10,7 @@ from __future__ import annotations
 import array
 import contextlib
 import functools
+import math
 import os
 import socket
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -24,7 +25,7 @@ from muster.ground.config.schema import WorkerSection
 from muster.programs.data.messages import Begin, Told
 from muster.programs.worker import systemctl
 from muster.programs.worker.copies import NOT_STARTED, ExitStatus, OrderedCopy, not_allowed
-from muster.programs.worker.pictures import Connected, Pictures, started
+from muster.programs.worker.pictures import STUCK_S, Connected, Pictures, started
 from muster.programs.worker.usage import Source
 from muster.runtime.lines import Frames
 from muster_protocol.errors import LocalError
@@ -37,7 +38,8 @@ from muster_protocol.programs.exchange import (
     HostData,
 )
 from muster_protocol.programs.local import DATA_STREAMS, DataStream
-from muster_protocol.programs.program_records import Task
+from muster_protocol.programs.program_records import LIVE, Task
+from muster_protocol.programs.worker_machine import FIT_S
 from muster_protocol.types import NodeId
 
 if TYPE_CHECKING:
@@ -56,6 +58,9 @@ class ProgramData(msgspec.Struct, eq=False):
     _known: dict[str, HostData] = {}
     _checks: dict[str, CheckProgram] = {}
     """The newest one of each program at whose directory somebody has looked."""
+    _checked_at: dict[str, float] = {}
+    _reads_at: dict[str, float] = {}
+    """When a process that looks at a volume has last said that it goes on."""
     _running: dict[str, Pictures] = {}
     _receiving: dict[str, trio.CancelScope] = {}
     _sending: dict[str, tuple[CheckProgram, trio.CancelScope]] = {}
@@ -107,15 +112,27 @@ class ProgramData(msgspec.Struct, eq=False):
         if known is not None:  # somebody may have mended its trouble, or deleted what is kept aside
             kept = [await trio.Path(each.path).exists() for each in known.aside]
             has_changed |= bool(known.trouble) or not all(kept)
+            # The leader has paused its checks, as between two runs of a job. Look for edits.
+            paused_s = self.worker.clock.now() - self._checked_at.get(name, 0.0)
+            has_changed |= known.mark.number == LIVE and paused_s > 1.5 * FIT_S
         # The process takes 0.15 s of CPU.
         if has_changed and not self._is_told(name):
-            told = await self._ask("look", check.task, Begin(more=self.paths(check.task)[1:]))
+            told = await self._ask(
+                "look",
+                name,
+                check.task,
+                Begin(more=self.paths(check.task)[1:], takes_progress=True),
+            )
             if told.why_not:
                 return told.why_not
             if not self._is_told(name):
                 self._was_told(name, told)
-        self._checks[name] = check
+        self._checks[name], self._checked_at[name] = check, self.worker.clock.now()
         return ""
+
+    def is_reading(self, name: str) -> bool:
+        """Whether a look at a large volume gets on. Until it ends, this host may have edits."""
+        return self.worker.clock.now() - self._reads_at.get(name, -math.inf) < STUCK_S
 
     def _is_told(self, name: str) -> bool:
         """Whether another process tells what this host has."""
@@ -161,11 +178,13 @@ class ProgramData(msgspec.Struct, eq=False):
     def _directory(self, task: Task) -> str:
         return self.section.data_below + task.data
 
-    async def _ask(self, kind: str, task: Task, begin: Begin) -> Told:
+    async def _ask(self, kind: str, name: str, task: Task, begin: Begin) -> Told:
         """The only answer of a process."""
         try:
             async with started(kind, self._directory(task), begin) as process:
-                return await process.told()
+                while (told := await process.told()).is_busy:
+                    self._reads_at[name] = self.worker.clock.now()
+                return told
         except OSError as error:
             return Told(why_not=f"nobody could look at {task.data}: {error}")
 
@@ -320,10 +339,11 @@ class ProgramData(msgspec.Struct, eq=False):
                 begin = replace(await self.begin(run.task), term=run.epoch)
             except LocalError as error:
                 return ExitStatus(NOT_STARTED, str(error))
-            told = await self._ask("prepare", run.task, replace(begin, base=order.base))
-            self._was_told(name, told)
+            told = await self._ask("prepare", name, run.task, replace(begin, base=order.base))
+            self._was_told(name, replace(told, edits=0))
             if told.why_not:
                 return ExitStatus(NOT_STARTED, told.why_not)
+            begin = replace(begin, base=order.base, base_edits=told.edits, base_wall=told.wall)
             async with trio.open_nursery() as nursery:
                 directory = self._directory(run.task)
                 nursery.start_soon(pictures.run, self._known[name], directory, begin)

@@ -60,7 +60,7 @@ class Fits(msgspec.Struct, eq=False):
         program, now = (check.name, check.version), self.worker.clock.now()
         began = self._began.get(program)
         if began is not None:
-            is_stuck = now - began > 2 * ANSWER_S
+            is_stuck = now - began > 2 * ANSWER_S and not self.worker.data.is_reading(check.name)
             why = "the last check still hangs"
             return Fit(*program, why, asked=check.asked) if is_stuck else None
         self._began[program] = now

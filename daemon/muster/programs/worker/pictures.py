@@ -125,6 +125,7 @@ class Pictures:
         self._copies: dict[NodeId, SentCopy] = {}
         self._obstacles: dict[NodeId, str] = {}
         """Why snapshots fail, if that will not pass by itself."""
+        self._pauses: dict[NodeId, float] = {}
         self._repairs: dict[NodeId, int] = {}
         """`Told.repairs` of each process."""
         self._tasks: dict[NodeId, trio.CancelScope] = {}
@@ -138,6 +139,9 @@ class Pictures:
             self._all_tasks.deadline = trio.current_time() + GIVEN_UP_S
         elif not self._has_ended:  # otherwise, the same hosts get the last pictures
             self._order = order
+            if self._data.copies and not order.to:  # no sender is left to report that
+                self._data = replace(self._data, copies=())
+                self._tell(self._data)
             self._wake()
 
     def end(self) -> None:
@@ -219,7 +223,10 @@ class Pictures:
                 self._obstacles.pop(node, None)
                 self._forget_replaced()
                 self._report(node, told)
-            rest_s = max(order.every_s, told.pause_s * len(order.to) / FROZEN_MAX)
+            # One long pause on a busy host must not cost minutes without a snapshot.
+            pause_s = min(told.pause_s, self._pauses.get(node, 0.0))
+            self._pauses[node] = told.pause_s
+            rest_s = max(order.every_s, pause_s * len(order.to) / FROZEN_MAX)
         with self._clock.move_on_at(began + rest_s):
             while not self._has_ended and self._order.asked == order.asked:
                 await self._changed.wait()
@@ -252,6 +259,7 @@ class Pictures:
             # A program that is asked to stop is thawed, and that ends its snapshot.
             if told.is_lasting and (self._has_ended or self.source()):
                 self._obstacles[node] = told.why_not
+                data = replace(data, warning="")
         else:
             # A new connection may meet the same obstacle, until more data have arrived.
             is_stuck = told.mark == former.mark and told.missing_bytes >= former.missing_bytes

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from muster_protocol.programs.data_copies import DataCopies
+from muster_protocol.programs.data_copies import DataCopies, Receivers
 from muster_protocol.programs.exchange import NOT_RENEWED, HostData, SentCopy
 from muster_protocol.programs.plan import StoredPrograms
 from muster_protocol.programs.program_data import (
@@ -288,3 +288,10 @@ def test_a_host_with_a_new_disk_is_not_waited_for_by_its_name() -> None:
     new = NodeId("a" + "0" * 31)
     why = choose(RULES, ended(9), known({new: None, B: None, C: None})).why_not
     assert why.startswith("its newest data were on the former a, and no host has a replica: muster")
+
+
+@pytest.mark.parametrize("is_urgent", [False, True])
+def test_a_sync_does_not_wait_for_the_host_of_the_replica_to_boot(is_urgent: bool) -> None:
+    receivers = Receivers(9, (B,), is_urgent=is_urgent)
+    receivers.choose({C: ""}, 1, boot_s=600.0, now=0.0)
+    assert receivers.to == ((C,) if is_urgent else (B,))

@@ -6,12 +6,13 @@ import contextlib
 import errno
 import os
 import shutil
+import subprocess
 import time
 from pathlib import Path
 
 import pytest
 
-from muster.programs.data import channel, copy, picture, scrub
+from muster.programs.data import channel, copy, picture, receive, scrub
 from muster.programs.data.keep import Keep
 from muster.programs.data.manifest import Manifest
 from muster_protocol.errors import LocalError
@@ -308,6 +309,64 @@ def test_a_changed_original_is_newest_and_can_be_handed_over(here, there):
     assert (there / "table").read_text() == "repaired"
 
 
+@pytest.mark.usefixtures("_stopped")
+@pytest.mark.parametrize("edits", [0, 1])
+def test_edits_that_a_start_lacks_are_kept_aside_also_after_a_hand_over(here, there, edits):
+    third = there.parent.with_name("3") / "db"
+    (here / "table").write_text("repaired")
+    with Connection([here], [third], hands_over=True) as connection:
+        connection.finish()
+    prepare([there], term=2, base=SEALED)
+    with Connection([there], [third], term=2, base=SEALED, base_edits=edits) as connection:
+        connection.snapshot()
+    kept = [(each / "table").read_text() for each in kept_aside(third)]
+    assert kept == ([] if edits else ["repaired"])
+
+
+@pytest.mark.usefixtures("_stopped")
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_edits_of_a_volume_without_a_seal_are_kept_aside(here, there, is_edited):
+    """An older release has stopped the program."""
+    (Keep(here).path / "seal").unlink()
+    if is_edited:
+        (here / "table").write_text("repaired")
+    wall = prepare([there], term=2, base=SEALED).wall
+    with Connection([there], [here], term=2, base=SEALED, base_wall=wall) as connection:
+        connection.snapshot()
+    assert len(kept_aside(here)) == is_edited
+
+
+@pytest.mark.usefixtures("_stopped")
+def test_damage_is_not_handed_over_as_an_edit(here, there, stamps_lie):
+    stamps_lie(here / "table")
+    with Connection([here], [there], hands_over=True) as connection:
+        assert "may be damaged" in connection.first.why_not
+    assert (there / "table").read_bytes()[:3] == b"old"
+
+
+@pytest.mark.usefixtures("_stopped")
+def test_a_hand_over_that_fails_at_its_end_spoils_nothing(here, there, monkeypatch):
+    (here / "notes").write_text("repaired")
+    with monkeypatch.context() as broken:
+        broken.setattr(receive.Receiver, "_seal", lambda *_: (there / "missing").stat())
+        with Connection([here], [there], hands_over=True) as connection:
+            assert connection.finish().why_not
+    assert Keep(here).look().is_original
+    assert Keep(there).look().mark == Mark(1, LIVE - 1)
+    with Connection([here], [there], hands_over=True) as connection:
+        assert connection.finish().mark == SEALED
+    assert not kept_aside(there)
+
+
+@pytest.mark.usefixtures("_stopped")
+def test_an_original_that_somebody_has_emptied_destroys_no_replica(here, there):
+    (here / "table").unlink()
+    edits = prepare([here], term=2, base=SEALED).edits
+    with Connection([here], [there], term=2, base=SEALED, base_edits=edits) as connection:
+        connection.snapshot()
+    assert [(each / "table").stat().st_size for each in kept_aside(there)] == [600_000]
+
+
 # --- scrubs ---------------------------------------------------------------------------------------
 
 
@@ -381,7 +440,7 @@ def test_a_warning_comes_before_the_limit_on_files(here, connection, monkeypatch
 def test_a_pause_that_is_too_long_names_its_file(here, connection, monkeypatch):
     monkeypatch.setattr(picture, "PAUSE_MAX_S", 0.0)
     monkeypatch.setattr(picture, "LATE_BYTES_MAX", 1_000_000)
-    monkeypatch.setattr(picture, "mapped", lambda _: {(here / "table").stat().st_ino})
+    monkeypatch.setattr(picture, "mapped", lambda _, **__: {(here / "table").stat().st_ino})
     (here / "other").touch()
     told = connection.snapshot()
     assert told.is_lasting
@@ -447,3 +506,36 @@ def test_a_further_directory_comes_from_the_host_where_the_program_ran(here, the
         connection.snapshot()
     assert not differences(tree(*ours), tree(*theirs))
     assert (Path(Keep(*theirs).aside()[1].path) / "upload").read_text() == str(theirs[1])
+
+
+def test_a_hard_link_between_two_directories_becomes_two_files_on_both_hosts(tmp_path):
+    here, there = ([tmp_path / host / name for name in ("db", "files")] for host in "12")
+    prepare(here)
+    (here[0] / "f").write_text("old")
+    os.link(here[0] / "f", here[1] / "g")
+    with Connection(here, there) as connection:
+        connection.finish()
+    prepare(there, term=2)
+    (there[0] / "f").write_text("new")
+    with Connection(there, here, term=2) as connection:
+        connection.snapshot()
+    assert not differences(tree(*there), tree(*here))
+
+
+def test_odd_files_stop_no_snapshot(here, there, connection):
+    os.setxattr(here / "table", b"user.\xff", b"x")
+    subprocess.run(["mkdir", "-p", here / "/".join("d" * 1100)], check=True)
+    assert not connection.snapshot().why_not
+    subprocess.run(["rm", "-r", here / "d"], check=True)
+    assert connection.finish().mark == SEALED
+    assert os.listdir(there) == ["table"]
+
+
+def test_an_attribute_that_the_other_disk_cannot_store_is_a_warning(here, connection, monkeypatch):
+    def unsupported(*_):
+        raise OSError(errno.ENOTSUP, "not supported")
+
+    os.setxattr(here / "table", "user.a", b"x")
+    monkeypatch.setattr(os, "setxattr", unsupported)
+    told = connection.finish()
+    assert (told.mark, told.warning.endswith(f"{here}/table")) == (SEALED, True)

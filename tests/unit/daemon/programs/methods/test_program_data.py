@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from muster.programs.methods.program_data import data_row, is_safe
+from muster.programs.methods.program_data import APART, data_row, is_safe
 from muster_protocol.errors import Refused
 from muster_protocol.programs.exchange import HostData, SentCopy
 from muster_protocol.programs.overview import CopyView, DataView, Overview
@@ -52,7 +52,7 @@ def test_a_directory_with_lost_changes_is_named() -> None:
     """After a failover, the former host has them."""
     place = replace(RUNS, origin=Origin(lost=((Mark(6, 5), Mark(6, LIVE)),)))
     row = data_row(overview(place, SentCopy(A)), "wiki", {A: "a", B: "b"})
-    assert [host.trouble for host in row.hosts] == ["", "it has changes that the newest data lack"]
+    assert [host.trouble for host in row.hosts] == ["", APART]
 
 
 @pytest.mark.parametrize(("wall", "was_empty"), [(0.0, True), (5.0, False)])

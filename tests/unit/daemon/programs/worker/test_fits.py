@@ -48,7 +48,7 @@ def make_fits(tmp_path: Path, processes: Processes, clock: Clock) -> Fits:
         return await processes.ask(commands.make("web", Task(), words), within_s=within_s)
 
     worker: Any = SimpleNamespace(
-        data=SimpleNamespace(look=no_directory),
+        data=SimpleNamespace(is_reading=lambda _: False, look=no_directory),
         ask_running=lambda check: ask if check.alike_since > 0 else None,
         agents=SimpleNamespace(check=no_module),
         containers=SimpleNamespace(why_not=no_image),
