@@ -134,6 +134,7 @@ def test_a_running_program_without_a_replica_is_exported_at_one_moment(
     wait_for(lambda: not list(top.glob(".*/stage")), IN_TIME_S, "the snapshot stays")
     with node.client(IN_TIME_S) as client:
         items = client.stream("volumes.export", name="app")
+        assert not next(items).node  # the worker's own sign: an early end is no older worker
         next(item for item in items if item.node)
         muster(node, "stop", "app")
         assert list(top.glob(".*/stage"))

@@ -26,6 +26,7 @@ from muster_protocol.programs.archives import (
     ArchiveWanted,
     Capacity,
     Failed,
+    Piece,
 )
 from muster_protocol.programs.exchange import PULLING, CheckProgram
 
@@ -45,6 +46,7 @@ async def serve_archive(worker: Worker, frames: Frames) -> None:
         if wanted.kind == "probe":
             await frames.send(encode(await _probe(worker, wanted, paths)))
         else:
+            await frames.send(encode(Piece()))  # an end without a message means an older worker
             await _transfer(worker, wanted, paths[0], frames.stream.socket.fileno())
     except (LocalError, OSError) as error:
         await frames.send(encode(Failed(str(error))))
