@@ -105,8 +105,8 @@ class VolumeMethods(Methods):
         raise Refused("timed-out", f"{why}: muster data {name}")
 
     async def _sync(self, overview: Overview, name: str, caller: Caller) -> bool:
-        """Send a new snapshot of a running program to a replica. False if it has none. Errors:
-        Refused if its replicas get no snapshots."""
+        """Send a new snapshot of a running program to a replica. False if it has none in reach.
+        Errors: Refused if its snapshots fail."""
         program = overview.programs[name]
         has_one_host = len(program.on or overview.hosts) == 1
         if has_one_host or not (program.data or DataRules()).copies:
@@ -118,9 +118,9 @@ class VolumeMethods(Methods):
             overview = await self._overview(name)
             hosts = overview.data.get(name, DataView()).hosts
             here = hosts.get(NodeId(place_of(overview, name).node))
-            if here is None or here.copies:
+            if here is None or here.trouble:
                 raise
-            return False  # no other host is fit for one
+            return False  # their hosts are down, or none is fit for one
         return True
 
     def _sources(self, overview: Overview, params: b.ExportParams) -> Sources:
