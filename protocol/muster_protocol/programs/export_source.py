@@ -62,7 +62,8 @@ def sources(
     never_began = last in nodes and best == origin.base
     if not (has_all or never_began or stale):
         raise Refused("conflict", f"the newest data of {name} are on no host in reach")
-    # Somebody may have edited the files where the program ran.
+    # Somebody may have edited the original, also since its host last reported.
     edits = {node: view.hosts[node].edits for node in nodes}
     nodes = [node for node in nodes if edits[node] == max(edits.values())]
-    return Sources(tuple(sorted(nodes, key=lambda node: node != last)), best)
+    nodes.sort(key=lambda node: (not view.hosts[node].is_original, node != (place.node or last)))
+    return Sources(tuple(nodes), best)

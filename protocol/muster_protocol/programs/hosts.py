@@ -174,7 +174,7 @@ class Hosts:
         since, until = map(datetime.fromtimestamp, (origin.wall, origin.until))
         lost = f"changes from {since:%H:%M:%S} to at most {until:%H:%M:%S} are missing"
         # If that host is here, it has lost them, or the program would run there.
-        if origin.node and origin.node not in self:
+        if origin.node in self._names and origin.node not in self:
             lost += f", {self.name(origin.node)} keeps them"
         return {"lost": lost, "lost_since": origin.wall, "lost_until": origin.until}
 

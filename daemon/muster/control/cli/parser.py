@@ -81,6 +81,8 @@ class Parser(argparse.ArgumentParser):
             verbs = [each.choices or () for each in self._actions if each.dest == "verb"]
             if args[place] not in verbs[0] and args[place] not in ("-h", "--help"):
                 args = [*args[:place], self.usual_verb, *args[place:]]
+        elif self.usual_verb and any(e.required for e in self._actions if e.dest == "verb"):
+            args = [*args, self.usual_verb]  # so that the error names what that verb lacks
         if not self._takes_command:
             return self._with_late_words(*super().parse_known_args(args, namespace))
         if "--" not in args:

@@ -151,6 +151,9 @@ def _secrets(
 ) -> Sequence[bytes]:
     """Those of this host, else those of `--secret-file`. Errors: UsageError if they differ."""
 
+    if (file := settings.cluster.secret_file) and not Path(file).exists():
+        fix = f"copy the old secret there, or create a new one: muster keys generate {file}"
+        raise UsageError(f"the settings of this host name {file}, which is missing: {fix}")
     own, given = (
         read_secret_file(file, environ=context.environ, uid=os.geteuid()) if file else ()
         for file in (settings.cluster.secret_file, args.secret_file)

@@ -17,6 +17,7 @@ from muster.programs.archives import headers
 from muster.programs.archives.headers import text_of
 from muster.programs.data import channel
 from muster.programs.data.files import TOP, Volume, space_of, top_of
+from muster.programs.data.picture import LEFT_OUT
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.archives import PIECE_BYTES
 
@@ -47,6 +48,8 @@ def pack(volume: Volume, declared: Sequence[str]) -> Iterator[bytes]:
         record = volume.record_of(path, status)
         if not isinstance(record, channel.File | channel.Directory | channel.Symlink):
             continue  # a socket, a pipe or a device
+        if isinstance(record, channel.File) and (b"/" + path).endswith(LEFT_OUT):
+            continue
         member = _member(name_of(path), status, record.facts)
         if first != path:
             member.type, member.linkname = tarfile.LNKTYPE, name_of(first)

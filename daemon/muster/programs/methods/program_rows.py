@@ -23,6 +23,7 @@ from muster_protocol.programs.copies import NEXT_WAITS, NOT_DUE, TOO_LONG, is_ov
 from muster_protocol.programs.exchange import PULLING, CopyState, Phase
 from muster_protocol.programs.overview import CopyView, Overview
 from muster_protocol.programs.placement import NO_WORKER, UNCHECKED, Choice, reasons
+from muster_protocol.programs.program_data import FORMER
 from muster_protocol.programs.program_records import CopyEnd, Place, Program
 from muster_protocol.programs.schedule import next_run, why_never
 from muster_protocol.types import NodeId
@@ -199,7 +200,7 @@ class ProgramRows:
         )
 
     def _ended(self, ended: CopyEnd) -> EndedRow:
-        node = self._name(NodeId(ended.node))
+        node = self._names.get(NodeId(ended.node), FORMER)
         return EndedRow(
             node=node, epoch=ended.epoch, code=ended.code, why=ended.why, wall=ended.wall
         )

@@ -20,7 +20,9 @@ from muster.programs.data.channel import Data, End, File, Gone
 from muster.programs.data.copy import keep_picture
 from muster.programs.data.files import ACLS, Volume, acl_value
 from muster.programs.data.keep import Keep, Kept
+from muster.programs.data.manifest import Manifest
 from muster.programs.data.messages import Begin
+from muster.programs.data.seal import Seal
 from muster_protocol.errors import LocalError, MusterError
 from muster_protocol.programs.program_records import LIVE, Mark
 
@@ -240,4 +242,15 @@ def test_an_export_has_the_newest_whole_snapshot(keep: Keep) -> None:
     with Keep(keep.directory).locked(), snapshot(keep, Mark(8, 1)) as wall:  # as a receiver does
         assert (wall, list(keep.directory.iterdir())) == (6.0, [])
     with pytest.raises(LocalError, match="not the newest"), snapshot(keep, Mark(8, 2)):
+        pass
+
+
+def test_a_sealed_volume_that_is_damaged_is_not_exported(keep: Keep) -> None:
+    """The seal has the present stamps, and the digest of other contents."""
+    final, stamps = Mark(7, LIVE), Manifest(keep.directories, is_numeric=False).read().stamps
+    facts = {"is_numeric": False, "is_original": False, "edits": 0, "verified": 5.0}
+    with keep.locked():
+        keep.write(Kept(mark=final, wall=5.0))
+        keep.write_seal(Seal(mark=final, digest="other", stamps=stamps, **facts))
+    with pytest.raises(LocalError, match="without a time stamp"), snapshot(keep, final):
         pass

@@ -41,6 +41,8 @@ def test_a_running_program_is_exported_from_its_newest_replica() -> None:
 
 def test_a_stopped_program_is_exported_where_it_ran() -> None:
     assert found(ENDED, b=Mark(9, LIVE), a=Mark(9, LIVE), c=Mark(9, 2)).nodes == ("a", "b")
+    moved = HostData("wiki", Mark(9, LIVE), is_original=True)
+    assert found(ENDED, a=Mark(9, LIVE), b=moved).nodes == ("b", "a")  # or where it was moved
     assert found(ENDED, a=Mark(8, LIVE)).nodes == ("a",)  # its last start never took place
     assert found(ENDED, use="b", a=Mark(9, LIVE), b=NO_MARK).nodes == ("b",)
 
