@@ -267,7 +267,7 @@ class DataCopies:
         for copy in [copy for report in reports for copy in report.copies]:
             mine = found.get(copy.node)
             if mine and not mine.is_changed and copy.mark.term == epoch and copy.mark >= mine.mark:
-                verified = max(mine.verified, copy.verified)
+                verified = max(mine.verified if copy.mark == mine.mark else 0.0, copy.verified)
                 found[copy.node] = replace(mine, mark=copy.mark, wall=copy.wall, verified=verified)
         return found
 
@@ -365,6 +365,9 @@ class DataCopies:
         data."""
         if place.session:
             lacks = self._lacks(copy, place)
+        elif place.origin and self._hosts.is_checking(place.node, copy[0], program):
+            # Its last host may have edits. Nothing else waits for a host that is drained.
+            lacks = dict.fromkeys((each.node for each in choices), UNCHECKED)
         else:
             choice = self.choose(copy[0], program, place)
             self.waits[copy[0]] = choice.why_not

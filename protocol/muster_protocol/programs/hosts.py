@@ -229,6 +229,13 @@ class Hosts:
                 found[node] = data
         return found
 
+    def is_checking(self, node: str, name: str, program: Program) -> bool:
+        """Whether this host is there, and has still to answer the check of this program."""
+        found = self._by_node.get(NodeId(node))
+        if found is None or found[1].renew.is_leaving:
+            return False
+        return (name, program.version) not in found[1].answers.of
+
     def is_older(self, node: NodeId) -> bool:
         """Whether this host's worker has a release from before `VOLUMES_SINCE`."""
         return self._by_node[node][1].renew.version < VOLUMES_SINCE

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from muster_protocol.programs.data_copies import DataCopies, Receivers
+from muster_protocol.programs.data_copies import UNVERIFIED, DataCopies, Receivers
 from muster_protocol.programs.exchange import NOT_RENEWED, HostData, SentCopy
+from muster_protocol.programs.placement import UNCHECKED, Choice
 from muster_protocol.programs.plan import StoredPrograms
 from muster_protocol.programs.program_data import (
     LOST_MAX,
@@ -295,3 +296,23 @@ def test_a_sync_does_not_wait_for_the_host_of_the_replica_to_boot(is_urgent: boo
     receivers = Receivers(9, (B,), is_urgent=is_urgent)
     receivers.choose({C: ""}, 1, boot_s=600.0, now=0.0)
     assert receivers.to == ((C,) if is_urgent else (B,))
+
+
+def test_no_host_starts_a_program_before_its_last_one_has_looked_for_edits() -> None:
+    """Also if that host is drained, and so refused whatever it answers."""
+    copies, program = DataCopies(SimpleNamespace(workers={}), boot_s=600.0), Program(task=Task())
+    copies.look(StoredPrograms(), SimpleNamespace(is_checking=lambda node, *_: node == A))
+    choices = [Choice(A, "a", "it is drained", 0.0), Choice(B, "b", "", 0.0)]
+    judged = copies.judged(("wiki", "0"), program, ended(9), choices)
+    assert [each.why_not for each in judged] == ["it is drained", UNCHECKED]
+
+
+def test_an_earlier_verification_does_not_count_for_the_final_snapshot() -> None:
+    """The sender, of an older release, reports it before the receiver does."""
+    sender = SimpleNamespace(
+        node=A, data={"wiki": replace(has(9), copies=(SentCopy(B, Mark(9, LIVE)),))}
+    )
+    copies = DataCopies(SimpleNamespace(workers={"s": sender}), boot_s=600.0)
+    found = {B: replace(has(9, 3), verified=5.0)}
+    copies.look(StoredPrograms(), SimpleNamespace(data=lambda *_: found))
+    assert copies.arrival("wiki", Program(task=Task()), ended(9), B) == {"note": UNVERIFIED}
