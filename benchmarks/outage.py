@@ -67,7 +67,7 @@ def outage(cluster: LocalCluster, to: str) -> float:
     with node.client() as client:
         client.call("programs.sync", timeout_s=600, name="app")
     os.sync()
-    time.sleep(1)
+    time.sleep(1)  # the receiver applies the snapshot after it has confirmed it
     muster(node, "move", "app", "--to", to)
     lines = [line.split() for line in notes.read_text().splitlines()[:-1]]
     last = max(number for number, (host, _) in enumerate(lines) if host != to)

@@ -130,7 +130,8 @@ def _no_freeze(*_):
 
 @contextlib.contextmanager
 def never_frozen():
-    """This process is the program. It changes nothing while it would be frozen."""
+    """This process is the program. It cannot freeze itself, so it changes nothing meanwhile.
+    `integration/test_data_pictures.py` has real freezes."""
     with (
         mock.patch.object(picture, "frozen", _no_freeze),
         mock.patch.object(picture, "stranger", return_value=""),

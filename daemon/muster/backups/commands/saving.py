@@ -155,7 +155,7 @@ def _save_volume(context: Context, name: str, path: Path, within_s: float | None
 
 
 def _lacks(programs: dict[str, Program], sealed: list[str]) -> list[str]:
-    """What new hosts need besides the backup."""
+    """List the things that new hosts need besides the backup."""
     tasks = [task for each in programs.values() for task in (each.task, *each.task.members)]
     images = sorted({task.container.image for task in tasks if task.container is not None})
     units = sorted({task.unit for task in tasks if task.unit})

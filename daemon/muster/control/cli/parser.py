@@ -65,6 +65,7 @@ class Parser(argparse.ArgumentParser):
         self.add_argument("command", nargs="*", metavar="-- COMMAND", **kwargs)
         self._takes_command = True
 
+    # The stubs overload this for namespaces of any class, and muster passes only argparse's own.
     def parse_args(  # type: ignore[override]
         self, args: Any = None, namespace: argparse.Namespace | None = None
     ) -> argparse.Namespace:

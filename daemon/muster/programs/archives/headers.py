@@ -1,4 +1,4 @@
-"""What muster's tar archives have beyond POSIX pax. GNU tar reads all of it.
+"""muster's tar archives extend POSIX pax with these headers. GNU tar reads all of them.
 
 The members of a volume with one directory begin with `./`. With several directories, they have
 their whole paths, such as `srv/wiki/home`, and a global comment lists the directories. Extended

@@ -38,7 +38,7 @@ class _Input:
         self._buffer = bytearray()
         self._offset = 0
         self.last = b""
-        """What was read last."""
+        """The bytes of the last read."""
 
     def tell(self) -> int:
         return self._offset
@@ -80,6 +80,7 @@ def unpack(
         ) as archive:
             tree = _Tree(archive.pax_headers.get("comment", ""), declared)
             while (member := archive.next()) is not None:
+                # tarfile keeps each header in this list, which its type stubs do not name.
                 archive.members.clear()  # type: ignore[attr-defined]
                 yield from _records(member, tree, source, _facts(member, is_numeric=is_numeric))
                 if member.sparse is not None:  # `tarfile` miscounts above 8 GiB: bpo-39688

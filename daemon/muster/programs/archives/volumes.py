@@ -30,13 +30,13 @@ def snapshot(keep: Keep, at_least: Mark) -> Iterator[float]:
     with keep.opened(), keep.still():
         kept = keep.read()  # a journal may come at any time, so the files may be newer than this
         copy.apply(keep)
-        told = keep.look()
-        if told.is_changed:
+        found = keep.look()
+        if found.is_changed:
             raise LocalError(f"somebody has changed its replica in {keep.directory}")
-        if not told.exists or min(kept.mark, told.mark) < at_least:
+        if not found.exists or min(kept.mark, found.mark) < at_least:
             raise LocalError(f"its replica in {keep.directory} is not the newest one")
         seal = keep.seal()
-        is_sealed = seal and seal.edits == told.edits and keep.stored().more == keep.more
+        is_sealed = seal and seal.edits == found.edits and keep.stored().more == keep.more
         if seal and is_sealed and not seal.holds(keep.directories):
             raise LocalError(f"{keep.directory} has changed without a time stamp: check that disk")
         yield kept.wall or time.time()

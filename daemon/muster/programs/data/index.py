@@ -27,7 +27,7 @@ class Known(msgspec.Struct):
     stamp: tuple[int, ...] = ()
 
     def data(self) -> object:
-        """What has to be equal on both hosts, whatever they can store of owners and times."""
+        """Return the type and contents. Unlike owners and times, both hosts can store these."""
         record = self.record
         if not isinstance(record, File):
             return type(record), getattr(record, "target", b"")
@@ -42,7 +42,7 @@ class Known(msgspec.Struct):
 
 
 def index_of(records: Iterable[Record]) -> dict[bytes, Known]:
-    """What a receiver has described."""
+    """Build the index from the records with which a receiver describes its replica."""
     found: dict[bytes, Known] = {}
     for record in records:
         if not isinstance(record, channel.Hashes):

@@ -95,7 +95,7 @@ class Manifest:
         return self
 
     def digest(self) -> str:
-        """Of all entries."""
+        """Return one digest of all entries."""
         return xxhash.xxh3_128_hexdigest(msgspec.msgpack.encode(self.entries))
 
     def steps(self, *, is_live: bool) -> Iterator[int]:

@@ -101,7 +101,7 @@ class Told(msgspec.Struct, frozen=True, omit_defaults=True):
     repairs: int = 0
     """How often this sender has found a difference, and repaired it."""
     repaired: str = ""
-    """What differed the last time."""
+    """Names the files of the last repair."""
     warning: str = ""
     outside: str = ""
     """A symbolic link that leads out of the volume, with the fix."""

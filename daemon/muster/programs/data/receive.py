@@ -109,7 +109,7 @@ class Receiver:
         self._offer = channel.offer()
         self._volume = Volume(*keep.directories, is_numeric=self._offer.is_numeric)
         self.turn: Iterator[Record] = iter(())
-        """What is left of the sender's turn."""
+        """The unread records of the sender's turn."""
         self._told, self._busy_at = Told(), time.monotonic()
         self._changed: int | None = None
         """The newest ctime after the last snapshot. None after the final one: a check follows."""
