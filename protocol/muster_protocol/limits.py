@@ -30,6 +30,10 @@ CALL_BYTES_MAX: Final = CONTROL_FRAME_BYTES_MAX - 4 * 1024
 """The parameters of a call to a user's agent, and its answer. The rest of the frame is for the
 other fields of the message."""
 
+DEPTH_MAX: Final = 200
+"""Lists and maps inside each other, in any value of a user. That is twice MongoDB's limit. Readers
+take up to three calls for a level, and Python allows 1,000."""
+
 HELLO_FRAME_BYTES_MAX: Final = 4 * 1024
 """The first frame of a stream, read before the peer is known to be a member."""
 
@@ -99,4 +103,4 @@ a full log must allow a thousand elections."""
 STORE_BYTES_MAX: Final = 256 * 1024 * 1024
 """Keys and values of the store, plus the registry's `ENTRY_BYTES` for each. The store is in memory,
 and a snapshot of it travels in one piece. This is a quarter of the largest snapshot that a follower
-accepts, so the snapshot fits even with its encoding and the clients' sessions."""
+accepts, so the snapshot fits even with its encoding, the clients' sessions and `store.reserve`."""

@@ -107,6 +107,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "wait for the node's address at start": [daemon("node.addressing:AWAITED_S")],
         "failed or departed member is listed": [*{GOSSIP.forget_failed_s, GOSSIP.forget_left_s}],
         "stopped member is listed": [GOSSIP.forget_stopped_s],
+        "nesting of a parameter, answer, state, entry, job, signal field, shared value or TOML "
+        "value": [limits.DEPTH_MAX],
         "size of a cluster-wide signal": [limits.SIGNAL_BYTES_MAX],
         "signals kept for other members": [protocol("signals.relay:RING_SIGNALS_MAX"),
                                            protocol("signals.relay:RING_BYTES_MAX")],

@@ -282,7 +282,7 @@ def build_request(method: str, params: Params, *, request_id: int = 1) -> Reques
         if name not in defaults or defaults[name] != value
     }
     request = Request(request_id, method, given)
-    size = len(encoded(request, "the request"))
+    size = len(encoded(request, "the request", around=3))
     if size > CONTROL_FRAME_BYTES_MAX:
         raise UsageError(
             f"the request has {size} bytes, but the limit is {CONTROL_FRAME_BYTES_MAX}"

@@ -9,6 +9,7 @@ import msgspec
 
 from muster_protocol.control.shared import PARTS_MAX, SharedItem
 from muster_protocol.errors import UsageError
+from muster_protocol.ground.wire.framing import TOO_DEEP, check_depth
 from muster_protocol.limits import CONTROL_FRAME_BYTES_MAX
 
 T = TypeVar("T")
@@ -47,8 +48,11 @@ class Values(Generic[T]):
             return value
         try:
             text = self._encoder.encode(value).decode()
+        except RecursionError:
+            raise UsageError(f"{self.key}: the value is {TOO_DEEP}, or contains itself") from None
         except (TypeError, ValueError) as error:
             raise self._wrong(repr(value), error) from None
+        check_depth(value, f"{self.key}: the value")
         if self._kind is str:
             raise self._wrong(text, "the second argument names other types")
         # Readers must get this type. And in a set of `float`, 1 and 1.0 must be the same element.
@@ -60,7 +64,7 @@ class Values(Generic[T]):
             return text  # type: ignore[return-value]  # `T` is `str` here
         try:
             return self._decoder.decode(text)
-        except msgspec.MsgspecError as error:
+        except (msgspec.MsgspecError, RecursionError) as error:
             raise self._wrong(text, error) from None
 
     def _wrong(self, text: str, why: Any) -> UsageError:

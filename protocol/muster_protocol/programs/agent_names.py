@@ -25,6 +25,7 @@ import msgspec
 
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.program_records import Program, Task
+from muster_protocol.text import is_printable
 from muster_protocol.types import NodeId
 
 SHARES: Final = 64
@@ -46,7 +47,7 @@ CalledName = Annotated[str, msgspec.Meta(pattern=rf"^{_NAME}(/[\s\S]*)?\Z")]
 
 def is_key(key: object) -> TypeGuard[str]:
     """An agent can have this key."""
-    return isinstance(key, str) and key.isprintable() and 0 < len(key.encode()) <= KEY_BYTES_MAX
+    return isinstance(key, str) and is_printable(key) and 0 < len(key.encode()) <= KEY_BYTES_MAX
 
 
 def check_key(key: str) -> None:

@@ -20,6 +20,7 @@ from typing import Final
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.limits import KEY_BYTES_MAX
 from muster_protocol.shared.entries import Change, Copy, Dot, Entry, Place
+from muster_protocol.text import is_printable
 
 SET: Final = "set"
 VALUE: Final = "value"
@@ -112,7 +113,7 @@ class Writer:
 
     def _check(self, place: Place, value: str) -> None:
         kind, key, part = place
-        if not key or not key.isprintable() or len(key.encode()) > KEY_BYTES_MAX:
+        if not key or not is_printable(key) or len(key.encode()) > KEY_BYTES_MAX:
             raise UsageError(f"a key has 1 to {KEY_BYTES_MAX:,} bytes of printable text")
         if kind == MAP and not part:
             raise UsageError(f"{key}: a field has a name")

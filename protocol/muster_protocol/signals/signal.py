@@ -30,9 +30,9 @@ import msgspec
 
 from muster_protocol.effects import Emit
 from muster_protocol.errors import RemoteError, UsageError
-from muster_protocol.ground.wire.framing import Decoder
+from muster_protocol.ground.wire.framing import TOO_DEEP, Decoder
 from muster_protocol.ground.wire.framing import encoded as encoded_value
-from muster_protocol.limits import SIGNAL_BYTES_MAX
+from muster_protocol.limits import DEPTH_MAX, SIGNAL_BYTES_MAX
 from muster_protocol.types import Priority, Scope, UInt
 
 TYPE_CHARS_MAX: Final = 128
@@ -40,9 +40,6 @@ TYPE_CHARS_MAX: Final = 128
 
 TYPE_SEGMENTS_MAX: Final = 16
 """Limits the router's work. The longest type of our own has three segments."""
-
-DATA_DEPTH_MAX: Final = 32
-"""Nesting of `data`. Facts need little, and a recursive reader fails only far above this."""
 
 WALL_S_MAX: Final = 253_402_300_800.0
 """The year 10000, from which on RFC 3339 has no text for a time."""
@@ -186,7 +183,7 @@ def encode(signal: Signal) -> bytes:
 
     Errors: UsageError if the data is not plain, or too large for a signal.
     """
-    encoded = encoded_value(signal, f"signal {signal.type}")
+    encoded = encoded_value(signal, f"signal {signal.type}", around=2)
     if len(encoded) > SIGNAL_BYTES_MAX:
         raise UsageError(
             f"signal {signal.type}: {len(encoded)} bytes, at most {SIGNAL_BYTES_MAX}: "
@@ -254,8 +251,8 @@ def _check_plain(*values: Mapping[str, Any]) -> None:
     pending: list[tuple[Any, int]] = [(value, 0) for value in values]
     while pending:
         value, depth = pending.pop()
-        if depth > DATA_DEPTH_MAX:
-            raise RemoteError("garbage", f"signal data nested deeper than {DATA_DEPTH_MAX}")
+        if depth > DEPTH_MAX and isinstance(value, dict | list):
+            raise RemoteError("garbage", f"signal data {TOO_DEEP}")
         if isinstance(value, dict):
             if not all(isinstance(key, str) for key in value):
                 raise RemoteError("garbage", "signal data with a key that is not text")

@@ -11,8 +11,10 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 import msgspec
 
+from muster.control.cli.parser import take_warnings
 from muster_protocol.control.connection import Code
 from muster_protocol.errors import ConfigError, IdentityError, OutcomeUnknown, UsageError
+from muster_protocol.ground.wire.framing import TOO_DEEP, check_depth
 from muster_protocol.limits import VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -112,10 +114,22 @@ def read_value(args: argparse.Namespace, context: Context) -> bytes:
         raise UsageError(f"{args.file}: {error.strerror}") from error
 
 
-def typed(text: str) -> Any:
-    """A value as JSON if it is that, such as `3`, `true` or `["a"]`. Otherwise the text."""
+def parse_json(name: str, text: str) -> Any:
+    """The value of the parameter `name`. Errors: ValueError if it is not JSON; UsageError if it is
+    nested too deeply."""
     try:
-        return json.loads(text)
+        value = json.loads(text)
+    except RecursionError as error:
+        raise UsageError(f"{name} is {TOO_DEEP}") from error
+    check_depth(value, name)
+    return value
+
+
+def typed(name: str, text: str) -> Any:
+    """A value as JSON if it is that, such as `3`, `true` or `["a"]`. Otherwise the text. Errors:
+    UsageError if it is nested too deeply."""
+    try:
+        return parse_json(name, text)
     except ValueError:
         return text
 
@@ -172,6 +186,12 @@ class Context:
     def take(self, args: argparse.Namespace) -> None:
         """Set the common options again, after a command has found more of them."""
         self.as_json, self.socket, self._timeout_s = args.json, args.socket, args.timeout
+        self.warn_of_repeats(args)
+
+    def warn_of_repeats(self, args: argparse.Namespace, where: str = "") -> None:
+        """Warn of each option that got two values. `where`: the beginning of each line."""
+        for warning in take_warnings(args):
+            self.terminal.note(where + warning)
 
     @property
     def client(self) -> Client:

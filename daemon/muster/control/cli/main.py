@@ -43,6 +43,11 @@ SIMULATOR_NEEDED = (
 )
 
 
+RECURSION_MAX = 5_000
+"""Older releases stored values that are nested up to 1,000 levels deep. Printing one takes three
+calls for each level."""
+
+
 class NoSimulator(UsageError):
     """The command belongs to the simulator, which is a package of its own and not installed."""
 
@@ -50,6 +55,7 @@ class NoSimulator(UsageError):
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command. Returns its exit code."""
     signal.signal(signal.SIGTERM, _end)
+    sys.setrecursionlimit(RECURSION_MAX)
     _open_what_is_closed()
     terminal = standard_terminal(os.environ)
     try:
@@ -111,6 +117,7 @@ def run(argv: Sequence[str], terminal: Terminal, **surroundings: Any) -> int:
             timeout_s=args.timeout,
             **surroundings,
         )
+        context.warn_of_repeats(args)
         return int(command.run(args, context))
     except HelpWanted as wanted:
         terminal.write_data(str(wanted))

@@ -20,7 +20,20 @@ VALUE_OPTIONS = ("--socket", "--timeout")
 HELP_WIDTH = 96
 
 GIVEN: Final = "_given"
-"""The entry of a parser's result that has the options with one value which the user has given."""
+"""The entry of a parser's result that has its `Given`."""
+
+
+class Given:
+    """The options with one value that the user has given. The last value wins."""
+
+    def __init__(self) -> None:
+        self.values: dict[str, Any] = {}
+        self.repeated: dict[str, None] = {}
+        """Those that got two different values, in their order."""
+
+    def add(self, option: str, value: Any) -> None:
+        if self.values.setdefault(option, value) != value:
+            self.repeated[option] = None
 
 
 class Misused(UsageError):
@@ -56,8 +69,8 @@ class Parser(argparse.ArgumentParser):
         self._takes_command = False
         self.usual_verb = ""
         """The verb before a first word that is none: `muster data wiki` shows wiki."""
-        self.given: dict[str, Any] = {}
-        """The values of the options that take only one, so far. The verbs' parsers share it."""
+        self.given = Given()
+        """The verbs' parsers share it."""
 
     def add_command(self, **kwargs: Any) -> None:
         """Take a command, which follows `--`. argparse itself finds it only if no option stands
@@ -70,10 +83,11 @@ class Parser(argparse.ArgumentParser):
         self, args: Any = None, namespace: argparse.Namespace | None = None
     ) -> argparse.Namespace:
         """As argparse has it. The options of an earlier result, `namespace`, count as given."""
-        self.given.clear()
-        self.given.update(getattr(namespace, GIVEN, {}))
+        before = getattr(namespace, GIVEN, Given())
+        self.given.values = dict(before.values)
+        self.given.repeated = dict(before.repeated)
         found = super().parse_args(args, namespace)
-        setattr(found, GIVEN, dict(self.given))
+        setattr(found, GIVEN, self.given)
         return found
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
@@ -99,20 +113,24 @@ class Parser(argparse.ArgumentParser):
         many = next((e for e in self._actions if e.nargs == "*" and not e.option_strings), None)
         if many is None or any(word.startswith("-") for word in unknown):
             return found, unknown
-        late = [self._get_value(many, word) for word in unknown]
+        late = self._get_values(many, unknown) if unknown else []
         setattr(found, many.dest, [*(getattr(found, many.dest) or ()), *late])
         return found, []
 
     def _get_values(self, action: argparse.Action, arg_strings: list[str]) -> Any:
         """As argparse has it, but no option is empty. An empty one usually comes from an unset
-        variable, and would change the meaning: `--on "$NODE"` would allow every host. And an
-        option with one value gets no other one: argparse would drop the first without a word."""
+        variable, and would change the meaning: `--on "$NODE"` would allow every host. This also
+        records repeated options, whose first value argparse drops silently."""
         if action.option_strings and "" in arg_strings:
             raise argparse.ArgumentError(action, "it is empty: give it a value, or leave it out")
         value = super()._get_values(action, arg_strings)
-        takes_one = action.option_strings and type(action) is self._registry_get("action", "store")
-        if takes_one and self.given.setdefault(action.dest, value) != value:
-            raise argparse.ArgumentError(action, "it takes one value, and got two: keep one")
+        option = max(action.option_strings, key=len, default="")
+        if "=" in str(action.metavar):  # such as `--env K=V`: each name takes one value
+            for word in arg_strings:
+                name = word.partition("=")[0]
+                self.given.add(f"{option} {name}".lstrip(), word)
+        elif option and type(action) is self._registry_get("action", "store"):
+            self.given.add(option, value)
         return value
 
     def format_help(self) -> str:
@@ -143,6 +161,13 @@ class Parser(argparse.ArgumentParser):
 def values_of(found: argparse.Namespace) -> dict[str, Any]:
     """A parser's result, by the long names of the options without their leading dashes."""
     return {name.replace("_", "-"): value for name, value in vars(found).items() if name != GIVEN}
+
+
+def take_warnings(found: argparse.Namespace) -> list[str]:
+    """A line for each option of a parser's result that was repeated since the last call."""
+    given: Given = getattr(found, GIVEN)
+    repeated, given.repeated = given.repeated, {}
+    return [f"{option} is given more than once: the last value counts" for option in repeated]
 
 
 def suggestion(word: str, words: Iterable[str]) -> str:

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 
 from muster.ground.config.schema import GossipSection
 from muster_protocol.errors import UsageError
+from muster_protocol.ground.wire.framing import TOO_DEEP, CannotEncode, check_depth
 from muster_protocol.membership.config import MembershipConfig
 from muster_protocol.text import NotUtf8, decode_text
 
@@ -54,12 +55,14 @@ def read_text(path: str | Path, *, bytes_max: int) -> str:
 def parse_toml(text: str, path: str | Path) -> dict[str, Any]:
     """The tables of the file at `path`, whose text is `text`. Errors: BadFile."""
     try:
-        return tomllib.loads(text)
-    except RecursionError as error:
-        raise BadFile(str(path), "not valid TOML: too many brackets inside each other") from error
+        tables = tomllib.loads(text)
+        check_depth(tables, "a value", around=1)
+    except (RecursionError, CannotEncode) as error:
+        raise BadFile(str(path), f"a value is {TOO_DEEP}") from error
     except tomllib.TOMLDecodeError as error:
         what, line = _explained(error, text)
         raise BadFile(f"{path}:{line}", f"not valid TOML: {what}") from error
+    return tables
 
 
 def _explained(error: tomllib.TOMLDecodeError, text: str) -> tuple[str, int]:

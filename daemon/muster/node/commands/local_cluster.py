@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import json
 import os
 import pwd
 import signal
@@ -28,6 +27,7 @@ from muster.ground.config.secret_file import write_secret_file
 from muster.ground.config.text_files import parse_toml
 from muster_protocol.errors import LocalError, MusterError
 from muster_protocol.ground.crypto.keyring import format_secrets
+from muster_protocol.text import toml_value
 
 T = TypeVar("T")
 
@@ -39,7 +39,9 @@ stop."""
 ANSWER_S: Final = 20.0
 """How long a daemon may take to answer. It may itself wait 10 s for its quorum."""
 
-NODES_MAX: Final = 9
+JOINED_MAX: Final = 9
+"""The nodes of a larger cluster join these first ones."""
+
 DAEMON: Final = "muster"
 WORKER: Final = "muster.programs.worker"
 HTTP_PORT: Final = 7412
@@ -149,7 +151,7 @@ class LocalNode:
                 "secret_file": str(self.secret_file),
                 "bootstrap_expect": cluster.founders if number <= cluster.founders else 0,
                 "witness": cluster.has_witness and number == cluster.size,
-                "join": [cluster.host(number) for number in range(1, cluster.size + 1)],
+                "join": [cluster.host(1 + each) for each in range(min(cluster.size, JOINED_MAX))],
             },
             "control": {"socket": str(self.socket)},
             "http": {"bind": self.host if is_loopback else "127.0.0.1", "port": HTTP_PORT},
@@ -271,8 +273,6 @@ class LocalCluster:
         default. `network`: the first three parts of the nodes' addresses. `settings`: settings of
         every node, in addition to those that `LocalNode` writes, or in their place. An empty
         section leaves out that of `LocalNode`."""
-        if not 1 <= size <= NODES_MAX:
-            raise LocalError(f"the number of nodes must be between 1 and {NODES_MAX}, not {size}")
         self.directory = directory
         self.size = size
         self.has_witness = has_witness
@@ -353,10 +353,10 @@ class LocalCluster:
 
 
 def _toml(sections: Settings) -> str:
-    """A configuration file. Values are written as JSON, which for settings is also valid TOML."""
+    """A configuration file."""
     lines: list[str] = []
     for name, keys in sections.items():
-        values = (f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in keys.items())
+        values = (f"{key} = {toml_value(value)}" for key, value in keys.items())
         lines += [f"[{name}]", *values, ""]
     return "\n".join(lines)
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import json
 import os
 import re
 import subprocess
@@ -52,6 +51,7 @@ from muster_protocol.ground.crypto.keyring import Keyring, format_secrets
 from muster_protocol.ground.wire.diagnosis import FINE
 from muster_protocol.ground.wire.framing import encode
 from muster_protocol.store.bootstrap import Bootstrap, BootstrapRecord, CandidatesSeen
+from muster_protocol.text import toml_value
 from muster_protocol.types import Address, parse_address
 
 if TYPE_CHECKING:
@@ -237,10 +237,7 @@ class NewNode:
 def with_settings(text: str, settings: Mapping[str, Any]) -> str:
     """A configuration file with more settings in [cluster]. All else in it stays as it is. Errors:
     UsageError if it has [cluster], but not as a section."""
-    lines = (
-        f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in settings.items()
-    )
-    added = "".join(lines)
+    added = "".join(f"{key} = {toml_value(value)}\n" for key, value in settings.items())
     text += "" if text.endswith("\n") or not text else "\n"
     header = re.search(r"^[ \t]*\[[ \t]*cluster[ \t]*\].*\n", text, re.MULTILINE)
     if header is None:

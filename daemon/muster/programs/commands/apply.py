@@ -116,14 +116,17 @@ def _read(file: str, context: Context) -> dict[str, dict[str, Any]]:
     tables = parse_toml(text, file)
     if odd := ODD_NUMBER.search(without_strings(text)):
         raise UsageError(f"{file}: write {odd[0]} in quotes: a program would get {int(odd[0], 0)}")
+    _check_count(file, len(tables))
     wanted = {}
     faults = _Faults(file)
     for name, table in tables.items():
         with faults.of(name):
             if not isinstance(table, dict):
                 raise UsageError("expected a table, which declares a program")
-            directory = os.path.dirname(file)
-            wanted[name] = declared(name, from_table(table), context, directory=directory)
+            options = from_table(table)
+            for each in (options, *options.members):
+                context.warn_of_repeats(each, f"{file}: [{name}]: ")
+            wanted[name] = declared(name, options, context, directory=os.path.dirname(file))
     faults.refuse()
     return wanted
 
@@ -139,6 +142,7 @@ def _plan(
 
     listed = context.ask("programs.list").programs
     running = {row.name: row.program for row in listed if row.program is not None}
+    _check_count(args.file, len(running.keys() | wanted.keys()))
     others = [name for name in running if name not in wanted]
     removed, kept = (others, []) if args.prune else ([], others)
     programs = []
@@ -155,10 +159,14 @@ def _plan(
             check_address(name, after, running.get(name))
             check_apart(name, after, running.get(name))
     faults.refuse()
-    if (count := len(running.keys() | wanted.keys())) > PROGRAMS_MAX:
-        why = f"a cluster has at most {PROGRAMS_MAX} programs, and this would make {count}"
-        raise Misused(f"{args.file}: {why}; nothing changed", "muster rm removes some")
     return ApplyResult(programs=programs, removed=removed, kept=kept)
+
+
+def _check_count(file: str, count: int) -> None:
+    """Errors: Misused if a cluster cannot have so many programs."""
+    if count > PROGRAMS_MAX:
+        why = f"a cluster has at most {PROGRAMS_MAX} programs, and this would make {count}"
+        raise Misused(f"{file}: {why}; nothing changed", "muster rm removes some")
 
 
 class _Faults:

@@ -45,7 +45,7 @@ def arguments(parser: Parser) -> None:
 def run(args: argparse.Namespace, context: Context) -> int:
     if args.verb == "tail":
         return _tail(args.pattern, context)
-    data = {name: typed(text) for name, text in args.data}
+    data = {name: typed(name, text) for name, text in args.data}
     context.show(context.ask("signals.send", type=args.type, data=data), render.done)
     return Exit.OK
 

@@ -9,7 +9,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from muster.control.cli import render
-from muster.control.cli.context import Command, Exit
+from muster.control.cli.context import Command, Exit, parse_json
 from muster.control.cli.parser import Verbs, pair
 from muster.control.cli.render import Block, Table
 from muster_protocol.errors import LocalError, UsageError
@@ -86,7 +86,7 @@ def _value(name: str, text: str) -> Any:
     if text[:1] not in ("[", "{"):
         return text
     try:
-        return json.loads(text)
+        return parse_json(name, text)
     except ValueError as error:
         raise UsageError(f"{name}: this is no JSON: {error}") from error
 

@@ -14,7 +14,7 @@ from muster.control.requests import Ask, Methods
 from muster.user_agents.methods.states import forget_while_stopped
 from muster_protocol.control import programs as p
 from muster_protocol.errors import OutcomeUnknown, Refused
-from muster_protocol.ground.wire.framing import encode
+from muster_protocol.ground.wire.framing import CannotEncode, encoded
 from muster_protocol.user_agents import link
 from muster_protocol.user_agents.planned import FORGET, RETRY
 
@@ -29,6 +29,11 @@ class AgentMethods(Methods):
         now, calling = self._clock.now(), self._node.running.agents.calling
         for ask in asks:
             params: p.AgentCallParams = ask.params
+            try:
+                given = encoded(params.params, "a parameter", around=1)
+            except CannotEncode as error:
+                ask.answer(error)
+                continue
             if params.action in (RETRY, FORGET):
                 told = {"agent": params.name, **params.params}
                 what = params.action.replace("muster.", "state ")
@@ -37,7 +42,7 @@ class AgentMethods(Methods):
                 number=0,
                 agent=params.name,
                 action=params.action,
-                params=encode(params.params),
+                params=given,
                 session=params.session or self._node.world.entropy.token_bytes(16).hex(),
                 request=params.request or 1,
                 since=params.since,

@@ -101,7 +101,7 @@ class Others(OtherAgents):
 
     async def _call(self, name: str, action: str, params: dict[str, Any]) -> Any:
         deadline = trio.current_time() + OTHERS_S
-        given = encoded(params, f"the call of {name} {action}")
+        given = encoded(params, f"the call of {name} {action}", around=1)
         digest = hashlib.blake2b(encode((name, action, params)), digest_size=8).digest()
         self._made[digest] += 1
         if len(given) > CALL_BYTES_MAX:

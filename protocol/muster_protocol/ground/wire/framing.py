@@ -18,12 +18,13 @@ against the limit before it buffers the frame, so a peer cannot make this node a
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
 from muster_protocol.errors import RemoteError, UsageError
+from muster_protocol.limits import DEPTH_MAX
 
 T = TypeVar("T")
 
@@ -36,25 +37,55 @@ class CannotEncode(UsageError):
     """A value has a part that MessagePack does not know. The message names its place."""
 
 
+TOO_DEEP: Final = f"nested more than {DEPTH_MAX} levels deep"
+
+_FLAT: Final = frozenset((str, int, float, bool, bytes, type(None), msgspec.Raw))
+
 _UNFIT: Final = {
     OverflowError: "a number that is too large",
     UnicodeEncodeError: "text that is not UTF-8",
-    RecursionError: "a value that contains itself",
+    RecursionError: f"{TOO_DEEP}, or contains itself",
 }
 
 
-def encoded(value: Any, name: str, place: str = "") -> bytes:
-    """As `encode`, for a value of a user. `name`: the value in words. Errors: CannotEncode, such as
-    "the answer has a Socket at items[3].source"."""
+def encoded(value: Any, name: str, place: str = "", *, around: int = 0) -> bytes:
+    """As `encode`, for a value of a user. `name`, `around`: as in `check_depth`. Errors:
+    CannotEncode, such as "the answer has a Socket at items[3].source"."""
     try:
-        return encode(value)
+        data = encode(value)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         for at, part in () if isinstance(error, RecursionError) else _parts(value):
-            encoded(part, name, place + at)  # the innermost part raises
+            encoded(part, name, place + at, around=around)  # the innermost part raises
         kind = type(value).__name__
         what = _UNFIT.get(type(error), f"{'an' if kind[0] in 'AEIOUaeiou' else 'a'} {kind}")
         at = f"has {what} at {place.lstrip('.')}" if place else f"is {what}"
         raise CannotEncode(f"{name} {at}") from error
+    if len(data) > DEPTH_MAX:  # each level takes a byte
+        check_depth(value, name, around=around)
+    return data
+
+
+def check_depth(value: Any, name: str, *, around: int = 0) -> None:
+    """Check the nesting of a value that does not contain itself. `name`: the value in words.
+    `around`: its outer levels that are muster's own. Errors: CannotEncode."""
+    level = [value]
+    for _ in range(DEPTH_MAX + around):
+        level = [part for each in level for part in _inside(each) if type(part) not in _FLAT]
+        if not level:
+            return
+    if any(isinstance(each, list | tuple | Mapping) or _parts(each) for each in level):
+        raise CannotEncode(f"{name} is {TOO_DEEP}")
+
+
+def _inside(value: Any) -> Iterable[Any]:
+    """As `_parts`, without the places, and fast for the usual types."""
+    if isinstance(value, dict):
+        return value.values()
+    if isinstance(value, list):
+        return value
+    if isinstance(value, msgspec.Struct):
+        return msgspec.structs.astuple(value)
+    return value if isinstance(value, tuple) else [part for _, part in _parts(value)]
 
 
 def _parts(value: Any) -> list[tuple[str, Any]]:

@@ -247,10 +247,10 @@ def test_the_common_options_may_follow_the_file(daemon: FakeDaemon, here: Path) 
     assert outcome.json["outcome"] == "created"
 
 
-def test_an_option_after_the_file_does_not_replace_one_before_it(here: Path) -> None:
+def test_an_option_after_the_file_warns_if_it_replaces_one_before_it(here: Path) -> None:
     Path("counter.py").touch()
-    outcome = muster("run", "--replicas", "1", "counter.py", "--replicas", "2")
-    assert "--replicas: it takes one value" in outcome.stderr
+    outcome = muster("run", "--replicas", "1", "counter.py", "--replicas", "2", "--socket", "none")
+    assert outcome.stderr.count("--replicas is given more than once") == 1
 
 
 def test_run_says_what_is_no_agent(here: Path) -> None:

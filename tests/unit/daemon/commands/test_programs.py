@@ -234,8 +234,6 @@ def test_a_taken_name_is_a_conflict_with_a_way_out(at: Muster) -> None:
         (("--name", "web", "--on", ",", "serve"), "',' names no node"),
         (("--name", "web", "--secret", "a=", "serve"), "--secret a=: name its file"),
         (("--name", "web", "--cron", "*/90 * * * *", "serve"), "a step of the minute is at most"),
-        (("--name", "web", "-u", "a", "--user", "b", "serve"), "--user: it takes one value"),
-        (("--name", "web", "--replicas", "1", "--replicas=2", "serve"), "it takes one value"),
         (("--nam", "web", "serve"), "unrecognized arguments: --nam"),
         (("--name", "web", "serve", "--on=h1"), "--on comes after the command, so serve would"),
         (("--name", "web", "--health", "https", "serve"), "a health check is a URL"),
@@ -317,11 +315,24 @@ def test_each_data_directory_reaches_the_record(at: Muster) -> None:
     assert b"its data stay in /srv/b, /srv/a" in at("rm", "web").stdout
 
 
-def test_an_option_may_repeat_its_value_but_not_change_it(at: Muster) -> None:
-    assert at("run", "-d", "--name", "web", "-m", "1G", "--memory", "1024M", "serve").code == 0
-    refused = at("--timeout", "3", "kv", "get", "colour", "--timeout", "4")
-    assert refused.code == 2
-    assert "--timeout: it takes one value, and got two" in refused.stderr
+LAST = "is given more than once: the last value counts\n"
+
+
+def test_a_repeated_option_warns_and_the_last_value_wins(at: Muster) -> None:
+    words = ["-u", "a", "--user", "b", "-u", "c", "-e", "A=1", "-e", "B=1", "--env", "A=2"]
+    outcome = at("run", "-d", "--name", "web", *words, "-m", "1G", "--memory", "1024M", "serve")
+    assert (outcome.code, outcome.stderr) == (0, f"muster: --user {LAST}muster: --env A {LAST}")
+    listed = at("--timeout", "3", "ps", "--json", "--timeout", "4")
+    assert listed.stderr == f"muster: --timeout {LAST}"
+    task = listed.json["programs"][0]["program"]["task"]
+    assert (task["user"], task["environment"]) == ("c", {"A": "2", "B": "1"})
+
+
+def test_a_list_in_a_file_for_one_value_warns(at: Muster, tmp_path: Path) -> None:
+    file = tmp_path / "programs.toml"
+    file.write_text("[web]\ncommand = 'serve'\nuser = ['a', 'b']")
+    outcome = at("apply", str(file), "--yes")
+    assert (outcome.code, outcome.stderr) == (0, f"muster: {file}: [web]: --user {LAST}")
 
 
 def test_a_unit_has_more_time_to_stop(at: Muster, daemon: FakeDaemon) -> None:
@@ -784,6 +795,13 @@ def test_a_file_that_does_not_fit_changes_nothing(
     assert [row["name"] for row in at("ps", "--json").json["programs"]] == ["old"]
 
 
+def test_a_file_is_counted_before_the_daemon_is_asked(tmp_path: Path) -> None:
+    file = tmp_path / "programs.toml"
+    file.write_text("".join(f"[p{number}]\ncommand = 'x'\n" for number in range(1001)))
+    outcome = muster("apply", str(file), "--socket", str(tmp_path / "none"))
+    assert "at most 1000 programs, and this would make 1001" in outcome.stderr
+
+
 def test_a_file_that_is_interrupted_names_what_is_missing(
     at: Muster, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -855,7 +873,6 @@ def test_a_file_is_shown_and_confirmed_before_it_changes_anything(at: Muster, fi
             "address = '192.0.2.9/24'\n[web]\ncommand = 'x'\naddress = '192.0.2.9/32'",
             "[good]: 192.0.2.9 belongs to web: an address can be on one host only",
         ),
-        ("[web]\ncommand = 'x'\nuser = ['a', 'b']", "[web]: user: it takes one value"),
         ("[web]\ncommand = 'x'\ndata = ['/a', '/a/b']", "[web]: /a/b is inside /a"),
         ("[web]\ncommand = 'x'\non = 'h9'", "[web]: there is no member 'h9'"),
         ('[web]\ncommand = "it\'s"', "[web]: command: No closing quotation"),

@@ -12,9 +12,8 @@ from hypothesis import strategies as st
 
 from muster_protocol.effects import Emit
 from muster_protocol.errors import RemoteError, UsageError
-from muster_protocol.limits import SIGNAL_BYTES_MAX
+from muster_protocol.limits import DEPTH_MAX, SIGNAL_BYTES_MAX
 from muster_protocol.signals.signal import (
-    DATA_DEPTH_MAX,
     Signal,
     build,
     check_type,
@@ -197,10 +196,10 @@ def test_a_signal_that_does_not_fit_is_the_senders_fault(fields: dict[str, objec
 
 def test_data_that_is_nested_too_deep_is_the_senders_fault() -> None:
     nested: object = 1
-    for _ in range(DATA_DEPTH_MAX + 1):
+    for _ in range(DEPTH_MAX + 1):
         nested = [nested]
     with pytest.raises(RemoteError, match="nested"):
-        decode(encode(a_signal(data={"k": nested})))
+        decode(msgspec.msgpack.encode(a_signal(data={"k": nested})))
 
 
 @given(st.binary(max_size=200))

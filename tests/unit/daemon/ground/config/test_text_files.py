@@ -48,7 +48,8 @@ def test_every_other_encoding_is_named(tmp_path: Path, data: bytes, told: str) -
         ("name\xa0= 1", r"column 5, at '\xa0' (no-break space)"),
         ("a = yes", "a:1: not valid TOML: invalid value in column 5, at 'y'"),
         ("a = [1,\n\n", "a:2: not valid TOML: invalid value at the end of the file"),
-        ("a = " + "[" * 9_999, "a: not valid TOML: too many brackets inside each other"),
+        ("a = " + "[" * 9_999, "a: a value is nested more than 200 levels deep"),
+        ("a." * 300 + "a = 1", "a: a value is nested more than 200 levels deep"),
     ],
 )
 def test_an_error_in_toml_names_the_character(text: str, told: str) -> None:

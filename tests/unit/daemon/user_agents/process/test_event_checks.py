@@ -36,7 +36,7 @@ class State(msgspec.Struct):
         ({"name": "\ud800"}, "the answer has text that is not UTF-8 at name"),
         (1j, "the answer is a complex"),
         ({1j: 1}, "the answer is a dict"),
-        ([LOOP], "the answer is a value that contains itself"),
+        ([LOOP], "the answer is nested more than 200 levels deep, or contains itself"),
     ],
 )
 def test_the_part_that_cannot_be_encoded_is_named(value: Any, why: str) -> None:
