@@ -58,7 +58,11 @@ SECTIONS: Final = {
         Item("muster.ActionContext", "muster.ActionContext", "self.current", members=""),
         Item("muster.Backoff", members=""),
         Item("muster.Every"),
-        Item("muster.Queue", members="lease_s tries backoff results_s jobs_max"),
+        Item(
+            "muster.Queue",
+            members="lease_s tries backoff results_s jobs_max time_limit_s warn_waiting_s "
+            "warn_running_s",
+        ),
         Item("muster.Variable", members=""),
         Item("muster.Number", members=""),
         Item("muster.Signal"),

@@ -12,10 +12,12 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
+import os
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
+from io import FileIO
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -40,6 +42,7 @@ from muster_protocol.control.connection import (
     to_bytes,
 )
 from muster_protocol.control.methods import METHODS, Result
+from muster_protocol.control.queues import FILES
 from muster_protocol.effects import Notify
 from muster_protocol.errors import LocalError, OutcomeUnknown, Refused, RemoteError, UsageError
 from muster_protocol.types import Severity
@@ -129,7 +132,7 @@ class Connection:
 
     def _read(self) -> None:
         try:
-            data = self._socket.recv(RECEIVE_BYTES)
+            data = self._receive()
             messages = self._session.receive(data)
         except BlockingIOError:
             return
@@ -145,6 +148,21 @@ class Connection:
             if self.is_open:
                 self._take(message)
         self._look_around()
+
+    def _receive(self) -> bytes:
+        """Receive bytes, and the files that come with the hello. The kernel drops all others."""
+        if self._session.client is not None or self._caller.files:
+            return self._socket.recv(RECEIVE_BYTES)
+        data, descriptors, _, _ = socket.recv_fds(self._socket, RECEIVE_BYTES, FILES)
+        files = []
+        for descriptor in descriptors:
+            os.set_inheritable(descriptor, False)
+            try:
+                files.append(FileIO(descriptor))
+            except IsADirectoryError:
+                os.close(descriptor)
+        self._caller = msgspec.structs.replace(self._caller, files=tuple(files))
+        return data
 
     def write(self) -> None:
         """Write as much of the replies as the socket accepts."""
@@ -194,6 +212,8 @@ class Connection:
         service.poller.remove(self._socket.fileno())
         service.scheduler.forget(self)
         self._socket.close()
+        for file in self._caller.files:
+            file.close()
         left, self._requests = self._requests, {}
         for request in left.values():
             _end(request)

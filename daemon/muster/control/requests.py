@@ -31,6 +31,8 @@ from muster_protocol.errors import OutcomeForgotten, OutcomeUnknown, Refused, Us
 from muster_protocol.types import Severity
 
 if TYPE_CHECKING:
+    from io import FileIO
+
     from muster.ground.world import Clock
     from muster.node.node import Node
     from muster_protocol.user_agents.link import AgentCall
@@ -154,11 +156,13 @@ _UCRED: Final = struct.Struct("3i")
 
 
 class Caller(msgspec.Struct, frozen=True):
-    """The client's process, as the kernel reports it (SO_PEERCRED)."""
+    """The client's process, as the kernel reports it (SO_PEERCRED). `files`: those that it has
+    passed with its hello. They are closed with its connection."""
 
     pid: int
     uid: int
     gid: int
+    files: tuple[FileIO, ...] = ()
 
 
 class Ask(msgspec.Struct, eq=False):

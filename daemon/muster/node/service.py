@@ -46,6 +46,7 @@ from muster.troubles.methods.logs import LogMethods
 from muster.troubles.methods.metrics import pages
 from muster.troubles.page.live_page import LivePage
 from muster.user_agents.methods.calls import AgentMethods
+from muster.user_agents.methods.queues import QueueMethods
 from muster.user_agents.methods.states import StateMethods
 from muster_protocol.control.connection import ServerHello
 from muster_protocol.errors import LocalError
@@ -171,6 +172,7 @@ def answering_objects(
         LogMethods(node, feed),
         NameMethods(node, audit),
         programs,
+        QueueMethods(node, audit),
         RaftMethods(node, audit),
         SharedMethods(node, audit),
         SignalMethods(node, audit),

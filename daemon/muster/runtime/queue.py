@@ -36,6 +36,7 @@ from muster_protocol.effects import Effect
 from muster_protocol.errors import Refused, RemoteError, UsageError
 from muster_protocol.ground.wire.framing import encode
 from muster_protocol.programs.agent_names import check_key
+from muster_protocol.troubles.alarms import span
 from muster_protocol.troubles.signs import nearly_full
 from muster_protocol.user_agents.entries import ENTRIES_BYTES_MAX
 from muster_protocol.user_agents.jobs import EndedJob, JobRow, QueueView, TakenJob
@@ -87,9 +88,9 @@ class Queue(Agent):
     A job is saved on a majority of the voters before `put` returns. It is done at least once: if
     its consumer dies, another one gets it. So make jobs idempotent.
 
-    The class attributes `lease_s`, `tries`, `backoff`, `results_s` and `jobs_max` configure it. A
-    queue is an agent, so `schedules` and `routes` can name `Queue.put`, and other agents can call
-    it. The other actions serve the client and `muster queue`.
+    The class attributes below configure it. A queue is an agent, so `schedules` and `routes` can
+    name `Queue.put`, and other agents can call it. The other actions serve the client and
+    `muster queue`.
     """
 
     state: QueueState
@@ -103,14 +104,26 @@ class Queue(Agent):
     """Seconds for which a finished job's id and result are kept; less if the queue fills up."""
     jobs_max: ClassVar[int] = JOBS_MAX
     """The most jobs that the queue holds. It can be lowered, but not raised."""
+    time_limit_s: ClassVar[float | None] = None
+    """Seconds after which an attempt fails, even if its consumer lives. None means no limit."""
+    warn_waiting_s: ClassVar[float | None] = 900.0
+    """`muster status` warns of a job that has been due for so many seconds, and still waits. None
+    turns the warning off."""
+    warn_running_s: ClassVar[float | None] = 3600.0
+    """`muster status` warns of an attempt that has run for so many seconds. None turns the warning
+    off."""
 
     def __init__(self, *, name: str = "", key: str = "", state: Any = None) -> None:
-        """Create a queue, as in a test. Errors: UsageError if `jobs_max`, `lease_s` or `tries` is
-        out of range."""
+        """Create a queue, as in a test. Errors: UsageError if a class attribute is out of range."""
         super().__init__(name=name, key=key, state=state)
         if not (0 < self.jobs_max <= JOBS_MAX and self.lease_s > 0 and self.tries > 0):
             rules = f"jobs_max is at most {JOBS_MAX}, and all of them are above 0"
             raise UsageError(f"queue {self.name}: check jobs_max, lease_s and tries: {rules}")
+        for setting in ("time_limit_s", "warn_waiting_s", "warn_running_s"):
+            seconds = getattr(self, setting)
+            if not (seconds is None or (isinstance(seconds, int | float) and seconds > 0)):
+                rule = f"{setting} is a number of seconds above 0, or None"
+                raise UsageError(f"queue {self.name}: {rule}, but not {seconds!r}")
         self._series, self._newest = "", 0
         """How ids begin, and the number of the newest job. Both are of this run."""
         self._waits: dict[int, _Wait] = {}
@@ -124,9 +137,14 @@ class Queue(Agent):
         self._index(0.0)
 
     def _index(self, at: float) -> None:
-        pause_s = self.backoff.longest_s
         rules = Rules(
-            self.lease_s, self.tries, self.results_s, self.jobs_max, BYTES_MAX, pause_s=pause_s
+            lease_s=self.lease_s,
+            tries=self.tries,
+            results_s=self.results_s,
+            jobs_max=self.jobs_max,
+            bytes_max=BYTES_MAX,
+            pause_s=self.backoff.longest_s,
+            time_limit_s=self.time_limit_s or math.inf,
         )
         self._entries = self.own_entries.encoded
         self._jobs = JobQueue(self._entries, rules)
@@ -150,12 +168,13 @@ class Queue(Agent):
         - `id`: your own id. While the queue knows a job with this id, the call changes nothing.
 
         Errors: Refused with the reason "full", or "unsupported" before all hosts are upgraded;
-        UsageError for an invalid `id` or `kind`.
+        UsageError for an invalid `id`, `kind` or `in_s`.
         """
         if why_not := self.own_entries.why_not:
             raise Refused("unsupported", why_not)
         for text in filter(None, (id, kind)):
             check_key(text)
+        _check_delay("in_s", in_s)
         if id in self._entries:
             return id
         self._newest += 1
@@ -195,18 +214,33 @@ class Queue(Agent):
         return taken
 
     @action
-    def end(self, ended: list[EndedJob]) -> list[bool]:
-        """For the client: end these attempts. Returns False for each that is unknown, or that
-        another consumer has taken over."""
+    def end(self, ended: list[EndedJob]) -> list[bool | str]:
+        """For the client: end these attempts. Returns True for each that has ended so, now or
+        earlier. For the others, it returns the reason, or False if they have no token."""
         if len(ended) > ENDED_MAX:
             raise UsageError(f"{len(ended)} jobs cannot end at a time, but {ENDED_MAX}")
-        return [self._jobs.end(each, self._now) for each in ended]
+        answers: list[bool | str] = []
+        for each in ended:
+            _check_delay("again_in_s", each.again_in_s or 0.0)
+            why_not = self._jobs.end(each, self._now)
+            answers.append(why_not if why_not and each.token else not why_not)
+        return answers
 
     @action
-    def keep(self, jobs: list[tuple[str, int]]) -> list[str]:
-        """For the client: renew the leases of these attempts (id and tries). Returns the ids whose
-        lease is lost."""
-        return [id_ for id_, tries in jobs if not self._jobs.keep(id_, tries, self._now)]
+    def keep(
+        self,
+        jobs: list[tuple[str, int]],
+        tokens: list[str] = [],  # noqa: B006 (copied)
+    ) -> list[str]:
+        """For the client: renew the leases of these attempts (id and tries), with a token for each.
+        Returns the tokens of those that are lost, or the ids of those that have none."""
+        if tokens and len(tokens) != len(jobs):
+            raise UsageError(f"there are {len(jobs)} jobs, but {len(tokens)} tokens")
+        return [
+            token or id_
+            for (id_, tries), token in zip(jobs, tokens or [""] * len(jobs), strict=True)
+            if not self._jobs.keep(id_, tries, self._now, token)
+        ]
 
     @action
     def result(self, id: str, within_s: float = 0.0) -> JobRow:  # noqa: A002 (as in `put`)
@@ -257,14 +291,25 @@ class Queue(Agent):
 
     @property
     def own_trouble(self) -> str:
-        """Jobs that have failed for good, or a queue that is nearly full."""
-        rooms = {f"its room for {name}": room for name, room in self._jobs.rooms.items()}
-        told = nearly_full(rooms)
+        """Jobs that have failed for good, that wait or run for too long, and a lack of capacity."""
+        problems = "; ".join(filter(None, self._problems()))
+        return f"{problems} (muster queue {self.name})" if problems else ""
+
+    def _problems(self) -> Iterator[str]:
+        """The texts name the thresholds and not the ages, so that they do not change with time."""
         if count := len(self._jobs.failed):
-            told = (
-                f"{count} jobs have failed for good" if count > 1 else "a job has failed for good"
-            )
-        return f"{told} (muster queue {self.name})" if told else ""
+            yield f"{count} jobs have failed for good" if count > 1 else "a job has failed for good"
+        yield nearly_full({f"its room for {name}": room for name, room in self._jobs.rooms.items()})
+        if self.surroundings is None:
+            return
+        at = self.surroundings.clock.now() + self._zero
+        if self.warn_waiting_s and (kinds := self._jobs.kinds_due(at - self.warn_waiting_s)):
+            job = f"a job of the kind {kinds[-1]!r}" if kinds[-1] else "a job"
+            age = span(self.warn_waiting_s)
+            yield f"{job} has waited for over {age}: start a consumer, or raise warn_waiting_s"
+        if self.warn_running_s and self._jobs.running_since <= at - self.warn_running_s:
+            age = span(self.warn_running_s)
+            yield f"a job has run for over {age}: restart its consumer, or raise warn_running_s"
 
     def handle(self, event: Any, *, now: float) -> tuple[Effect, ...]:
         self._jobs.follow(now + self._zero)
@@ -360,6 +405,11 @@ class Queue(Agent):
 
     def _wall(self, now: float) -> float:
         return now if self.surroundings is None else self.surroundings.clock.wall()
+
+
+def _check_delay(name: str, seconds: float) -> None:
+    if not math.isfinite(seconds):
+        raise UsageError(f"{name} must be a finite number of seconds, not {seconds}")
 
 
 def _unknown(id_: str) -> Refused:

@@ -242,7 +242,10 @@ class Cluster(Scenario):
         here, so a consumer loses its job after `lease_s`."""
         return AsyncQueue(cast("Any", self), name)
 
-    _keeper = SimpleNamespace(**dict.fromkeys(("keep", "ended", "leave"), lambda _: None))
+    @property
+    def _keeper(self) -> SimpleNamespace:
+        ignored = dict.fromkeys(("keep", "ended", "leave"), lambda _: None)
+        return SimpleNamespace(now=self.clock.now, **ignored)
 
     async def _pause(self, seconds: float) -> None:
         await self.clock.sleep(seconds)

@@ -1,8 +1,11 @@
 """The jobs of a queue, as its agent and the programs that use it name them.
 
-A worker *takes* a job and *ends* it: the job is done, has failed, or is given back. Meanwhile, the
-worker says again and again that it keeps the job. If it stops to say so, another worker gets the
-job. So a job may begin twice, but the same attempt never does: `id` and `tries` name it.
+A consumer *takes* a job and *ends* it: the job is done, has failed, or is given back. Meanwhile, it
+renews a lease. If the lease runs out, another consumer gets the job. So a job may begin twice, but
+the same attempt never does.
+
+A `token` names an attempt. Clients and queues of earlier releases have none, and use `id` and
+`tries`, which come again if a job is dropped and put again.
 """
 
 from __future__ import annotations
@@ -14,19 +17,21 @@ import msgspec
 
 class TakenJob(msgspec.Struct, frozen=True):
     """One attempt. `tries`: the number of this one, from 1. `kind`: "" for that of any worker.
-    `lease_s`: another worker gets the job if this one does not keep it for so long."""
+    `lease_s`: another worker gets the job if this one does not keep it for so long. `token`: no
+    other attempt has the same, in any queue."""
 
     id: str
     tries: int
     data: Any = None
     kind: str = ""
     lease_s: float = 30.0
+    token: str = ""
 
 
 class EndedJob(msgspec.Struct, frozen=True, omit_defaults=True):
     """The end of one attempt. `why`: the error, if it has failed. `again_in_s`: the pause before
     the next try; None for that of the queue. `is_back`: the worker gives the job back, and this try
-    does not count."""
+    does not count. `token`: that of the `TakenJob`."""
 
     id: str
     tries: int
@@ -34,6 +39,7 @@ class EndedJob(msgspec.Struct, frozen=True, omit_defaults=True):
     why: str = ""
     again_in_s: float | None = None
     is_back: bool = False
+    token: str = ""
 
 
 class JobRow(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -14,6 +14,10 @@ A lease is in memory only. The next host of the queue gives a new one to each ru
 no worker could renew its own meanwhile. A worker whose lease has ended may still end its job, if
 nobody else has it yet.
 
+The token of an attempt is a hash of saved fields: the call that took the job, whose id is random,
+and the time of that. It is not saved itself. So an attempt keeps its token while the queue moves
+between hosts of this release and of an earlier one, which would drop a field that it does not know.
+
 Times are those of a clock that never jumps (`runtime.queue`).
 """
 
@@ -22,6 +26,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
+from hashlib import blake2b
 from heapq import merge
 from itertools import chain, islice
 from math import inf
@@ -67,6 +72,7 @@ class Rules(msgspec.Struct, frozen=True):
     jobs_max: int
     bytes_max: int
     pause_s: Callable[[int], float]
+    time_limit_s: float = inf
 
 
 class _Job(msgspec.Struct, frozen=True, array_like=True):
@@ -85,6 +91,31 @@ class _Job(msgspec.Struct, frozen=True, array_like=True):
     call: str = ""
     since: float = 0
     why: str = ""
+
+    @property
+    def token(self) -> str:
+        """The token of the newest attempt."""
+        attempt = encode((self.call, self.since, self.number, self.tries))
+        return blake2b(attempt, digest_size=12).hexdigest()
+
+    def is_attempt(self, tries: int, token: str) -> bool:
+        """Whether this is the newest attempt. Without a token, `tries` decides."""
+        return self.tries == tries and (not token or token == self.token)
+
+    def has_ended_as(self, ended: EndedJob) -> bool:
+        """Whether the newest attempt, which is over, had this end."""
+        if ended.is_back:
+            return self.phase == WAITING and not self.why
+        if ended.why:
+            return self.why == ended.why[:TEXT_MAX]
+        return self.phase == DONE and bytes(self.data) == encode(ended.result)
+
+    @property
+    def outcome(self) -> str:
+        """How the newest attempt has ended, for people."""
+        if self.phase == DONE:
+            return "it is done already"
+        return f"it has failed already: {self.why}" if self.why else "it was given back already"
 
 
 _JOBS: Final[Decoder[_Job]] = Decoder(_Job)
@@ -125,6 +156,8 @@ class JobQueue:
         self._waiting: dict[str, list[_Place]] = {}
         self._calls: dict[str, dict[str, None]] = {}
         """The running jobs that each call got."""
+        self._running: list[tuple[float, str]] = []
+        """The start and the id of each job with a lease. The oldest comes first."""
         self.failed: dict[str, None] = {}
         """The ids of the jobs that have failed for good."""
         self._done: OrderedDict[str, tuple[float, int]] = OrderedDict()
@@ -167,13 +200,17 @@ class JobQueue:
             taken.append(self._taken(id_, job))
         return taken
 
-    def end(self, ended: EndedJob, now: float) -> bool:
-        """End an attempt. True if this attempt has ended the job, now or earlier. Errors:
-        UsageError."""
-        if (job := self._find(ended.id)) is None or job.tries != ended.tries:
-            return False
+    def end(self, ended: EndedJob, now: float) -> str:
+        """End an attempt. Returns "" if it has ended so, now or earlier; otherwise the reason why
+        nothing has changed. Without a token, any earlier end counts. Errors: UsageError."""
+        if (job := self._find(ended.id)) is None:
+            return "the queue does not have it any more"
+        if not job.is_attempt(ended.tries, ended.token):
+            if job.tries > ended.tries:
+                return f"the queue has handed it out again, as try {job.tries}"
+            return "it was deleted, and another job has its id now"
         if job.phase != RUNNING:
-            return True
+            return "" if not ended.token or job.has_ended_as(ended) else job.outcome
         if ended.is_back:
             back = replace(job, phase=WAITING, spared=job.spared + 1)
             if ended.again_in_s is not None:
@@ -186,15 +223,15 @@ class JobQueue:
             if len(result) > JOB_BYTES_MAX:
                 why = f"the result of job {ended.id} has {len(result)} bytes"
                 raise UsageError(f"{why}, and {JOB_BYTES_MAX} fit")
-            done = replace(job, phase=DONE, at=now, data=msgspec.Raw(result), call="")
+            done = replace(job, phase=DONE, at=now, data=msgspec.Raw(result))
             self._write(ended.id, done, now)
             self._forget(now, 2)
-        return True
+        return ""
 
-    def keep(self, id_: str, tries: int, now: float) -> bool:
+    def keep(self, id_: str, tries: int, now: float, token: str = "") -> bool:
         """Renew the lease of an attempt. False if the worker has lost the job."""
         job = self._find(id_)
-        if job is None or job.phase != RUNNING or job.tries != tries:
+        if job is None or job.phase != RUNNING or not job.is_attempt(tries, token):
             return False
         self._remove(id_, job)
         self._place(id_, job, now)
@@ -212,7 +249,12 @@ class JobQueue:
             self._write(id_, None, now)
 
     def tick(self, now: float) -> None:
-        """End the leases that are over, and delete old results."""
+        """End the attempts whose time limit or lease is over, and delete old results."""
+        limit_s = self._rules.time_limit_s
+        while self.running_since + limit_s <= now and self.has_room:
+            id_ = self._running[0][1]
+            why = f"it ran for longer than its time limit of {limit_s:g} s"
+            self._fail(id_, self._job(id_), why, now)
         while self.has_room and self._leases and next(iter(self._leases.values())) <= now:
             id_ = next(iter(self._leases))
             job = self._job(id_)
@@ -229,7 +271,17 @@ class JobQueue:
         """When `tick` has something to do; `inf` if never."""
         lease = next(iter(self._leases.values()), inf)
         old, _ = next(iter(self._done.values()), (inf, 0))
-        return min(lease, old + self._rules.results_s + LATE_S)
+        limit = self.running_since + self._rules.time_limit_s
+        return min(lease, limit, old + self._rules.results_s + LATE_S)
+
+    @property
+    def running_since(self) -> float:
+        """When the oldest running attempt began; `inf` if there is none."""
+        return self._running[0][0] if self._running else inf
+
+    def kinds_due(self, at: float) -> list[str]:
+        """The kinds with a waiting job that was due at this time."""
+        return sorted(kind for kind, places in self._waiting.items() if places[0][0] <= at)
 
     def due(self, kinds: Sequence[str]) -> float:
         """When a worker can take the next job of these kinds; `inf` if there is none."""
@@ -271,7 +323,7 @@ class JobQueue:
         cuts = [(places, bisect_left(places, (now, inf))) for places in self._waiting.values()]
         shown: dict[str, Iterable[str]] = {
             "failed": self.failed,
-            "running": self._leases,
+            "running": (id_ for _, id_ in self._running),
             "waiting": (
                 place[2] for place in merge(*(each[: min(at, limit)] for each, at in cuts))
             ),
@@ -308,7 +360,7 @@ class JobQueue:
         return _JOBS.decode(self._entries[id_])
 
     def _taken(self, id_: str, job: _Job) -> TakenJob:
-        return TakenJob(id_, job.tries, job.data, job.kind, self._rules.lease_s)
+        return TakenJob(id_, job.tries, job.data, job.kind, self._rules.lease_s, job.token)
 
     def _of(self, kinds: Sequence[str]) -> Iterable[list[_Place]]:
         """The waiting jobs of these kinds, or of all. No list is empty."""
@@ -323,7 +375,7 @@ class JobQueue:
         if failures < self._rules.tries:
             phase = WAITING
             pause_s = self._rules.pause_s(failures - 1) if again_in_s is None else again_in_s
-        job = replace(job, phase=phase, at=now + pause_s, why=why[:TEXT_MAX], call="")
+        job = replace(job, phase=phase, at=now + pause_s, why=why[:TEXT_MAX])
         self._write(id_, job, now)
 
     def _write(self, id_: str, job: _Job | None, now: float) -> None:
@@ -342,6 +394,7 @@ class JobQueue:
         elif job.phase == RUNNING:
             self._leases[id_] = now + self._rules.lease_s
             self._calls.setdefault(job.call, {})[id_] = None
+            insort(self._running, (job.since, id_))
         elif job.phase == FAILED:
             self.failed[id_] = None
         else:
@@ -354,6 +407,7 @@ class JobQueue:
 
     def _remove(self, id_: str, job: _Job) -> None:
         if self._leases.pop(id_, None) is not None:
+            del self._running[bisect_left(self._running, (job.since, id_))]
             del self._calls[job.call][id_]
             if not self._calls[job.call]:
                 del self._calls[job.call]

@@ -24,7 +24,7 @@ BACKENDS = ("asyncio", "trio")
 
 
 class Mails:
-    """A queue in the fake daemon. It gives each job once, in order."""
+    """A queue in the fake daemon. It gives each job once, in order, and knows no tokens."""
 
     def __init__(self, daemon: FakeDaemon, *datas: Any) -> None:
         self.waiting = [TakenJob(str(number), 1, data) for number, data in enumerate(datas)]
@@ -39,6 +39,8 @@ class Mails:
         self.calls.append(request.params["action"])
         if self.refusals:
             return self.refusals.pop()
+        if "tokens" in request.params["params"]:
+            return CallResult(refusal="usage", why="unknown parameter 'tokens'")
         action = getattr(self, request.params["action"])
         return CallResult(value=msgspec.to_builtins(action(**request.params.get("params", {}))))
 
@@ -121,6 +123,23 @@ def test_a_loop_that_ends_early_gives_its_job_back(daemon: FakeDaemon, backend: 
     assert ends == {"0": keeping.LEFT, "1": keeping.LEFT, "2": ""}
 
 
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_a_job_from_anext_outlives_its_iterator(daemon: FakeDaemon, backend: str) -> None:
+    mails = Mails(daemon, "anna", "bob", "carl")
+
+    async def work() -> None:
+        async with muster.connect(str(daemon.path)) as cluster:
+            queue = cluster.queue("mails")
+            held = [await anext(queue.work()), await anext(aiter(queue.work()))]
+            await anext(queue.work())
+            await anyio.to_thread.run_sync(wait_for, lambda: mails.ended)
+            for job in held:
+                await job.done()
+
+    anyio.run(work, backend=backend)
+    assert [(end.id, end.why) for end in mails.ended] == [("2", keeping.LEFT), ("0", ""), ("1", "")]
+
+
 def test_many_jobs_are_put_as_fast_as_the_queue_takes_them(daemon: FakeDaemon) -> None:
     jobs = [[str(number) for number in some] for some in (range(15), range(15, 17), range(17, 20))]
     daemon.answers("programs.call", *(CallResult(value=some) for some in jobs))
@@ -178,7 +197,7 @@ def test_a_thread_renews_the_lease_until_the_queue_has_another_worker(
         assert not job.is_lost
         mails.lost.add("0")
         wait_for(lambda: job.is_lost)
-        with pytest.raises(muster.LeaseLost, match="to another worker"):
+        with pytest.raises(muster.LeaseLost, match="another consumer has it"):
             job.done()
         work.stop()
         assert [*work] == []

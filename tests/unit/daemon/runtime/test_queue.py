@@ -29,6 +29,7 @@ def test_a_worker_waits_for_a_job_and_somebody_for_its_result() -> None:
 
         async def work() -> None:
             [job] = await queue.call("take", within_s=20.0, worker="w")
+            assert job.pop("token")
             assert job == {"id": "1", "tries": 1, "data": 7, "kind": "", "lease_s": 30.0}
             assert await _ended(queue, job, result=job["data"] * 2)
 
@@ -107,6 +108,51 @@ def test_a_worker_keeps_its_job_until_it_is_silent() -> None:
     simulate(scenario)
 
 
+def test_a_job_that_waits_or_runs_for_too_long_is_a_problem() -> None:
+    class Slow(muster.Queue):
+        lease_s = 1e6
+
+    async def scenario() -> None:
+        async with AgentHarness(Slow()) as queue:
+            await queue.call("put", id="planned", kind="video", in_s=7200.0)
+            await queue.call("put", id="hangs")
+            await queue.call("take")
+            await queue.advance(3599.0)
+            assert queue.agent.own_trouble == ""
+            await queue.advance(4500.0)
+            running = "a job has run for over 1 h: restart its consumer, or raise warn_running_s"
+            assert queue.agent.own_trouble == f"{running} (muster queue Slow)"
+            await queue.advance(2.0)
+            assert queue.agent.own_trouble == (
+                "a job of the kind 'video' has waited for over 15 min: start a consumer, or raise "
+                f"warn_waiting_s; {running} (muster queue Slow)"
+            )
+            Slow.warn_waiting_s = Slow.warn_running_s = None
+            assert queue.agent.own_trouble == ""
+
+    simulate(scenario)
+
+
+def test_an_attempt_fails_at_its_time_limit_although_it_is_renewed() -> None:
+    class Limited(muster.Queue):
+        tries = 1
+        time_limit_s = 50.0
+
+    async def scenario() -> None:
+        async with AgentHarness(Limited()) as queue:
+            await queue.call("put", id="1")
+            await queue.call("take")
+            began = queue.clock.now()
+            await queue.advance(25.0)
+            assert await queue.call("keep", jobs=[("1", 1)]) == []
+            row = await queue.call("result", id="1", within_s=28.0)
+            assert row["why"] == "it ran for longer than its time limit of 50 s"
+            assert queue.clock.now() - began == pytest.approx(50.0)
+            assert await queue.call("keep", jobs=[("1", 1)]) == ["1"]
+
+    simulate(scenario)
+
+
 def test_a_full_queue_refuses_jobs_and_has_a_trouble_before() -> None:
     class Small(muster.Queue):
         jobs_max = 10
@@ -155,7 +201,13 @@ def test_a_queue_refuses_rules_that_make_no_sense() -> None:
     class Never(muster.Queue):
         tries = 0
 
-    for wrong in (Huge, Never):
+    class Hasty(muster.Queue):
+        time_limit_s = 0
+
+    class Wordy(muster.Queue):
+        warn_waiting_s = "1h"
+
+    for wrong in (Huge, Never, Hasty, Wordy):
         with pytest.raises(UsageError, match=f"queue {wrong.__name__}: "):
             wrong()
 

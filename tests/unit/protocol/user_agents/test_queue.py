@@ -80,7 +80,8 @@ class World:
         id_, tries = self.known.taken[number % len(self.known.taken)]
         before = self.queue.row(id_, self.now, 0.0)
         why = "no" if how == "failed" else ""
-        has_ended = self.queue.end(EndedJob(id_, tries, why=why, is_back=how == "back"), self.now)
+        ended = EndedJob(id_, tries, why=why, is_back=how == "back")
+        has_ended = not self.queue.end(ended, self.now)
         assert has_ended == (before is not None and before.tries == tries)
         if has_ended:
             self.known.leases.pop(id_, None)
@@ -191,7 +192,24 @@ def test_a_job_that_is_given_back_is_the_next_one():
     for tries in range(1, 9):  # this counts as no failure
         [job] = queue.take([], 1, worker="", call="", now=1.0)
         assert (job.id, job.tries) == ("0", tries)
-        assert queue.end(EndedJob("0", tries, is_back=True), 1.0)
+        assert queue.end(EndedJob("0", tries, is_back=True), 1.0) == ""
+
+
+ENDS = ({}, {"result": 1}, {"why": "no"}, {"why": "never"}, {"is_back": True})
+
+
+@pytest.mark.parametrize("first", ENDS)
+def test_only_the_same_end_can_be_repeated_unless_it_has_no_token(first):
+    queue, entries = _queue()
+    queue.put("1", 1, b"\x01", kind="", due=0.0)
+    [job] = queue.take([], 1, worker="", call="a", now=1.0)
+    assert queue.end(EndedJob("1", 1, token=job.token, **first), 1.0) == ""
+    saved = entries["1"]
+    for second in ENDS:
+        why_not = queue.end(EndedJob("1", 1, token=job.token, **second), 2.0)
+        assert why_not == "" if second == first else "already" in why_not
+        assert queue.end(EndedJob("1", 1, **second), 2.0) == ""
+    assert entries["1"] == saved
 
 
 def test_old_results_make_room_for_jobs():
@@ -250,7 +268,7 @@ def test_no_step_goes_through_all_jobs():
     for number in range(100):
         [job] = queue.take([], 1, worker="", call="", now=1.0)
         assert queue.keep(job.id, 1, 1.0)
-        assert queue.end(EndedJob(job.id, 1, why="no" if number % 2 else ""), 1.0)
+        assert queue.end(EndedJob(job.id, 1, why="no" if number % 2 else ""), 1.0) == ""
         queue.tick(1.0)
         entries.keep()
         assert queue.view("planned", 1, 1.0, 0.0).counts["waiting"] == 899 - number

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -11,8 +12,10 @@ import msgspec
 from muster.client.agents import CallRefused
 from muster.client.errors import LeaseLost, TimedOut, Unreachable
 from muster.client.keeping import Kept, worker
+from muster.client.loops import is_explicit_call
 from muster.client.typed.blocking.store import LOST, WAIT_S
-from muster_protocol.errors import OutcomeUnknown
+from muster_protocol.control.queues import renewals
+from muster_protocol.errors import MusterError, OutcomeUnknown, UsageError
 from muster_protocol.user_agents.jobs import EndedJob, JobRow, QueueView, TakenJob
 from muster_protocol.user_agents.link import CALL_S
 
@@ -29,6 +32,8 @@ PUT_MAX: Final = 15
 RESULT_S: Final = 20.0
 """The same for somebody who waits for a result."""
 
+NEXT_TURN: Final = "the next iteration of its loop has marked it as done"
+
 
 class Queue:
     """A handle to a deployed `muster.Queue`, as `cluster.queue(name)` returns it."""
@@ -44,15 +49,16 @@ class Queue:
         data: Any = None,
         *,
         kind: str = "",
-        in_s: float = 0.0,
+        in_s: float | timedelta = 0.0,
         id: str = "",  # noqa: A002 (its name everywhere)
         timeout_s: float = CALL_S,
     ) -> str:
         """Add a job, and return its id once it is saved on a majority of the voters.
 
-        - `data`: the payload: numbers, strings, lists and dicts, up to 60 KiB.
+        - `data`: the payload: numbers, strings, lists and dicts, up to 60 KiB. A `date`, a
+          `Decimal`, a `UUID` and a `datetime` without a zone arrive as strings.
         - `kind`: a label by which consumers can select jobs.
-        - `in_s`: seconds before the job is due.
+        - `in_s`: seconds before the job is due, or a `timedelta`.
         - `id`: your own id. While the queue knows a job with this id, the call changes nothing.
         - `timeout_s`: seconds to wait for the queue, as during a failover.
 
@@ -60,10 +66,12 @@ class Queue:
         is no such queue; TimedOut; OutcomeUnknown if the job may exist. With an `id`, you can then
         safely put it again.
         """
-        added = {"data": data, "kind": kind, "in_s": in_s, "id": id}
+        added = {"data": data, "kind": kind, "in_s": _seconds(in_s), "id": id}
         return str(self._ask("put", timeout_s=timeout_s, **added))
 
-    def put_all(self, data: Iterable[Any], *, kind: str = "", in_s: float = 0.0) -> list[str]:
+    def put_all(
+        self, data: Iterable[Any], *, kind: str = "", in_s: float | timedelta = 0.0
+    ) -> list[str]:
         """Add a job for each item of `data`, and return their ids. This is much faster than `put`
         in a loop, but it is not atomic.
 
@@ -71,7 +79,7 @@ class Queue:
         """
         ids, jobs = list[str](), [*data]
         while left := jobs[len(ids) : len(ids) + PUT_MAX]:
-            ids += self._ask("put_all", data=left, kind=kind, in_s=in_s)
+            ids += self._ask("put_all", data=left, kind=kind, in_s=_seconds(in_s))
         return ids
 
     def work(self, kinds: str | Sequence[str] = ()) -> Work:
@@ -82,12 +90,14 @@ class Queue:
                 print("a mail to", job.data)
 
         The next iteration marks the previous job as done. Leaving the loop by an exception or
-        `break` fails it, and so does dropping the iterator. So finish each job inside the loop, and
-        do not hand it to a pool. For concurrency, run several loops in tasks or threads.
+        `break` fails it. So finish each job inside the loop, and do not hand it to a pool. For
+        concurrency, run several loops in tasks or threads.
 
-        The loop waits while there is no job, and while the queue or the cluster is down. A
-        background thread renews the job's lease, unless one call holds the GIL for longer than
-        `lease_s`.
+        `next(queue.work())` takes a single job. It stays yours until you end it, and fails
+        if you drop both the job and the iterator before that.
+
+        The loop waits while there is no job, and while the queue or the cluster is down. A job's
+        lease is renewed while this process lives and is not stopped.
         """
         return Work(self, [kinds] if isinstance(kinds, str) else [*kinds])
 
@@ -146,28 +156,33 @@ class Job:
 
     `data` and `kind` are what was put, and `tries` counts the attempts from 1. A job may run more
     than once. Its `id` stays the same, so use that as an idempotency key.
+
+    An attempt ends once. Repeating the same end is harmless. Any other end that changes nothing
+    raises `LeaseLost`, which gives the reason.
     """
 
-    def __init__(self, queue: Queue, kept: Kept) -> None:
+    def __init__(self, queue: Queue, kept: Kept, work: Work | None = None) -> None:
+        """`work`: an iterator that this job keeps alive, because its end would fail the job."""
         job = kept.job
         self.id, self.tries, self.kind, self.data = job.id, job.tries, job.kind, job.data
         self._queue = queue
         self._kept = kept
+        self._work = work
 
     @property
     def is_lost(self) -> bool:
-        """True once this consumer has learned that its lease ran out, and that the job is no longer
-        its own. A long job can check this to stop early."""
+        """True once this consumer has learned that the job is no longer its own: its lease or its
+        time limit ran out, or it was dropped. A long job can check this to stop early."""
         return self._kept.is_lost
 
     def done(self, result: Any = None) -> None:
         """Mark the job as done. `queue.result` returns `result`, which may have 60 KiB.
 
-        Errors: LeaseLost if another consumer has the job, or it was dropped.
+        Errors: LeaseLost if the job is lost, or this attempt has already ended in another way.
         """
-        self._end(EndedJob(self.id, self.tries, result=result))
+        self._end(self._kept.ending(result=result), "it is done already")
 
-    def failed(self, why: object, *, again_in_s: float | None = None) -> None:
+    def failed(self, why: object, *, again_in_s: float | timedelta | None = None) -> None:
         """Mark this attempt as failed. `why` is a string or an exception, which `muster queue`
         shows.
 
@@ -175,68 +190,133 @@ class Job:
         `again_in_s` seconds. Call this before the loop's next iteration, which marks the job as
         done.
 
-        Errors: LeaseLost if another consumer has the job, or it was dropped.
+        Errors: LeaseLost if the job is lost, or this attempt has already ended in another way.
         """
         text = f"{type(why).__name__}: {why}" if isinstance(why, Exception) else str(why)
-        self._end(EndedJob(self.id, self.tries, why=text or "failed", again_in_s=again_in_s))
+        pause_s = None if again_in_s is None else _seconds(again_in_s)
+        end = self._kept.ending(why=text or "failed", again_in_s=pause_s)
+        self._end(end, f"it has failed already: {end.why}")
 
     def give_back(self) -> None:
         """Return the job to the queue, which hands it out again at once. This try does not count.
 
-        Errors: LeaseLost if another consumer has the job, or it was dropped.
+        Errors: LeaseLost if the job is lost, or this attempt has already ended in another way.
         """
-        self._end(EndedJob(self.id, self.tries, is_back=True))
+        self._end(self._kept.ending(is_back=True), "it was given back already")
 
-    def _end(self, end: EndedJob) -> None:
-        (is_mine,) = self._queue._insist("end", ended=[end])
-        self._kept.has_ended = True
-        self._queue._client._keeper.ended(self._kept)
-        if not is_mine:
-            raise LeaseLost(
-                f"the queue has given the job {self.id} to another worker, or it was dropped",
-                f"muster queue {self._queue.name} shows who has it",
-            )
+    def _end(self, end: EndedJob, outcome: str) -> None:
+        kept = self._kept
+        if kept.ended_by and end != kept.end:
+            hint = "end each job once, inside its loop, and do not hand it to a pool"
+            raise LeaseLost(f"the job {self.id} cannot end this way: {kept.ended_by}", hint)
+        if kept.has_ended:
+            return
+        (answer,) = self._queue._insist("end", ended=[end])
+        self._queue._client._keeper.ended(kept)
+        if answer is not True:
+            kept.is_lost = True
+            why = answer or "another consumer has it, or it was dropped"  # an earlier release
+            hint = f"muster queue {self._queue.name} shows its state"
+            raise LeaseLost(f"the job {self.id} cannot end this way: {why}", hint)
+        kept.end, kept.ended_by = end, outcome
+        kept.has_ended, kept.is_lost = True, False
 
 
 class Work:
     """The iterator over jobs that `queue.work()` returns."""
 
-    def __init__(self, queue: Queue, kinds: list[str]) -> None:
+    def __init__(self, queue: Queue, kinds: list[str], root: Work | None = None) -> None:
+        """`root`: the iterator that `work` has returned, if this one serves a loop over it."""
         self._queue = queue
         self._kinds = kinds
+        self._root = root
         self._kept: Kept | None = None
         self._has_stopped = False
 
     def stop(self) -> None:
         """End the loop after the current job, or within 3 s if it is idle. This is safe to call
         from a signal handler or another thread."""
-        self._has_stopped = True
+        (self._root or self)._has_stopped = True
 
     def __iter__(self) -> Work:
-        return self
+        # Each loop has an iterator of its own, which ends with it even if this one has a name.
+        loop = Work(self._queue, self._kinds, self._root or self)
+        loop._kept, self._kept = self._kept, None
+        return loop
 
     def __next__(self) -> Job:
-        queue, kept, ended = self._queue, self._kept, list[EndedJob]()
-        if kept is not None and not kept.has_ended:
-            kept.end = EndedJob(kept.job.id, kept.job.tries)
-            ended = [kept.end]
-        taken: list[Any] = []
-        while not taken and not self._has_stopped:
+        is_held = self._root is None or is_explicit_call()
+        try:
+            kept = self._next()
+        except BaseException:
+            self._leave()
+            raise
+        if kept is None:
+            raise StopIteration
+        return Job(self._queue, kept, self if is_held else None)
+
+    def _next(self) -> Kept | None:
+        """End the previous job, and take the next one. None if the loop has stopped."""
+        queue, keeper, ended = self._queue, self._queue._client._keeper, self._implicit_end()
+        while not (self._root or self)._has_stopped:
+            asked_at = keeper.now()
             taken = queue._insist(
                 "take", kinds=self._kinds, within_s=TAKE_S, worker=worker(), ended=ended
             )
             ended = []
-        if ended:
-            queue._insist("end", ended=ended)
-        if kept is not None:
-            queue._client._keeper.ended(kept)
-        if not taken:
-            self._kept = None
-            raise StopIteration
-        self._kept = Kept(queue.name, msgspec.convert(taken[0], TakenJob))
-        queue._client._keeper.keep(self._kept)
-        return Job(queue, self._kept)
+            self._release()
+            if taken:
+                self._kept = kept = Kept(queue.name, msgspec.convert(taken[0], TakenJob), asked_at)
+                keeper.keep(kept)
+                if keeper.now() < kept.renew_at or self._confirm(kept):
+                    return kept
+                self._release()
+        try:
+            if ended:
+                queue._insist("end", ended=ended)
+        except MusterError:
+            self._leave()  # the thread tries once more, and then the lease ends by itself
+        self._release()
+        return None
 
-    def __del__(self) -> None:
+    def _implicit_end(self) -> list[EndedJob]:
+        """The end of the previous job, unless it has one."""
+        kept = self._kept
+        if kept is None or kept.ended_by or kept.is_lost:
+            return []
+        kept.end, kept.ended_by = kept.ending(), NEXT_TURN
+        return [kept.end]
+
+    def _confirm(self, kept: Kept) -> bool:
+        """Renew the lease of a job that has come late: it counts from the request, so another
+        consumer may have the job by now. Returns whether it may begin."""
+        now, (current, earlier) = self._queue._client._keeper.now, renewals([kept.held])
+        left, kept.end = kept.end, kept.ending(is_back=True)  # it has not begun
+        while True:
+            asked_at = now()
+            try:
+                is_lost = bool(self._queue._insist("keep", **current))
+            except UsageError:
+                is_lost = bool(self._queue._insist("keep", **earlier))
+            if is_lost or now() < asked_at + kept.job.lease_s:
+                kept.end, kept.renew_at = left, kept.next_renewal(asked_at)
+                return not is_lost
+
+    def _release(self) -> None:
+        """Forget the job, because the queue knows that its attempt is over."""
+        if self._kept is not None:
+            self._queue._client._keeper.ended(self._kept)
+        self._kept = None
+
+    def _leave(self) -> None:
+        """Let the thread end the job."""
         if self._kept is not None:
             self._queue._client._keeper.leave(self._kept)
+        self._kept = None
+
+    def __del__(self) -> None:
+        self._leave()
+
+
+def _seconds(delay: float | timedelta) -> float:
+    return delay.total_seconds() if isinstance(delay, timedelta) else delay

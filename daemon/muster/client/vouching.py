@@ -1,0 +1,76 @@
+"""Ask the daemon to renew this process's job leases, which it can do without the GIL.
+
+Nothing here waits, and no failure matters: the library's thread renews the leases, too. That is
+all that is left with an earlier daemon, a forwarded socket, or without /proc.
+`muster_protocol.control.queues` describes the request.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+from io import FileIO
+
+from muster.client import calls
+from muster_protocol.control.bases import NoParams
+from muster_protocol.control.connection import to_bytes
+from muster_protocol.control.queues import HeldJob
+from muster_protocol.ground.wire.framing import encode, frame
+from muster_protocol.limits import CONTROL_FRAME_BYTES_MAX
+
+
+class Vouching:
+    """The list of jobs that the daemon reads, and the connection for as long as it should. The
+    caller serialises all calls."""
+
+    def __init__(self, path: str) -> None:
+        """`path`: of the daemon's socket."""
+        self._path = path
+        self._jobs: FileIO | None = None
+        self._socket: socket.socket | None = None
+
+    def publish(self, jobs: list[HeldJob]) -> None:
+        """Replace the list of jobs. Connect if necessary, as after a restart of the daemon."""
+        listed = encode(jobs)
+        if len(listed) > CONTROL_FRAME_BYTES_MAX:  # more than ten thousand jobs
+            self.close()
+            return
+        try:
+            if self._jobs is None:
+                self._jobs = FileIO(os.memfd_create("muster-jobs"), "r+")
+            os.pwrite(self._jobs.fileno(), frame(listed, bytes_max=CONTROL_FRAME_BYTES_MAX), 0)
+            if jobs and not self._is_connected():
+                self._connect(self._jobs)
+        except OSError:
+            self.close()  # the next call tries again
+
+    def close(self) -> None:
+        """Close this process's descriptors. In a forked child, that does not affect the parent."""
+        for each in (self._socket, self._jobs):
+            if each is not None:
+                each.close()
+        self._socket = self._jobs = None
+
+    def _is_connected(self) -> bool:
+        """A daemon that has refused the request is not asked again until it has restarted."""
+        if self._socket is None:
+            return False
+        with contextlib.suppress(ConnectionError):
+            try:
+                while self._socket.recv(calls.RECEIVE_BYTES):
+                    pass
+            except BlockingIOError:
+                return True
+        self._socket.close()
+        return False
+
+    def _connect(self, jobs: FileIO) -> None:
+        request = calls.hello("muster") + to_bytes(calls.build_request("queues.vouch", NoParams()))
+        self._socket = socket.socket(socket.AF_UNIX)
+        self._socket.setblocking(False)
+        self._socket.connect(self._path)
+        with FileIO("/proc/self/status") as status, FileIO("/proc/self/cgroup") as cgroup:
+            socket.send_fds(
+                self._socket, [request], [each.fileno() for each in (status, cgroup, jobs)]
+            )
