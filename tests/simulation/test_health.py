@@ -173,8 +173,13 @@ async def test_people_hear_of_a_store_that_is_nearly_full(autojump_clock: object
         assert consistency is not None
         assert consistency.voter is not None
         registry = consistency.voter.replica.registry
-        await cluster.put(node, "key", bytes(1_000))
+        for number in range(12):
+            await cluster.put(node, f"key{number}", bytes(250_000))
         assert ("store", "") not in alarms(node)
         registry.store_bytes_max = registry.store_bytes * 10 // 9
         (told,) = (each for each in troubles_of(node.running) if each.key == "store")
         assert told.text == "the store of all keys and agents is 90 % full"
+        assert told.severity == "warning"
+        registry.store_bytes_max = registry.store_bytes + 1_000
+        (told,) = (each for each in troubles_of(node.running) if each.key == "store")
+        assert (told.severity, told.text[:17]) == ("error", "the store is full")

@@ -31,7 +31,7 @@ from __future__ import annotations
 import bisect
 import collections
 import hashlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -39,7 +39,7 @@ import msgspec
 from muster_protocol.errors import RemoteError
 from muster_protocol.ground.wire.framing import Decoder, encode
 from muster_protocol.limits import CONTROL_FRAME_BYTES_MAX, STORE_BYTES_MAX
-from muster_protocol.store import commands
+from muster_protocol.store import commands, reserve
 from muster_protocol.store.divergence import Hashes, fingerprint
 from muster_protocol.store.history import History
 from muster_protocol.store.leases import LEASED, LEASES
@@ -69,6 +69,9 @@ READS: Final = (commands.Get, commands.List, commands.Renew)
 """Operations that change nothing."""
 
 _OF_ONE_KEY: Final = (commands.Put, commands.Delete)
+
+_Change = tuple[commands.Put | commands.Delete, commands.KeyValue | None]
+"""A change, and the entry that it meets."""
 
 SLICE_ITEMS: Final = 500
 """Items per encoded slice: with small values, this holds the interpreter for a millisecond."""
@@ -268,7 +271,7 @@ class Registry:
         wanted = operation.then if succeeded else operation.otherwise
         changes = [(change, self._entries.get(change.key)) for change in wanted]
         growth = sum(_growth(change, held) for change, held in changes)
-        if growth > 0 and self.store_bytes + growth > self.store_bytes_max:
+        if self._is_over_limit(growth) and not self._fits_reserve(changes, growth):
             return self._full()
         # Deleting a key that does not exist changes nothing.
         changes = [
@@ -338,11 +341,23 @@ class Registry:
         self, operation: commands.Put, held: commands.KeyValue | None, wall: float
     ) -> commands.StoreResult:
         growth = _growth(operation, held)
-        if growth > 0 and self.store_bytes + growth > self.store_bytes_max:
+        if self._is_over_limit(growth) and not self._fits_reserve([(operation, held)], growth):
             return self._full()
         self.revision += 1
         entry = self._write(operation, held, wall, growth)
         return commands.Done(self.revision, _without_value(entry))
+
+    def _is_over_limit(self, growth: int) -> bool:
+        return growth > 0 and self.store_bytes + growth > self.store_bytes_max
+
+    def _fits_reserve(self, changes: Sequence[_Change], growth: int) -> bool:
+        """Whether each change that grows may use the store up to the size that all reach."""
+        size, limit = self.store_bytes + growth, self.store_bytes_max
+        return self.version >= reserve.SINCE and all(
+            size <= reserve.limit_for(change.key, exists=held is not None, growth=own, limit=limit)
+            for change, held in changes
+            if (own := _growth(change, held)) > 0
+        )
 
     def _full(self) -> commands.Rejected:
         why = f"the store is full (limit {self.store_bytes_max} bytes): delete some keys first"

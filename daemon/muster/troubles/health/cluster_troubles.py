@@ -12,6 +12,7 @@ from muster.store.requests import NOBODY_YET
 from muster.troubles.doctor.judge_peers import REFUSALS
 from muster.troubles.health.node_troubles import SILENT_S, has_duplicate, stands, trouble
 from muster_protocol.ground.wire.membership import PRESENT, MemberState
+from muster_protocol.store import reserve
 from muster_protocol.store.quorum import Standing
 from muster_protocol.troubles.alarms import QUORUM
 from muster_protocol.troubles.signs import nearly_full
@@ -263,6 +264,8 @@ def leader_troubles(node: Node) -> Iterator[Trouble]:
         yield trouble(node, "witness", text, "muster raft", host="")
     registry = consistency.voter.replica.registry
     room = registry.store_bytes, registry.store_bytes_max
-    if text := nearly_full({"the store of all keys and agents": room}):
-        then = "delete what nobody needs: muster kv rm, muster state reset, muster rm"
+    then = "delete what nobody needs: muster kv rm, muster state reset, muster rm"
+    if reserve.is_full(*room):
+        yield trouble(node, "store", reserve.FULL, then, host="")
+    elif text := nearly_full({"the store of all keys and agents": room}):
         yield trouble(node, "store", text, then, host="", severity=Severity.WARNING)
