@@ -163,6 +163,8 @@ UNREACHABLE_S: Final = 3.0
 """The time until connecting over a cut path fails: after two lost SYNs, though Linux tries
 longer."""
 
+DAY_S: Final = 86_400.0
+
 PORT_FIRST: Final = 49_152
 """The first dynamic port of RFC 6335."""
 
@@ -187,6 +189,8 @@ class SimFabric:
         self.without_address: dict[str, None] = {}
         """Hosts that have lost their address for now. As on real hosts, bound sockets stay
         bound."""
+        self.firewalled: dict[str, None] = {}
+        """Hosts whose firewall drops incoming TCP."""
         self._moved: dict[str, str] = {}
         """The present addresses of hosts that have got another one. Everywhere else here, a host
         keeps the first one as its name."""
@@ -230,6 +234,16 @@ class SimFabric:
         if not one_way:
             self.ways.uncut(target, source)
 
+    def firewall(self, ip: str, *, keeps_open: bool = False) -> None:
+        """Drop the TCP connections that others open to this host, until `heal_all`. Its own
+        connections and UDP still work. `keeps_open`: so do the connections that exist, as with a
+        rule that accepts established ones."""
+        self._settle()
+        self.firewalled[ip] = None
+        for stream in self._streams.values():
+            if stream.end.peer.host == ip and not keeps_open:
+                stream.end.not_before = stream.end.peer.not_before = self.time.now() + DAY_S
+
     def clog(self, source: str, target: str, for_s: float) -> None:
         """Hold data that is sent from `source` to `target` within `for_s`, until that time ends."""
         self.ways.clog(source, target, until=self.time.now() + for_s)
@@ -245,6 +259,7 @@ class SimFabric:
         hosts without power do not change."""
         self._settle()
         self.ways.heal_all()
+        self.firewalled.clear()
         for stream in list(self._streams.values()):
             if stream.end.not_before > self.time.now():
                 stream.reset()
@@ -403,7 +418,8 @@ class SimNetwork:
         await self.clock.sleep(fabric.travel_s(self.ip, target))
         host = fabric.find(target)
         both = (self.ip, target), (target, self.ip)
-        if host is None or any(fabric.ways.is_cut(*way) for way in both):
+        is_cut = target in fabric.firewalled or any(fabric.ways.is_cut(*way) for way in both)
+        if host is None or is_cut:
             await self.clock.sleep(UNREACHABLE_S)
             raise TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
         listener = host.listeners.get(to.port)

@@ -29,7 +29,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from muster.ground.flight.recorder import BUFFER_BYTES_MAX
-from muster.ground.net.member_streams import QUEUE_MESSAGES_MAX
+from muster.ground.net.mesh import QUEUE_MESSAGES_MAX
 from muster.runtime.bus import SUBSCRIPTIONS_MAX
 from muster.store.links import QUEUE_BYTES_MAX, QUEUE_FRAMES_MAX
 from muster.troubles.events.event_store import HELD_BYTES_MAX, WAITING_MAX

@@ -5,18 +5,12 @@ They belong to another cluster and have the same secret, or they have another se
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 from typing import TYPE_CHECKING, Any, Final
 
-import trio
-
 from muster.ground.net.packets import PacketChannel
 from muster.ground.net.peers import PeerStreams
-from muster_protocol.errors import RemoteError
 from muster_protocol.ground.addresses import why_no_peer
-from muster_protocol.ground.wire.hello import Purpose
-from muster_protocol.types import Address
 
 if TYPE_CHECKING:
     from muster.node.node import Node
@@ -46,7 +40,7 @@ async def ask_other_cluster(channel: PacketChannel[Any], streams: PeerStreams) -
     streams count all other errors."""
     foreign, channel.foreign = channel.foreign, None
     if foreign is not None and not streams.superseded:
-        await _ask(streams, foreign)
+        await streams.probe(None, foreign)
 
 
 async def ask_joins(node: Node) -> None:
@@ -60,10 +54,4 @@ async def ask_joins(node: Node) -> None:
         own = node.running.address
         joins = [address for address in node.joins() if not why_no_peer(address, own)]
         if joins and not node.others():
-            await _ask(node.running.streams, joins[turn % len(joins)])
-
-
-async def _ask(streams: PeerStreams, address: Address) -> None:
-    with contextlib.suppress(RemoteError, OSError, trio.BrokenResourceError):
-        connection = await streams.dial(None, address, Purpose.PROBE)
-        await connection.aclose()
+            await node.running.streams.probe(None, joins[turn % len(joins)])

@@ -24,6 +24,7 @@ from muster.ground.config.reloading import RELOADED_BY_WORKER, ReloadedSettings,
 from muster.ground.disk_space import FULL, TAG, DiskRoom
 from muster.ground.flight.recorder import FlightRecorder
 from muster.ground.identity import load_or_create
+from muster.ground.net.mesh import Mesh
 from muster.ground.net.packets import PacketChannel
 from muster.ground.net.peers import PeerStreams
 from muster.ground.net.tls import PlainSecurity, StreamSecurity, TlsSecurity
@@ -118,6 +119,7 @@ class Parts:
     channel: PacketChannel[messages.MembershipMessage]
     listener: StreamListener
     streams: PeerStreams
+    mesh: Mesh
     bus: Bus
     records: RecordFiles
     doctor: MemberDoctor
@@ -258,6 +260,8 @@ class Node:
                 if self.keeps_records:
                     nursery.start_soon(self.recorder.run)
                 nursery.start_soon(self.event_store.run)
+                nursery.start_soon(parts.mesh.run)
+                nursery.start_soon(parts.streams.reachability.run)
                 await nursery.start(parts.streams.serve, parts.listener)
                 await nursery.start(parts.supervisor.run)
                 nursery.start_soon(check_regularly, self, self._detector)
@@ -419,8 +423,9 @@ class Node:
         )
         stored_peers = await world.offload.run(lambda: _stored_peers(records), kind="read")
         doctor = self._doctor(channel, streams)
+        mesh = Mesh(me, streams, world, self.others)
         parts = Parts(
-            me, boot, address, channel, listener, streams, bus, records, doctor, stored_peers
+            me, boot, address, channel, listener, streams, mesh, bus, records, doctor, stored_peers
         )
         parts.voting = Voting(self, streams)
         parts.supervisor = Supervisor(services, agent_specs(self), fatal=FATAL)

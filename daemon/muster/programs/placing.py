@@ -282,6 +282,8 @@ class ProgramLeader(Agent):
         try:
             if not await self._is_confirmed(term.leadership):
                 return
+            if term.leadership.is_out_of_reach:
+                return  # the host may be healthy, and its renewals do not arrive here
             stored = self._stored(term.leadership)  # it includes all that others have decided
             if host.node in [each.record.node for each in stored.sessions.values()]:
                 return  # it is back

@@ -40,6 +40,7 @@ from muster_protocol.ground.wire.framing import encode
 from muster_protocol.ground.wire.hello import Purpose
 from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.programs.exchange import (
+    LEASE_S,
     MESSAGES,
     CopyState,
     DataStreamWanted,
@@ -72,6 +73,10 @@ DIAL_S: Final = 2.0
 SILENCE_S: Final = 2.0
 """After this time without an answer, the voters get new streams. An election takes 1.3 s at
 most."""
+
+BACKOFF_MAX_S: Final = 4.0
+"""Once the lease is over, the leader may be too busy for handshakes. So the pause between two
+dials, and the time that each may take, grow with the silence by up to this much."""
 
 REDIAL_S: Final = 1.0
 LAST_S: Final = 0.2
@@ -107,6 +112,7 @@ class WorkerLink(Agent):
         self._node = node
         self._me, self.streams = node.running.me, node.running.streams
         clock = self.clock = node.world.clock
+        self.rng = node.world.entropy.stream("renewals")
         self.figures = HostFigures(node)
         self._notices = RateLimitedNotices(clock, functools.partial(node.log, self.name))
         self.data = DataLink(self)
@@ -382,6 +388,8 @@ class Carrier:
         self._lanes: dict[NodeId, list[_Lane]] = {}
         """For each voter, the newest lane last."""
         self._dialled_at: dict[NodeId, float] = {}
+        """When each voter was last dialled, plus the backoff."""
+        self._backoff_s = 0.0
 
     async def run(self) -> None:
         """Run until the worker closes the connection. Errors, in groups: RemoteError if it sends
@@ -415,13 +423,15 @@ class Carrier:
         now = self._clock.now()
         if self._unanswered_since is None:
             self._unanswered_since = now
-        is_silent = now - self._unanswered_since >= SILENCE_S
+        silent_s = now - self._unanswered_since
+        is_silent = silent_s >= SILENCE_S
+        self._backoff_s = min(max(0.0, silent_s - LEASE_S) / 4, BACKOFF_MAX_S)
         for voter, address in self._link.voters().items():
             lanes = self._lanes.setdefault(voter, [])
             dialled_s = now - self._dialled_at.get(voter, -math.inf)
             # There is no stream to this voter, or the leader's answer may be stuck in the old one.
             if dialled_s >= (SILENCE_S if lanes else REDIAL_S) and (is_silent or not lanes):
-                self._dialled_at[voter] = now
+                self._dialled_at[voter] = now + self._backoff_s * self._link.rng.uniform(0.5, 1.0)
                 lanes.append(_Lane(trio.CancelScope(), trio.Event()))
                 nursery.start_soon(self._run_lane, lanes[-1], lanes, voter, address)
             for lane in lanes:
@@ -446,7 +456,7 @@ class Carrier:
 
     async def _reach(self, voter: NodeId, address: Address) -> PeerConnection | None:
         """Errors: `GONE`."""
-        with self._clock.move_on_after(DIAL_S):
+        with self._clock.move_on_after(DIAL_S + self._backoff_s):
             return await self._link.streams.dial(voter, address, Purpose.PROGRAMS)
         return None
 

@@ -101,7 +101,7 @@ class SharedData(Agent):
         self._file: SharedFile | None = None
         self._watchers: dict[str, dict[Watcher, None]] = {}
         self._members = MemberStreams(
-            node,
+            node.running.mesh,
             Purpose.SHARED,
             _MESSAGES,
             MemberEvents(self.post, x.PeerUp, x.PeerDown, x.Received),

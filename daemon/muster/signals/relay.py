@@ -1,7 +1,7 @@
 """The signal relay: sends signals with the scope `cluster` to every member.
 
 The machine `muster_protocol.signals.relay` decides, and lists the guarantees. This agent keeps one
-stream to each live member (`ground.net.member_streams`).
+channel to each live member (`ground.net.member_streams`).
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class SignalRelay(Agent):
         self._bus = parts.bus
         self._bus.connect_relay(self.publish)
         self._members = MemberStreams(
-            node,
+            parts.mesh,
             Purpose.SIGNALS,
             _MESSAGES,
             MemberEvents(self.post, StreamUp, StreamDown, RelayReceived),

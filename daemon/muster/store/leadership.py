@@ -167,6 +167,11 @@ class Leadership:
         is_leader = self._voter.is_running and core.role is Role.LEADER
         return not is_leader or core.term != self._term
 
+    @property
+    def is_out_of_reach(self) -> bool:
+        """Whether the majority cannot connect to this leader. It then hands over."""
+        return self._voter.reach.is_out_of_reach
+
     def read(self, operation: commands.Operation) -> commands.StoreResult:
         """Read what this node has applied. After `confirm`, that includes every change which was
         committed when `confirm` was called."""

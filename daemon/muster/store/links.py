@@ -67,6 +67,10 @@ QUEUE_FRAMES_MAX: Final = 4_096
 KEEP_ALIVE: Final = b"\xc0"
 """MessagePack nil: no Raft frame looks like it."""
 
+UNREACHED: Final = b"\xc2"
+UNREACHED_SINCE: Final = 5
+"""MessagePack false, from this minor version on: the sender cannot connect to the receiver."""
+
 
 class _Link(msgspec.Struct):
     connection: PeerConnection
@@ -88,15 +92,18 @@ class VoterLinks:
         *,
         configuration: Callable[[], Configuration],
         on_event: Callable[[Any], object],
+        on_unreached: Callable[[NodeId], object] = lambda _peer: None,
     ) -> None:
         """`configuration` returns the electorate in force; call `reconfigured` when it changes.
         `on_event` handles each frame, and each start and end of a link, before it returns. So a
-        link never reads faster than its frames are handled."""
+        link never reads faster than its frames are handled. `on_unreached` gets each peer that
+        calls `report_unreached`."""
         self._ports = ports
         self._me, self._clock = ports.me, ports.world.clock
         self._rng = ports.world.entropy.stream("raft links")
         self._configuration = configuration
         self._on_event = on_event
+        self._on_unreached = on_unreached
         self._links: dict[NodeId, _Link] = {}
         self._redial: dict[NodeId, trio.Event] = {}
         self._dialling: dict[NodeId, trio.CancelScope] = {}
@@ -144,10 +151,17 @@ class VoterLinks:
 
     def send(self, peer: NodeId, frame: RaftFrame) -> None:
         """Send a frame, or queue it. Closes the link if the peer does not read."""
+        self._send(peer, encode(frame))
+
+    def report_unreached(self, peer: NodeId) -> None:
+        """Tell a peer that it accepts no connections from this node, if its release understands."""
+        if peer in self.peers_with_minor(UNREACHED_SINCE):
+            self._send(peer, UNREACHED)
+
+    def _send(self, peer: NodeId, data: bytes) -> None:
         link = self._links.get(peer)
         if link is None:
             return
-        data = encode(frame)
         if not link.queue and self._send_at_once(link, data):
             return
         link.queue.append(data)
@@ -290,7 +304,9 @@ class VoterLinks:
             if not data:
                 return
             link.heard_at = self._clock.now()
-            if data != KEEP_ALIVE:
+            if data == UNREACHED:
+                self._on_unreached(peer)
+            elif data != KEEP_ALIVE:
                 self._on_event(FrameReceived(peer, link.connection.epoch, decode_frame(data)))
 
     async def _write(self, link: _Link) -> None:

@@ -50,6 +50,7 @@ from muster.store.replica import (
     fetch_snapshot,
     serve_snapshot,
 )
+from muster.store.unreachable_leader import UnreachableLeader
 from muster.store.watching import Feed
 from muster_protocol.effects import Effect, Notify
 from muster_protocol.errors import (
@@ -178,6 +179,7 @@ class Voter:
         self.reads = Reads(
             clock=world.clock, want=lambda ticket: self._driver.complete(events.ReadWanted(ticket))
         )
+        self.reach = UnreachableLeader(self, ports)
         self.links = self._new_links()
         self._applied = trio.lowlevel.ParkingLot()
         """Tasks that wait for the next entry to be applied."""
@@ -196,6 +198,7 @@ class Voter:
             self._ports,
             configuration=lambda: self.configuration,
             on_event=self._on_link_event,
+            on_unreached=self.reach.reported,
         )
 
     def _compaction(self) -> Compaction[Registry]:
@@ -258,6 +261,7 @@ class Voter:
                     nursery.start_soon(self.commits.run)
                     nursery.start_soon(self.proposals.run)
                     nursery.start_soon(self.links.run)
+                    nursery.start_soon(self.reach.run)
                     nursery.start_soon(self.feed.run)
                     self._announce_version()
                     await nursery.start(self._driver.run)

@@ -190,6 +190,8 @@ NOTICES: Final = _by_source(
          "the disk is full"),
     Rule("disk.low.hands.over", "disk.handover", "this node hands leadership over", "warning",
          "its disk is full, and another voter has free space"),
+    Rule("raft.unreachable.hands.over", "leader.unreachable", "this node hands leadership over",
+         "warning", "the other voters cannot open TCP connections to it"),
     Rule("host.suspended", "host.suspended", "the host was paused for {seconds} s", "warning",
          "the host or its virtual machine was suspended", data=("seconds",)),
     Rule("clock.stepped", "clock.stepped", "the wall clock jumped by {seconds} s", "warning",

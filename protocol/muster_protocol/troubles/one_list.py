@@ -35,6 +35,14 @@ CONNECTIONS: Final = {
         "UDP packets between {} and {} get lost, but TCP works",
         "let musterd's port through between {} and {} for UDP, too, in both directions",
     ),
+    "tcp": (
+        "TCP connections between {} and {} fail, but UDP works",
+        "let musterd's port through between {} and {} for TCP, too, in both directions",
+    ),
+    "stream": (
+        "signals and shared data do not pass between {} and {}: their handshakes fail",
+        "check the load of {} and {}: muster health; if it is low: muster doctor",
+    ),
 }
 """The kinds of broken connections: the text, and what to do."""
 
@@ -65,7 +73,7 @@ def merged(
         match kind(trouble):
             case "member":
                 return trouble.node in deaf
-            case "link":
+            case "link" | "tcp" | "stream":
                 return bool(unreached & _ends(trouble))
             case "voter":
                 return trouble.node in away

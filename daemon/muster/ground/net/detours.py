@@ -25,7 +25,7 @@ from muster_protocol.ground.wire.hello import ONWARD, Onward, Purpose
 from muster_protocol.types import Address, NodeId
 
 if TYPE_CHECKING:
-    from muster.ground.net.endpoints import ByteStream, Network
+    from muster.ground.net.endpoints import ByteStream
     from muster.ground.net.peers import PeerConnection
     from muster.ground.world import Clock
 
@@ -47,9 +47,10 @@ FOUND: Final = b"\xc3"
 class Detours(msgspec.Struct, eq=False, kw_only=True):
     """Finds detours for this node, and serves as the member in between for others.
 
-    `members`: the others that are alive. `dial`: see `PeerStreams.dial`."""
+    `members`: the others that are alive. `connect`: see `Reachability.connect`. `dial`: see
+    `PeerStreams.dial`."""
 
-    network: Network
+    connect: Callable[[NodeId, Address, float], Awaitable[ByteStream]]
     clock: Clock
     members: Callable[[], Mapping[NodeId, Address]]
     dial: Callable[[NodeId, Address, Purpose], Awaitable[PeerConnection]]
@@ -93,11 +94,14 @@ class Detours(msgspec.Struct, eq=False, kw_only=True):
     async def serve(self, connection: PeerConnection) -> None:
         """Connect this stream with another member, and copy the data both ways. Errors: the end of
         either stream, in groups."""
-        onward = ONWARD.decode(await connection.receive())
-        address = self.members().get(NodeId(onward.node))
-        stream = await self._reach(address) if address is not None else None
-        if stream is None:
-            return  # the caller closes the connection, which tells the dialler to ask another one
+        peer = NodeId(ONWARD.decode(await connection.receive()).node)
+        # On a return, the caller closes the connection. The dialler then asks another member.
+        if (address := self.members().get(peer)) is None:
+            return
+        try:
+            stream = await self.connect(peer, address, PATIENCE_S)
+        except OSError:
+            return
         try:
             await connection.send(FOUND)
             here = connection.detach()
@@ -106,14 +110,6 @@ class Detours(msgspec.Struct, eq=False, kw_only=True):
                 nursery.start_soon(_copy, stream, here, nursery.cancel_scope)
         finally:
             await stream.aclose()
-
-    async def _reach(self, address: Address) -> ByteStream | None:
-        try:
-            with self.clock.move_on_after(PATIENCE_S):
-                return await self.network.dial(address)
-        except OSError:
-            pass
-        return None
 
 
 async def _copy(source: ByteStream, target: ByteStream, scope: trio.CancelScope) -> None:

@@ -29,6 +29,7 @@ import trio
 
 from muster.ground.net.detours import PATIENCE_S, Detours
 from muster.ground.net.frames import READ_BYTES, FrameStream
+from muster.ground.net.reachability import Reachability
 from muster.ground.net.tls import SecuredStream, StreamSecurity, explain
 from muster.ground.notices import Refusals
 from muster_protocol.effects import Notify
@@ -211,17 +212,23 @@ class PeerStreams:
     ) -> None:
         """`hello` returns this node's present hello for a stream of the given purpose. `members`:
         the others that are alive, for detours."""
-        self._detours = Detours(network=network, clock=clock, members=members, dial=self.dial)
+        self.reachability = Reachability(
+            network=network,
+            clock=clock,
+            probe=self.probe,
+            members=members,
+            is_connected=self._is_connected,
+        )
+        self._connect = self.reachability.connect
+        self._detours = Detours(connect=self._connect, clock=clock, members=members, dial=self.dial)
         self.handlers: dict[Purpose, Handler] = {Purpose.DETOUR: self._detours.serve}
         self.ancestors: tuple[ClusterId, ...] = ()
         """Clusters from which ours was recovered. If one of their nodes connects, it gets this as
-        the
-    reason of the refusal."""
+        the reason of the refusal."""
         self.superseded = ""
         """Another node's refusal, if it said that our cluster was recovered without this node; else
         ""."""
         self.security = security
-        self._network = network
         self._clock = clock
         self._hello = hello
         self._limits = limits or PeerLimits()
@@ -300,6 +307,12 @@ class PeerStreams:
         finally:
             await connection.aclose()
 
+    async def probe(self, peer: NodeId | None, to: Address) -> None:
+        """Dial directly, and close again. `reachability` and `refusals` record the outcome."""
+        with contextlib.suppress(*GONE):
+            connection = await self.dial(peer, to, Purpose.PROBE)
+            await connection.aclose()
+
     async def _reach(
         self, peer: NodeId | None, to: Address, purpose: Purpose
     ) -> tuple[ByteStream, bool]:
@@ -307,7 +320,7 @@ class PeerStreams:
         if peer is not None and purpose not in DIRECT:
             if not self.detours(peer):
                 try:
-                    return await self._connect(to, PATIENCE_S), True
+                    return await self._connect(peer, to, PATIENCE_S), True
                 except ConnectionRefusedError:
                     raise  # the host answers, so the way to it works: the node itself is down
                 except OSError:
@@ -316,17 +329,15 @@ class PeerStreams:
             if (detour := await self._detours.find(me, peer)) is not None:
                 return detour, False
         # No detour is allowed, or none was found. Give the direct way its full time.
-        return await self._connect(to, DIAL_S), True
+        return await self._connect(peer, to, DIAL_S), True
 
     def detours(self, node: str) -> list[PeerConnection]:
         """The detours to a node that are in use."""
         used = self._connections.values()
         return [each for each in used if each.peer.node_id == node and not each.is_direct]
 
-    async def _connect(self, to: Address, within_s: float) -> ByteStream:
-        with self._clock.move_on_after(within_s):
-            return await self._network.dial(to)
-        raise TimeoutError(f"no connection to {to} within {within_s:.0f} s")
+    def _is_connected(self, node: NodeId) -> bool:
+        return any(each.peer.node_id == node for each in self._connections.values())
 
     async def _greet_as_dialler(
         self, stream: ByteStream, peer: NodeId | None, purpose: Purpose

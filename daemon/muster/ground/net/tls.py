@@ -328,7 +328,7 @@ def explain(error: BaseException) -> RemoteError:
     reason: BaseException | None = error
     while reason is not None and not isinstance(reason, ssl.SSLError):
         reason = reason.__cause__
-    if reason is None or isinstance(reason, ssl.SSLEOFError):
+    if reason is None or isinstance(reason, ssl.SSLEOFError | ssl.SSLZeroReturnError):
         return RemoteError("broken", "the connection broke during the TLS handshake")
     if isinstance(reason, ssl.SSLCertVerificationError):
         return RemoteError("wrong-secret", "the other node has another cluster secret")

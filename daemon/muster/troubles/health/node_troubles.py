@@ -27,6 +27,9 @@ SILENT_S: Final = 10.0
 """A silence becomes a trouble after this time. A restarted node needs a fraction of it from its
 first packet to its first answer to a leader."""
 
+UNCONNECTED_S: Final = 20.0
+"""Connections to a member have failed for so long: by then, gossip has found a host that is down.
+Handshakes get twice the time, because they are retried with backoff."""
 
 LAGS_S: Final = 30.0
 """A host that is busy, or has just come back, gets shared data later, too."""
@@ -122,7 +125,7 @@ def _of_connections(node: Node) -> Iterator[Trouble]:
     elif node.addressing.is_doubted:
         text = f"other nodes cannot reach {name} at {node.running.address}"
         yield trouble(node, "address", text, f"on {name}: muster doctor")
-    for what, others in (("packets", _unheard(node)), ("link", _lost(node))):
+    for what, others in (("packets", _unheard(node)), ("link", _lost(node)), *_unconnected(node)):
         for other in others:
             yield broken(what, name, other, wall=node.world.clock.wall())
     stranger = latest_contact(node.running.channel, node.running.streams)
@@ -164,6 +167,22 @@ def _lost(node: Node) -> list[str]:
         for member in node.others()
         if member.id in lost and member.state is MemberState.ALIVE
     ]
+
+
+def _unconnected(node: Node) -> Iterator[tuple[str, list[str]]]:
+    """The members that answer pings, but accept no connections, or complete no handshakes."""
+    discovery = node.running.agents.discovery
+    links = discovery.topology.outlook().links if discovery is not None else ()
+    answering = {link.node for link in links if not link.unanswered}
+    unreached_s = node.running.streams.reachability.unreached_for()
+    missing_s = node.running.mesh.missing_for()
+    for member in node.others():
+        if member.id not in answering or member.state is not MemberState.ALIVE:
+            continue
+        if unreached_s.get(member.id, 0.0) >= UNCONNECTED_S:
+            yield "tcp", [member.name]
+        elif missing_s.get(member.id, 0.0) >= 2 * UNCONNECTED_S:
+            yield "stream", [member.name]
 
 
 def _unheard(node: Node) -> list[str]:

@@ -69,6 +69,8 @@ class Purpose(enum.StrEnum):
     """Founding a new cluster, once in its life."""
     ENLIST = "enlist"
     """A leader asks a member to create a journal."""
+    MESH = "mesh"
+    """The one stream of two members, with `SIGNALS` and `SHARED` as its channels."""
     SIGNALS = "signals"
     """Signals of scope cluster."""
     SHARED = "shared"

@@ -168,6 +168,16 @@ def should_hand_over(me: NodeId, electorate: Configuration, full: Collection[Nod
     return me in full and bool(with_room)
 
 
+def is_out_of_reach(
+    me: NodeId, electorate: Configuration, linked: Collection[NodeId], failing: Collection[NodeId]
+) -> bool:
+    """Whether no majority can connect to the voter `me`. `linked`: the voters with a Raft link to
+    it. `failing`: those whose connects fail. The witness connects to nobody."""
+    others = [voter.node for voter in electorate.data_voters if voter.node != me]
+    reaching = [node for node in others if node in linked and node not in failing]
+    return any(node in failing for node in others) and 1 + len(reaching) < electorate.majority
+
+
 # --- survivors ------------------------------------------------------------------------------------
 
 NAME_CHARACTERS_MAX = 256
