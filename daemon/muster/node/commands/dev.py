@@ -14,11 +14,13 @@ from typing import TYPE_CHECKING, Final
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Verbs, count
 from muster_protocol.errors import UsageError
-from muster_protocol.limits import VOTERS_MAX
 
 if TYPE_CHECKING:
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
+
+NODES_MAX: Final = 30
+"""The largest cluster for which muster is made. Each node takes about 100 MB."""
 
 NETWORK: Final = "127.0.0"
 _OCTET: Final = r"(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
@@ -43,7 +45,10 @@ VERBS: Final = {
 
 def arguments(parser: Parser) -> None:
     parser.add_argument(
-        "-n", type=count, metavar="N", help="number of nodes (default: those of DIR, or 3)"
+        "-n",
+        type=count,
+        metavar="N",
+        help=f"number of nodes, at most {NODES_MAX} (default: those of DIR, or 3)",
     )
     parser.add_argument("--dir", metavar="DIR", help="keep the nodes' state in this directory")
     parser.add_argument(
@@ -83,8 +88,8 @@ def arguments(parser: Parser) -> None:
 def run(args: argparse.Namespace, context: Context) -> int:
     if args.verb:
         return _control(args, context)
-    if args.n is not None and not 1 <= args.n <= VOTERS_MAX:
-        raise UsageError(f"-n {args.n}: the number of nodes must be between 1 and {VOTERS_MAX}")
+    if args.n is not None and not 1 <= args.n <= NODES_MAX:
+        raise UsageError(f"-n {args.n}: the number of nodes must be between 1 and {NODES_MAX}")
     if args.network and not re.fullmatch(rf"127\.{_OCTET}\.{_OCTET}", args.network):
         raise UsageError(f"--network {args.network}: expected a loopback network such as 127.0.1")
     if args.detach and not args.dir:

@@ -41,6 +41,7 @@ from muster.node.commands.local_cluster import (
 )
 from muster.node.commands.tour import Tour
 from muster_protocol.errors import LocalError
+from muster_protocol.limits import VOTERS_MAX
 
 if TYPE_CHECKING:
     import argparse
@@ -48,11 +49,17 @@ if TYPE_CHECKING:
 REFRESH_S: Final = 1.0
 TOUR_NODES: Final = 3
 NODES: Final = 3
+VOTERS_OF_MANY: Final = 5
+"""The voters of a cluster in which not all nodes can vote."""
+
 KEEP_S: Final = 5.0
 """How often to look for workers that have ended, and start them again."""
 
+LEADER_S: Final = 60.0
 WORKERS_S: Final = 15.0
-"""How long the start waits for the workers. They take a second or two."""
+PER_NODE_S: Final = 5.0
+"""How long the start waits for a leader and for the workers, and how much longer for each node:
+they all load their code on the cores of one machine."""
 
 LOG_NAME: Final = "dev.log"
 """The output of a cluster that runs with `--detach`."""
@@ -74,7 +81,8 @@ def run(args: argparse.Namespace) -> int:
             return _start_dead(dead)
         size = TOUR_NODES if args.tour else args.n or len(nodes) or NODES
         network = args.network or _network_of(nodes)
-        cluster = LocalCluster(directory, size, network=network)  # writes the nodes' files
+        voters = size if size <= VOTERS_MAX else VOTERS_OF_MANY
+        cluster = LocalCluster(directory, size, founders=voters, network=network)  # writes files
         if args.detach:
             return _detach(lambda when_up: _run_cluster(cluster, args, when_up), directory)
         return _run_cluster(cluster, args, lambda: None)
@@ -154,7 +162,7 @@ def _detach(run_cluster: Callable[[Callable[[], None]], int], directory: Path) -
 def _leader(cluster: LocalCluster) -> LocalNode:
     """As `wait_for_leader`. If its addresses are in use, the error names the options that help."""
     try:
-        return cluster.wait_for_leader()
+        return cluster.wait_for_leader(LEADER_S + PER_NODE_S * cluster.size)
     except LocalError as error:
         if os.strerror(errno.EADDRINUSE) not in str(error):
             raise
@@ -170,7 +178,8 @@ def _wait_for_workers(cluster: LocalCluster, leader: LocalNode) -> None:
         return listed is not None and len(listed.hosts) >= cluster.size
 
     with contextlib.suppress(OutOfTime):  # a node's settings may have switched its worker off
-        wait_for(all_are_there, WORKERS_S, "not all workers are there")
+        within_s = max(WORKERS_S, PER_NODE_S * cluster.size)
+        wait_for(all_are_there, within_s, "not all workers are there")
 
 
 def _start_dead(dead: list[Path]) -> int:

@@ -1,0 +1,208 @@
+"""Thirty real nodes with workers: the start, a split that heals, and the death of the leader.
+
+Run by `make bench NAME=thirty`, as root with nftables. `muster dev` runs in a network namespace of
+its own, with 100 programs and a keyed class. After each event, the benchmark waits until every node
+says HEALTHY, each program has exactly one process, and an agent of each host answers. Then it
+measures the quiet cluster. It fails if that does not happen, or does not last.
+"""
+
+from __future__ import annotations
+
+import argparse
+import collections
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import psutil
+
+import muster
+from muster.node.commands.local_cluster import wait_for
+
+WITHIN_S = 600.0
+SPLIT_S = 60.0
+QUIET_S = 30.0
+MARK = "86400"
+"""The first argument of the programs' `sleep`. The second one is their number."""
+
+COUNTER = """
+import muster
+
+class Counter(muster.Agent):
+    keyed = True
+    state = 0
+
+    @muster.action
+    def add(self) -> int:
+        self.state += 1
+        return self.state
+"""
+
+
+class Cluster:
+    def __init__(self, directory: Path, size: int, programs: int) -> None:
+        self.directory = directory
+        self.names = [f"n{number}" for number in range(1, size + 1)]
+        self.programs = programs
+        self.counts: collections.Counter[str] = collections.Counter()
+
+    def command(self, *words: str) -> None:
+        socket = {"MUSTER_SOCKET": str(self.directory / self.names[-1] / "muster.sock")}
+        line = [sys.executable, "-m", "muster.control.cli.main", *words]
+        subprocess.run(line, env=os.environ | socket, check=True, stdout=subprocess.DEVNULL)
+
+    def client(self, name: str) -> muster.Client:
+        return muster.Client(str(self.directory / name / "muster.sock"), timeout_s=60)
+
+    def status(self, name: str):
+        with self.client(name) as client:
+            return client.call("status")
+
+    def leader(self) -> str:
+        return next(name for name in self.names if self.status(name).role == "leader")
+
+    def processes(self) -> list[psutil.Process]:
+        """All processes in this network namespace."""
+        ours = Path("/proc/self/ns/net").readlink()
+        found = []
+        for process in psutil.process_iter(["cmdline"]):
+            try:
+                if Path(f"/proc/{process.pid}/ns/net").readlink() == ours:
+                    found.append(process)
+            except OSError:  # it has ended, or is a thread of the kernel
+                continue
+        return found
+
+    def daemons(self) -> dict[str, psutil.Process]:
+        return {
+            Path(line[-1]).parent.name: process
+            for process in self.processes()
+            if (line := process.info["cmdline"])[-4:-1] == ["-m", "muster", "--config"]
+        }
+
+    def all_run_once(self) -> bool:
+        lines = [process.info["cmdline"] for process in self.processes()]
+        numbers = sorted(int(line[2]) for line in lines if line[:2] == ["sleep", MARK])
+        return numbers == list(range(self.programs))
+
+    def is_healthy(self) -> bool:
+        return all(self.status(name).word == "HEALTHY" for name in self.names)
+
+    def call_agents(self) -> None:
+        """Call 300 agents, which reach all shards, and compare the answers with our own counts."""
+        with self.client(self.names[-1]) as client:
+            for key in map(str, range(300)):
+                self.counts[key] += 1
+                assert client.agent(f"counter/{key}").call("add") == self.counts[key]
+
+
+def slowly(condition: Callable[[], bool]) -> Callable[[], bool]:
+    """The condition with a pause, so that polling takes little from the cluster."""
+
+    def check() -> bool:
+        time.sleep(1.0)
+        return condition()
+
+    return check
+
+
+def tcp() -> dict[str, int]:
+    lines = Path("/proc/net/snmp").read_text().splitlines()
+    names, values = (line.split() for line in lines if line.startswith("Tcp:"))
+    return dict(zip(names[1:], map(int, values[1:]), strict=True))
+
+
+def cpu_s(processes: list[psutil.Process]) -> dict[int, float]:
+    return {each.pid: sum(each.cpu_times()[:2]) for each in processes}
+
+
+def settle(cluster: Cluster, event: str, since: float, then: Callable[[], None]) -> None:
+    """Wait for a sound cluster, and print one row. `then` follows once all runs again."""
+    wait_for(slowly(cluster.all_run_once), WITHIN_S, "not each program has one process")
+    running_s = time.monotonic() - since
+    cluster.call_agents()
+    answering_s = time.monotonic() - since
+    then()
+    wait_for(slowly(cluster.is_healthy), WITHIN_S, "the cluster is not healthy")
+    healthy_s = time.monotonic() - since
+    time.sleep(QUIET_S)  # hosts that have come back get shards and connections
+    processes, daemons, leader = cluster.processes(), cluster.daemons(), cluster.leader()
+    before, opened = cpu_s(processes), tcp()["PassiveOpens"]
+    time.sleep(QUIET_S)
+    after, counters = cpu_s(processes), tcp()
+    percent = {pid: 100 * (after[pid] - before[pid]) / QUIET_S for pid in before}
+    others = statistics.median(percent[each.pid] for each in daemons.values())
+    print(
+        f"| {event} | {running_s:.0f} s | {answering_s:.0f} s | {healthy_s:.0f} s "
+        f"| {counters['CurrEstab'] // 2} | {(counters['PassiveOpens'] - opened) / QUIET_S:.1f} "
+        f"| {percent[daemons[leader].pid]:.1f} %, {daemons[leader].memory_info().rss >> 20} MiB "
+        f"| {others:.1f} % | {sum(percent.values()):.0f} % |",
+        flush=True,
+    )
+    assert cluster.is_healthy(), "it has not stayed healthy"
+    assert cluster.all_run_once(), "a program has not stayed"
+
+
+def split(cluster: Cluster) -> None:
+    """Cut off the leader and the last third of the hosts."""
+    names = {cluster.leader(), *cluster.names[-(len(cluster.names) // 3) :]}
+    side = "{" + ",".join(f"127.0.0.{name[1:]}" for name in names) + "}"
+    rules = [
+        "add table ip split",
+        "add chain ip split in { type filter hook input priority 0; }",
+        f"add rule ip split in ip saddr {side} ip daddr != {side} drop",
+        f"add rule ip split in ip saddr != {side} ip daddr {side} drop",
+    ]
+    subprocess.run(["nft", ";".join(rules)], check=True)
+    time.sleep(SPLIT_S)
+    subprocess.run(["nft", "delete table ip split"], check=True)
+
+
+def measure(cluster: Cluster) -> None:
+    directory, began = cluster.directory, time.monotonic()
+    cluster.command("dev", "-n", str(len(cluster.names)), "--dir", str(directory), "--detach")
+    try:
+        print(f"`muster dev` took {time.monotonic() - began:.0f} s\n")
+        print(
+            "| after | programs run | agents answer | HEALTHY | connections | new ones a second "
+            "| leader | median daemon | all processes |\n|---|" + "--:|" * 8
+        )
+        table = '[p{0}]\ncommand = ["sleep", "{1}", "{0}"]\n'.format
+        (directory / "p.toml").write_text("".join(table(n, MARK) for n in range(cluster.programs)))
+        (directory / "counter.py").write_text(COUNTER)
+        began = time.monotonic()
+        cluster.command("apply", str(directory / "p.toml"), "--yes", "--timeout", "300s")
+        cluster.command("run", str(directory / "counter.py"), "--timeout", "300s")
+        settle(cluster, "`muster apply` and `run`", began, lambda: None)
+        split(cluster)
+        settle(cluster, "the end of a split", time.monotonic(), lambda: None)
+        leader = cluster.leader()
+        cluster.command("dev", "kill", leader)
+        revive = ("dev", "revive", leader)
+        settle(cluster, "the leader's death", time.monotonic(), lambda: cluster.command(*revive))
+    finally:
+        cluster.command("dev", "stop")
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--nodes", type=int, default=30)
+    parser.add_argument("--programs", type=int, default=100)
+    parser.add_argument("--dir", help="keep the nodes' files and logs here")
+    parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    if not args.inside:
+        return subprocess.call(["unshare", "--net", sys.executable, *sys.argv, "--inside"])
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    with tempfile.TemporaryDirectory(prefix="muster-") as temporary:
+        measure(Cluster(Path(args.dir or temporary), args.nodes, args.programs))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
