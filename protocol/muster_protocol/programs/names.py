@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 ZONE: Final = "muster.internal"
 HOST: Final = "host"
-"""The label above those of hosts."""
+"""The label above those of hosts. A program may have it, too: no host's label begins with _."""
 
 
 class NamedProgram(msgspec.Struct, frozen=True, array_like=True):
@@ -92,16 +92,16 @@ def answer(
 ) -> Answer | None:
     """Find the records of a name; None if it does not exist. `asked`: its labels below `ZONE`, in
     lower case."""
-    if asked in ([], [HOST]):
+    if not asked:
         return Answer()
     *service, name = asked
     hosts = [member for member in members if member.state in PRESENT]
-    if name == HOST:
-        found = [host.address.host for host in hosts if [label(host.name)] == service]
-        return Answer(_addresses(found)) if found else None
+    found = [host.address.host for host in hosts if [label(host.name), HOST] == asked]
+    if found:
+        return Answer(_addresses(found))
     program = next((each for each in programs.values() if each.host_name == name), None)
     if program is None:
-        return None
+        return Answer() if asked == [HOST] else None
     targets = tuple(
         (f"{label(host.name)}.{HOST}", host.address.host)
         for host in hosts

@@ -1,7 +1,7 @@
 """Answers DNS questions about programs, on UDP and TCP.
 
 The server is authoritative for `muster.internal`, and refuses all other names. It follows RFC 1035,
-6891 (EDNS) and 7766 (TCP). Answers count for one second, also that a name has no records.
+6891 (EDNS), 7766 (TCP) and 8482 (ANY). All answers count for one second, also negative ones.
 """
 
 from __future__ import annotations
@@ -38,6 +38,8 @@ BIND_AGAIN_S: Final = 10.0
 STREAM_BYTES_MAX: Final = 65_535
 
 _SOA: Final = f"{ZONE}. hostmaster.{ZONE}. 1 3600 600 86400 {TTL_S}"
+_APEX: Final = (("SOA", _SOA), ("NS", f"{ZONE}."))
+"""The zone's own records. It names itself as its server, as the local zones of RFC 6303 do."""
 
 
 class NameServer:
@@ -106,11 +108,17 @@ class NameServer:
             from dns import message  # it takes 2 MiB, and many nodes never get a question
 
             query = message.from_wire(data, ignore_trailing=True)
-            is_answer = query.flags & flags.QR
-            if is_answer or query.opcode() != opcode.QUERY or len(query.question) != 1:
+            if query.flags & flags.QR:
                 return b""
             response = message.make_response(query, our_payload=PACKET_BYTES_MAX)
-            await self._fill(response)
+            if query.edns > 0:
+                response.set_rcode(rcode.BADVERS)
+            elif query.opcode() != opcode.QUERY:
+                response.set_rcode(rcode.NOTIMP)
+            elif len(query.question) != 1:
+                response.set_rcode(rcode.FORMERR)
+            else:
+                await self._fill(response)
             if bytes_max < STREAM_BYTES_MAX:
                 bytes_max = min(bytes_max, max(query.payload, 512))
             return response.to_wire(max_size=bytes_max, prefer_truncation=True)
@@ -139,12 +147,14 @@ class NameServer:
             found = Answer()
         response.flags |= flags.AA
         kind = rdatatype.to_text(question.rdtype)
-        if values := [value for of, value in found.records if of == kind]:
+        records = found.records if labels else _APEX
+        if kind == "ANY" and records:  # one set of records is enough
+            kind = records[0][0]
+        if values := [value for of, value in records if of == kind]:
             # dnspython writes them in another order each time.
             response.answer.append(rrset.from_text_list(name, TTL_S, "IN", kind, values))
             for owner, address in found.extra:
                 named = from_text(owner, zone), TTL_S, "IN", kind_of(address), address
                 response.additional.append(rrset.from_text(*named))
         else:
-            section = response.answer if not labels and kind == "SOA" else response.authority
-            section.append(rrset.from_text(zone, TTL_S, "IN", "SOA", _SOA))
+            response.authority.append(rrset.from_text(zone, TTL_S, "IN", "SOA", _SOA))

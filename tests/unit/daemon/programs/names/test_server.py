@@ -11,6 +11,7 @@ from typing import Any
 
 import dns.flags
 import dns.message
+import dns.opcode
 import dns.rcode
 import pytest
 import trio
@@ -27,6 +28,7 @@ from muster_protocol.types import Address, NodeId
 HOSTS = [NodeId(f"{number:032x}") for number in range(1, 101)]
 PROGRAMS = {
     "web": NamedProgram("web", nodes=tuple(HOSTS[:2]), ports={"http": 8000}),
+    "host": NamedProgram("host", nodes=tuple(HOSTS[:1]), ports={"http": 8000}),
     "many": NamedProgram("many", nodes=tuple(HOSTS), ports={"http": 8000}),
 }
 
@@ -226,3 +228,32 @@ async def test_a_client_that_does_not_read_its_answers_is_disconnected(
     with trio.fail_after(IDLE_S + 1.0):
         await Site().server._serve_stream(stream)
     assert ended.is_set()
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "found"),
+    [
+        ("web.muster.internal", "ANY", "A"),
+        ("_http._tcp.web.muster.internal", "ANY", "SRV"),
+        ("muster.internal", "ANY", "SOA"),
+        ("muster.internal", "SOA", "SOA"),
+        ("muster.internal", "NS", "NS"),
+        ("host.muster.internal", "A", "A"),
+        ("_http._tcp.host.muster.internal", "SRV", "SRV"),
+        ("n1.host.muster.internal", "A", "A"),
+    ],
+)
+async def test_a_name_with_records_gets_some(name: str, kind: str, found: str) -> None:
+    (records,) = (await Site().ask(name, kind)).answer
+    assert records.rdtype.name == found
+
+
+async def test_a_question_that_the_server_does_not_understand_gets_an_error() -> None:
+    site = Site()
+    newer = await site.ask("web.muster.internal", use_edns=1)
+    assert (newer.rcode(), newer.edns, newer.answer) == (dns.rcode.BADVERS, 0, [])
+    status, empty = dns.message.make_query("muster.internal", "SOA"), dns.message.Message()
+    status.set_opcode(dns.opcode.STATUS)
+    for query, code in ((status, dns.rcode.NOTIMP), (empty, dns.rcode.FORMERR)):
+        reply = dns.message.from_wire(await site.server.answer(query.to_wire(), 512))
+        assert (reply.id, reply.opcode(), reply.rcode()) == (query.id, query.opcode(), code)
