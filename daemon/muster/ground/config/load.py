@@ -440,7 +440,7 @@ def _work_out(layers: _Layers, host: ConfigHost, file: str) -> None:
         )
     is_system = file == paths.SYSTEM_CONFIG or layers.get("node.state_dir") == paths.SYSTEM_STATE
     _work_out_worker(layers, is_system=is_system)
-    if not layers.get("cluster.secret_file"):
+    if layers.get("cluster.secret_file") in ("", paths.SYSTEM_SECRET):  # only root may read that
         _work_out_secret(layers, environ, is_system=is_system)
     if not layers.get("node.bind"):
         if layers.get("cluster.secret_file") or layers.get("cluster.insecure"):

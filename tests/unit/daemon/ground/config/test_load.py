@@ -73,6 +73,16 @@ def test_a_systemd_credential_is_the_secret(tmp_path: Path) -> None:
     assert loaded.config.node.bind == "0.0.0.0"
 
 
+def test_a_daemon_that_names_the_systems_secret_gets_the_credential(tmp_path: Path) -> None:
+    """The package gives that file to root, so the daemon cannot read it."""
+    tmpfiles = (Path(__file__).parents[5] / "systemd/muster.tmpfiles").read_text()
+    assert f"\nz {SECRET} 0600 root root -\n" in tmpfiles
+    (tmp_path / "muster.secret").write_text("x")
+    text, environ = f'[cluster]\nsecret_file = "{SECRET}"', {"CREDENTIALS_DIRECTORY": str(tmp_path)}
+    loaded = load(tmp_path, text, environ=environ)
+    assert loaded.config.cluster.secret_file == f"{tmp_path}/muster.secret"
+
+
 def test_what_a_file_leaves_empty_is_worked_out_as_if_it_were_not_there(tmp_path: Path) -> None:
     """Whoever copies the example has it so. By the origin, a reload knows who has the secret."""
     example = Path(__file__).parents[5] / "configs/example.toml"
