@@ -5,7 +5,8 @@
             ← an empty line; without it, musterd runs the command itself
             ← `Ended`, or what is wrong
 
-If musterd closes the connection before, the command is killed.
+If musterd closes the connection before, the command is killed. The exit code is then 1, and systemd
+kills the processes that belong to root.
 
 A daemon that somebody has taken over must not get out of its sandbox in this way. So this runs only
 the commands that the settings of the host name, with the environment that systemd gave to musterd.
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import socket
+import sys
 import tomllib
 from pathlib import Path
 from typing import Final
@@ -29,19 +31,19 @@ ENVIRONMENT: Final = Path("/run/muster-command.environment")
 """`systemd/musterd.service` writes it as root."""
 
 
-async def serve(accepted: socket.socket, settings: Path, environment: Path) -> None:
-    """Run a command to its end, if the settings name it."""
+async def serve(accepted: socket.socket, settings: Path, environment: Path) -> int:
+    """Run a command to its end, if the settings name it. Returns the exit code of this service."""
     connection = trio.SocketStream(trio.socket.from_stdlib_socket(accepted))
     line = b""
     while not line.endswith(b"\n"):
         data = await connection.receive_some()
         if not data:
-            return
+            return 0
         line += data
     order = msgspec.json.decode(line, type=Order)
     variables = _variables(order, settings, environment)
     if variables is None:
-        return
+        return 0
     answer: Ended | str = ""
     with contextlib.suppress(trio.BrokenResourceError):  # musterd may go at any moment
         await connection.send_all(b"\n")
@@ -53,6 +55,7 @@ async def serve(accepted: socket.socket, settings: Path, environment: Path) -> N
                 answer = error.strerror or str(error)
             nursery.cancel_scope.cancel()
         await connection.send_all(msgspec.json.encode(answer))
+    return 0 if isinstance(answer, Ended) else 1
 
 
 def _variables(order: Order, settings: Path, environment: Path) -> dict[str, str] | None:
@@ -77,4 +80,4 @@ async def _cancel_with(connection: trio.SocketStream, running: trio.CancelScope)
 
 
 if __name__ == "__main__":
-    trio.run(serve, socket.socket(fileno=0), SETTINGS, ENVIRONMENT)
+    sys.exit(trio.run(serve, socket.socket(fileno=0), SETTINGS, ENVIRONMENT))

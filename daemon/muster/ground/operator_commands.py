@@ -23,6 +23,11 @@ SERVICE: Final = "/run/muster-command.socket"
 OUTPUT_BYTES_MAX: Final = 64 * 1024
 """How much output of a command is read: enough for a thousand addresses with comments."""
 
+GRACE_S: Final = 1.0
+"""The time between SIGTERM and SIGKILL. Whoever cancels a command may have to wait so long."""
+
+POLL_S: Final = 0.01
+
 
 class Order(msgspec.Struct, frozen=True):
     """`text`: the command's standard input. `variables`: those that it gets besides. Their names
@@ -99,13 +104,27 @@ async def run_here(order: Order, environment: Mapping[str, str]) -> Ended:
             raise OSError(f"the command printed more than {OUTPUT_BYTES_MAX // 1024} KiB")
         code = await process.wait()
     except BaseException:
-        # Nobody has waited for the process yet, so its number still belongs to this group.
-        os.killpg(process.pid, signal.SIGKILL)
         with trio.CancelScope(shield=True):
-            await process.wait()
+            await _end_group(process)
         raise
     lines = (line.strip() for line in reversed(errors.decode(errors="replace").split("\n")))
     return Ended(code, output.decode(errors="replace"), next(filter(None, lines), ""))
+
+
+async def _end_group(process: trio.Process) -> None:
+    """End a process with its group. SIGTERM comes first, because `sudo` can pass only that on."""
+    # The group's number is not given away while it has a process. PermissionError: all that are
+    # left belong to root, and `systemd/muster-command@.service` ends them.
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(process.pid, signal.SIGTERM)
+        with trio.move_on_after(GRACE_S):
+            await process.wait()
+            while True:
+                os.killpg(process.pid, 0)
+                await trio.sleep(POLL_S)
+        os.killpg(process.pid, signal.SIGKILL)
+    with trio.move_on_after(GRACE_S):
+        await process.wait()
 
 
 async def _write(pipe: trio.abc.SendStream, text: bytes) -> None:

@@ -10,12 +10,14 @@ from functools import partial
 from pathlib import Path
 
 import msgspec
+import psutil
 import pytest
 import trio
 
 from muster.ground import operator_commands
 from muster.ground.command_service import Order, serve
 from muster.ground.operator_commands import Ended, run_command
+from testkit.peer_nodes import until
 
 TOLD = ["sh", "-c", 'read line; echo "$line $WHERE $MUSTER_TEXT"; echo oops >&2; exit 3']
 FENCE = ["sh", "-c", "echo $WHERE $MUSTER_NODE", "fence"]
@@ -88,7 +90,27 @@ def test_a_command_ends_if_nobody_hears_of_its_start(tmp_path: Path) -> None:
     with theirs:
         ours.sendall(msgspec.json.encode(Order(["sleep", "1000"], b"", {})) + b"\n")
         ours.close()
-        trio.run(serve, theirs, settings, environment)  # it returns when the command has ended
+        # It returns when the command has ended. After a failure, systemd kills what is root's.
+        assert trio.run(serve, theirs, settings, environment) == 1
+
+
+@pytest.mark.parametrize("then", ["exit", ":"])
+async def test_a_cancelled_command_gets_sigterm_before_sigkill(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, then: str
+) -> None:
+    """sudo passes on only that. It may run below a script, which ends at once."""
+    monkeypatch.setattr(operator_commands, "GRACE_S", 30.0 if then == "exit" else 0.5)
+    sudo = (
+        f"trap 'echo > ended; {then}' TERM; echo $$ > pid; mv pid up; while :; do sleep 0.01; done"
+    )
+    async with trio.open_nursery() as nursery:
+        script = f'cd {tmp_path}; sh -c "$0" 2>/dev/null & wait'
+        nursery.start_soon(run_command, ["sh", "-c", script, sudo])
+        await until((tmp_path / "up").exists)
+        nursery.cancel_scope.cancel()
+    assert (tmp_path / "ended").exists()
+    pid = int((tmp_path / "up").read_text())
+    await until(lambda: not psutil.pid_exists(pid))
 
 
 @pytest.mark.parametrize("end", ["wait", "exit 0"])
