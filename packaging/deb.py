@@ -94,6 +94,7 @@ Maintainer: {maintainer}
 Section: net
 Priority: optional
 Depends: {python}, libc6 (>= {libc}), libgcc-s1, systemd (>= {systemd}), tzdata
+Recommends: default-dbus-system-bus | dbus-system-bus
 Installed-Size: {size_kib}
 Description: high availability for 3 to 30 Linux hosts
  One daemon on each host runs services, cron jobs, containers and Python

@@ -175,6 +175,24 @@ def test_a_container_has_the_surroundings_of_its_program(
     wait_for(lambda: not podman.known(), WITHIN_S, "Podman forgets the container")
 
 
+def test_a_container_gets_its_variables_as_they_are_and_none_of_the_worker(
+    podman: Podman, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    monkeypatch.setenv("HTTPS_PROXY", "http://user:password@localhost:1")
+    worker = request.getfixturevalue("worker")
+    variables = {"A": " \"a' #$B\\ ", "B": "b\r", "#C": "c", "D\nHTTPS_PROXY\nE": "", "F": "é,=*"}
+    leader = worker.lead()
+    leader.order(run(7, "echo up; sleep 1000", environment=variables))
+    leader.state(7, Phase.RUNNING)
+    worker.wrote("shop", "up")
+    (shown,) = json.loads(podman("inspect", "muster-shop-0"))
+    found = dict(each.split("=", 1) for each in shown["Config"]["Env"])
+    assert found.items() >= variables.items()
+    assert "HTTPS_PROXY" not in found
+    mark = Path(f"/proc/{shown['State']['ConmonPid']}/ns/time").readlink()
+    assert mark == Path("/proc/self/ns/time").readlink(), "Podman's DNS server would end with it"
+
+
 def test_a_container_keeps_what_it_writes_into_the_volumes_of_its_image(
     worker: Worker, podman: Podman, tmp_path: Path
 ) -> None:

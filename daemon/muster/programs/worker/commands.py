@@ -112,6 +112,10 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Its standard error. Without one, it is the same as its output."""
     stop_signal: int = 0
     """Asks the command itself to stop, which then ends its other processes. 0: all get SIGTERM."""
+    is_marked: bool = True
+    """False: processes that leave its control group are not its own, and go on (`marks`)."""
+    waits_for_all: bool = False
+    """As in `Task`."""
 
 
 class Commands:

@@ -51,6 +51,8 @@ def prepare_mounts(task: Task, volumes: Sequence[str], *, user: str, below: str)
             anonymous.append(str(inside))
     if not task.volume:
         return Mounts((), tuple(anonymous))
+    if odd := [path for path in anonymous if ":" in path]:  # Podman would mount a path of the host
+        raise CannotStart(f"the image's VOLUME {odd[0]} has a colon, which Podman cannot take")
     options = ["--image-volume=ignore", *(f"--volume={path}" for path in anonymous)]
     is_root = (task.user or user).partition(":")[0] in ("", "0", "root")
     for directory, wanted in folders.items():

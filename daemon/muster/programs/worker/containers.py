@@ -1,7 +1,8 @@
 """Containers, which Podman runs in the foreground as the commands of their copies.
 
 `--cgroups split` keeps Podman, its monitor and the container in groups below that of the copy. So
-the kernel limits, freezes and kills all of them together, and Podman is not needed for that.
+the kernel limits, freezes and kills all of them together, and Podman is not needed for that. Its
+commands get no mark: the first one starts `aardvark-dns`, which serves all containers of the host.
 
 Podman still knows a container that was killed, with its mounts and published ports. The worker
 removes it after the end has been reported, because a command of Podman takes 0.1 to 1 s, and may
@@ -25,6 +26,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from muster.programs.worker.cgroups import CPU_PERIOD_US, CPU_QUOTA_US_MIN
 from muster.programs.worker.commands import Accounts, Commands, ProcessSpec, data_variables
 from muster.programs.worker.container_mounts import Mounts, prepare_mounts
 from muster.programs.worker.copies import NOT_STARTED, CannotStart, not_allowed
@@ -34,6 +36,8 @@ from muster_protocol.programs.exchange import PULLING, RunCopy
 from muster_protocol.programs.program_records import Task
 
 PULL_S: Final = 3_600.0
+
+CPUS_MIN: Final = CPU_QUOTA_US_MIN / CPU_PERIOD_US
 
 SECRETS: Final = "/run/secrets"
 """As Podman and Docker have them."""
@@ -45,6 +49,7 @@ RUN: Final = (
     "--cgroups=split",
     "--log-driver=none",  # the worker has the output
     "--sdnotify=ignore",  # the worker's socket is not for programs
+    "--http-proxy=false",  # nor is its proxy, whose address may have a password
 )
 
 INSPECT: Final = (
@@ -142,16 +147,15 @@ class Containers:
                 **data_variables(run.task),
                 **({"MUSTER_SECRETS": SECRETS} if secrets else {}),
             }
-            file.writelines(
-                f"{key}={value}\n" for key, value in variables.items() if "\n" not in value
-            )
+            lines, others = split_variables(variables)
+            file.write(lines)
             file.flush()
             options = [
                 f"--name={name}",
                 f"--label={LABEL}={run.name}",
                 # Other users can read the words of a command.
                 f"--env-file=/dev/fd/{file.fileno()}",
-                *(f"--env={key}={value}" for key, value in variables.items() if "\n" in value),
+                *others,
                 *([f"--volume={secrets}:{SECRETS}:ro,U"] if secrets else []),
                 *mounts.options,
             ]
@@ -190,13 +194,27 @@ class Containers:
             account=Accounts(["root"]).find(""),
             environment=self._environment,
             directory="/",
+            is_marked=words[0] == "exec",  # a health check must end at its timeout
         )
+
+
+def split_variables(variables: Mapping[str, str]) -> tuple[str, list[str]]:
+    """The text for `--env-file`, and options for the variables that it cannot hold. The file has no
+    quotes, and Podman fills a line without = from the worker's own environment."""
+    lines, options = [], []
+    for name, value in variables.items():
+        if re.fullmatch(r"[^#\s]\S*", name) and not re.search(r"[\r\n]", value):
+            lines.append(f"{name}={value}\n")
+        else:
+            options.append(f"--env={name}={value}")
+    return "".join(lines), options
 
 
 def words_of(task: Task) -> tuple[str, ...]:
     """The words of `podman run` that a user has chosen."""
     container = task.container
     assert container is not None
+    memory = task.memory_bytes_max
     has_ports = container.network.partition(":")[0] not in ("host", "none", "container", "ns")
     options = (
         *(f"--publish={ports}" for ports in container.publish if has_ports),
@@ -204,6 +222,9 @@ def words_of(task: Task) -> tuple[str, ...]:
         *([f"--network={container.network}"] if container.network else []),
         *([f"--user={task.user}"] if task.user else []),
         *([f"--workdir={task.directory}"] if task.directory else []),
+        # The container sees only its own group, and a JVM sizes its heap by that.
+        *([f"--memory={memory}", f"--memory-swap={memory}"] if memory else []),
+        *([f"--cpus={max(task.cpus_max, CPUS_MIN)}"] if task.cpus_max else []),
     )
     return (*options, container.image, *task.command)
 
@@ -221,12 +242,17 @@ def _image(said: str) -> Image:
     """Read the answer to `INSPECT`."""
     facts = re.findall(r"^(signal|user|volume)=(.*);$", said, re.MULTILINE)
     return Image(
-        stop_signal=_signal(dict(facts).get("signal", "")),
+        stop_signal=stop_signal(dict(facts).get("signal", "")),
         user=dict(facts).get("user", ""),
         volumes=tuple(value for key, value in facts if key == "volume"),
     )
 
 
-def _signal(said: str) -> int:
-    """The number of an image's signal, such as SIGQUIT or 3."""
-    return int(said) if said.isdecimal() else getattr(signal, said, signal.SIGTERM)
+def stop_signal(text: str) -> int:
+    """The number of an image's signal, such as SIGQUIT, quit, 3 or SIGRTMIN+3. SIGTERM if it names
+    none."""
+    found = re.fullmatch(r"(?:SIG)?([A-Z][A-Z0-9]*)?([+-]?[0-9]+)?", text.upper())
+    if found is None:
+        return signal.SIGTERM
+    number = signal.Signals.__members__.get(f"SIG{found[1]}", 0) + int(found[2] or 0)
+    return number if number in signal.valid_signals() else signal.SIGTERM

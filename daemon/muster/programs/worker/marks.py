@@ -1,10 +1,9 @@
 """Marks all processes of a copy, to find those that have left its control group.
 
-systemd moves a process to another group when it opens a login session, as `su -` does, and podman
-moves its containers. Such a process would outlive its copy, and then run beside the next one. So
-each copy has a time namespace of its own, with the clocks of the host. What a process starts
-inherits it, whatever its user, group or session. It also outlives the worker: `leftovers` then
-finds the processes.
+systemd moves a process to another group when it opens a login session, as `su -` does. Such a
+process would outlive its copy, and then run beside the next one. So each copy has a time namespace
+of its own, with the clocks of the host. What a process starts inherits it, whatever its user, group
+or session. It also outlives the worker: `leftovers` then finds the processes.
 
 Processes that another service starts for a program have no mark, such as those of Docker. Rejected:
 PID namespaces, because programs would see another /proc; variables, which `su -` removes; and audit

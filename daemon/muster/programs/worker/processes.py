@@ -15,6 +15,7 @@ a keeper when the *thread* ends that started it.
 from __future__ import annotations
 
 import functools
+import math
 import os
 import resource
 import shlex
@@ -137,6 +138,8 @@ class Processes:
         finally:
             os.close(writing)
         stragglers_s = CLEANUP_S if command.stop_signal else STRAGGLERS_S
+        if command.waits_for_all:
+            stragglers_s = math.inf
         stream = trio.lowlevel.FdStream(output)
         return RunningCommand(family, stream, self._clock, stragglers_s=stragglers_s)
 
@@ -187,7 +190,7 @@ class _CgroupTree:
         with (self._group.path / "cgroup.procs").open("wb") as joining:
             become = functools.partial(_become, command.account, joining.fileno())
             start = functools.partial(_popen, _words(command), command, output, become)
-            return self._group.mark.start(start)
+            return self._group.mark.start(start) if command.is_marked else start()
 
     async def first_ended(self) -> int:
         """Wait for the end of the command itself. Returns its exit code, or minus the signal."""
@@ -253,7 +256,9 @@ ProcessTree = _CgroupTree | _KeeperTree
 
 
 def _words(command: ProcessSpec) -> tuple[str, ...]:
-    return (ENV, "-C", command.directory, "--", *command.words)
+    # `env` would take a path with = for a variable, and run the next word.
+    shell = ("/bin/sh", "-c", 'exec "$0" "$@"') if "=" in command.words[0] else ()
+    return (ENV, "-C", command.directory, "--", *shell, *command.words)
 
 
 def _popen(

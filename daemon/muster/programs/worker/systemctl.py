@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import re
 import signal
@@ -26,8 +27,18 @@ SHOWN: Final = (
     "Id", "LoadState", "ActiveState", "SubState", "Job", "InvocationID",
     "ControlGroup", "MainPID", "ControlPID", "Result", "ExecMainCode", "ExecMainStatus",
     "RemainAfterExit", "KillMode", "ConsistsOf", "TriggeredBy", "UnitFileState", "User",
-    "What", "Where", "DynamicUser", "StateDirectory", "CacheDirectory", "LogsDirectory",
+    "What", "Where", "Type", "DynamicUser", "StateDirectory", "CacheDirectory", "LogsDirectory",
 )  # fmt: skip
+
+NETWORK_TYPES: Final = frozenset((
+    "9p", "afs", "beegfs", "ceph", "ceph-fuse", "cifs", "davfs", "gcsfuse", "glusterfs", "juicefs",
+    "lustre", "ncp", "ncpfs", "nfs", "nfs4", "pvfs2", "rclone", "s3fs", "smb3", "smbfs", "sshfs",
+    "virtiofs",
+))  # fmt: skip
+"""File systems with a server. The option `_netdev` does not decide: iSCSI disks have it, too."""
+
+SERVER: Final = re.compile(r"//|[^/]+:/")
+"""The beginning of a source such as //nas/shop or nas:/shop, for other types."""
 
 
 def ask(*words: str, within_s: float | None = ANSWER_S) -> str:
@@ -44,8 +55,8 @@ def has_condition(unit: str, kind: str, value: str) -> bool:
     name = re.sub(r"\W|_|^\d", lambda found: f"_{ord(found[0]):02x}", unit, flags=re.ASCII)
     path = f"/org/freedesktop/systemd1/unit/{name}"
     manager, interface = "org.freedesktop.systemd1", "org.freedesktop.systemd1.Unit"
-    told = _run("busctl", "get-property", manager, path, interface, "Conditions")
-    return f'"{kind}" false false "{value}"' in told
+    reply = _run("busctl", "get-property", manager, path, interface, "Conditions", "--json=short")
+    return any(each[:4] == [kind, False, False, value] for each in json.loads(reply)["data"])
 
 
 def _run(*command: str, within_s: float | None = ANSWER_S) -> str:
@@ -65,7 +76,8 @@ def _run(*command: str, within_s: float | None = ANSWER_S) -> str:
 
 
 def show(unit: str) -> Mapping[str, str]:
-    """The properties `SHOWN` of a unit. Errors: LocalError."""
+    """The properties `SHOWN` of a unit. Those that are lists are quoted as for a shell. Errors:
+    LocalError."""
     told = ask("show", f"--property={','.join(SHOWN)}", unit).split("\n")
     # systemd leaves out some empty values.
     return dict.fromkeys(SHOWN, "") | dict(line.split("=", 1) for line in told if line)
@@ -87,7 +99,8 @@ def unmount(unit: str, shown: Mapping[str, str]) -> None:
 
 def is_local(shown: Mapping[str, str]) -> bool:
     """Whether a mount shows a disk, or a directory, of this host."""
-    return shown["What"].startswith("/")
+    has_server = shown["Type"].removeprefix("fuse.") in NETWORK_TYPES
+    return not (has_server or SERVER.match(shown["What"]))
 
 
 def kill(unit: str, shown: Mapping[str, str]) -> None:

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import signal
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -62,7 +63,7 @@ ConditionFileNotEmpty={held}/%n
 """
 VARIABLES: Final = """\
 [Service]
-EnvironmentFile=-{held}/%n
+EnvironmentFile=-{held}/{pattern}
 """
 ORDER: Final = """\
 # Written by muster-worker. These services stop before it does. And as long as another unit names
@@ -105,7 +106,10 @@ def guard_starts(units: Sequence[str]) -> None:
         return
     units = [unit for unit in units if not _is_alias(unit)]
     services = [unit for unit in units if unit.endswith(".service")]
-    texts = {unit: (CONDITION + VARIABLES * (unit in services)).format(held=HELD) for unit in units}
+    texts = dict.fromkeys(units, CONDITION.format(held=HELD))
+    for unit in services:
+        # systemd reads this path as a glob, in which the backslash of a name would vanish.
+        texts[unit] += VARIABLES.format(held=HELD, pattern=unit.replace("\\", "\\\\"))
     if services:  # the worker itself comes after the mounts of networks
         texts["muster-worker.service"] = ORDER.format(units=" ".join(services))
     wanted = {DROP_INS / f"{unit}.d" / DROP_IN: text for unit, text in texts.items()}
@@ -155,7 +159,7 @@ def why_not_volume(unit: str, volume: Sequence[str]) -> str:
     if shown["DynamicUser"] != "yes":
         return ""
     for setting, top in MANAGED.items():
-        managed = [f"{top}/{name}" for name in shown[setting].split()]
+        managed = [f"{top}/{name}" for name in shlex.split(shown[setting])]
         for directory in volume:
             if any(overlap(directory, each) for each in managed):
                 private = directory.replace(top, f"{top}/private", 1)
@@ -172,12 +176,12 @@ def _why_not_kept(unit: str) -> str:
         return f"systemd cannot load {unit}: {shown['LoadState']}"
     if shown["RemainAfterExit"] == "yes":
         # systemd calls such a unit active also when none of its processes is left.
-        parts = " or ".join(shown["ConsistsOf"].split())
+        parts = " or ".join(shlex.split(shown["ConsistsOf"]))
         hint = f"allow and name {parts}" if parts else "nobody could see whether it works"
         return f"{unit} is active without any process (RemainAfterExit=yes): {hint}"
     if shown["KillMode"] in ("process", "none"):
         return f"{unit} leaves processes behind: set KillMode=mixed (systemctl edit {unit})"
-    for other in shown["TriggeredBy"].split():
+    for other in shlex.split(shown["TriggeredBy"]):
         if other.endswith(".automount"):
             return f"{other} mounts it on any host: remove x-systemd.automount from /etc/fstab"
         # A skipped start would make it fail. A disabled one starts with the service only.
@@ -218,8 +222,7 @@ async def start_unit(
         before = await trio.to_thread.run_sync(systemctl.show, unit)
         held.parent.mkdir(exist_ok=True)
         variables = {"MUSTER_EPOCH": str(run.epoch), **data_variables(run.task)}
-        # systemd reads quotes and backslashes in this file as a shell does.
-        held.write_text("".join(f"{key}={shlex.quote(text)}\n" for key, text in variables.items()))
+        held.write_bytes(environment_file(variables))
         # It may have failed too often for systemd. The leader decides how often it starts.
         if not run.task.is_mount or before["ActiveState"] == "failed":  # systemd may forget mounts
             await trio.to_thread.run_sync(systemctl.ask, "reset-failed", unit)
@@ -229,6 +232,11 @@ async def start_unit(
         raise CannotStart(str(error)) from error
     last_start = None if _is_active(before) else before["InvocationID"]
     return _Unit(unit, held, last_start=last_start, is_job=run.task.once, killed=killed)
+
+
+def environment_file(variables: Mapping[str, str]) -> bytes:
+    """A file for `EnvironmentFile=`. systemd reads its quotes and backslashes as a shell does."""
+    return "".join(f"{key}={shlex.quote(text)}\n" for key, text in variables.items()).encode()
 
 
 class _Unit:
@@ -366,11 +374,22 @@ class _Unit:
             return ExitStatus(
                 NOT_STARTED, f"systemd did not start it: see systemctl status {self._name}"
             )
-        status, result = int(shown["ExecMainStatus"] or 0), shown["Result"]
-        codes = {EXITED: status, KILLED: -status, DUMPED: -status}
-        other = 0 if result == "success" else NOT_STARTED
-        why = "" if result in SAID_BY_CODE else f"systemd reports: {result}"
-        return ExitStatus(codes.get(shown["ExecMainCode"], other), why)
+        return _verdict(self._name, shown)
+
+
+def _verdict(unit: str, shown: Mapping[str, str]) -> ExitStatus:
+    """How a unit's run has ended. `Result` decides: the main process is only one of its commands,
+    and the unit may accept other codes than 0."""
+    status, result = int(shown["ExecMainStatus"] or 0), shown["Result"]
+    code = {EXITED: status, KILLED: -status, DUMPED: -status}.get(shown["ExecMainCode"])
+    if result == "success":
+        if not code or code == -signal.SIGTERM:  # a job that somebody has stopped is not done
+            return ExitStatus(code or 0)
+        return ExitStatus(0, f"the unit counts {ExitStatus(code).how} as success")
+    if code:
+        return ExitStatus(code, "" if result in SAID_BY_CODE else f"systemd reports: {result}")
+    why = f"systemd reports: {result}, not of its main process: see journalctl -u '{unit}'"
+    return ExitStatus(NOT_STARTED if code is None else 1, why)
 
 
 def _is_active(shown: Mapping[str, str]) -> bool:

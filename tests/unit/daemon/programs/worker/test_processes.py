@@ -109,6 +109,25 @@ async def test_a_command_that_goes_into_the_background_is_ended_with_a_hint(
     await running.output.aclose()
 
 
+async def test_a_job_may_wait_for_its_background_processes(
+    processes: Processes, shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("muster.programs.worker.processes.STRAGGLERS_S", 0.0)
+    command = shell("setsid sh -c 'sleep 0.2; echo whole' & exit 3")
+    running = processes.start(replace(command, waits_for_all=True))
+    ended = await running.wait()
+    assert (ended.code, ended.why, await lines(running, 1)) == (3, "", ["whole"])
+    await running.output.aclose()
+
+
+async def test_the_path_of_a_command_may_look_like_a_variable(
+    processes: Processes, shell: Shell, tmp_path: Path
+) -> None:
+    (tmp_path / "a=b").symlink_to("/bin/sh")
+    command = replace(shell(""), words=(f"{tmp_path}/a=b", "-c", "echo $0", "x y"))
+    assert await processes.ask(command, within_s=30) == (0, "x y")
+
+
 @pytest.fixture
 def elsewhere() -> Iterator[Path]:
     """A group to which processes go, as when systemd opens a login session for them."""
@@ -150,6 +169,20 @@ async def test_what_has_left_the_group_ends_with_its_command(
     (pid,) = await lines(running, 1)
     assert (await running.wait()).why == IN_BACKGROUND
     assert not is_alive(int(pid))
+    await running.output.aclose()
+
+
+async def test_what_has_left_the_group_of_a_command_without_a_mark_goes_on(
+    cgroups: Cgroups, shell: Shell, elsewhere: Path
+) -> None:
+    """Podman starts its DNS server in this way."""
+    command = shell(f"sleep 1000 & echo $! > {elsewhere}; echo $!")
+    processes = Processes(clock=BootClock(), lock=-1, cgroups=cgroups)
+    running = processes.start(replace(command, is_marked=False))
+    (pid,) = await lines(running, 1)
+    assert (await running.wait()).why == ""
+    assert is_alive(int(pid))
+    os.kill(int(pid), signal.SIGKILL)
     await running.output.aclose()
 
 

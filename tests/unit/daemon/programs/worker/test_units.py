@@ -302,6 +302,49 @@ async def test_a_failure_has_its_exit_code(systemd: Systemd) -> None:
     assert await end_of(await started(run_of())) == ExitStatus(3)
 
 
+@pytest.mark.parametrize(
+    ("code", "result", "ended"),
+    [
+        (24, "success", ExitStatus(0, "the unit counts exit code 24 as success")),
+        (0, "exit-code", ExitStatus(1, "systemd reports: exit-code, not of its main process")),
+    ],
+    ids=["SuccessExitStatus", "ExecStartPost"],
+)
+async def test_a_job_is_judged_as_systemd_judges_it(
+    systemd: Systemd, code: int, result: str, ended: ExitStatus
+) -> None:
+    systemd.has(command=["sh", "-c", f"exit {code}"], verdict=result)
+    found = await end_of(await started(run_of(once=True)))
+    assert (found.code, found.why.partition(": see")[0]) == (ended.code, ended.why)
+
+
+@pytest.mark.parametrize(
+    ("kind", "source", "is_local"),
+    [
+        ("cifs", "//nas/shop", False),
+        ("nfs4", "[fd00::1]:/shop", False),
+        ("fuse.s3fs", "s3fs", False),
+        ("fuse.other", "nas:/shop", False),
+        ("zfs", "tank/shop", True),
+        ("ext4", "/dev/disk/by-path/ip-192.0.2.1:3260-iscsi-shop", True),
+        ("none", "/srv/shop", True),
+    ],
+)
+def test_a_mount_is_a_disk_unless_it_has_a_server(kind: str, source: str, is_local: bool) -> None:
+    assert systemctl.is_local({"Type": kind, "What": source}) is is_local
+
+
+def test_a_unit_may_have_an_escaped_name(systemd: Systemd) -> None:
+    nas, service = r"mnt-my\x2dnas.mount", r"db@a\x2db.service"
+    systemd.has(nas)
+    guard_starts([nas, service])
+    assert why_not_unit(nas, [nas]) == ""
+    drop_in = systemd.directory / f"etc/{service}.d/zz-muster.conf"
+    assert drop_in.read_text().endswith("/db@a\\\\x2db.service\n"), "systemd reads it as a glob"
+    systemd.has(nas, TriggeredBy=r'"mnt-my\\x2dnas.automount"')
+    assert why_not_unit(nas, [nas]).startswith(r"mnt-my\x2dnas.automount mounts it on any host")
+
+
 async def test_a_job_ends_at_once(systemd: Systemd) -> None:
     systemd.has(command=["true"])
     assert await end_of(await started(run_of(once=True))) == ExitStatus(0)
