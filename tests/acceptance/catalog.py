@@ -27,6 +27,7 @@ class Acceptance(NamedTuple):
 TESTS: Final = {
     "noise": Acceptance(),
     "orders": Acceptance("--orders 30 --kills 3"),
+    "jobs": Acceptance("--jobs 1500 --faults 2"),
     "shared": Acceptance("--minutes 0.25 --idle 0", True, ("iproute2", "libfaketime")),
     "data": Acceptance(
         "--runs 1 --mib 2 --only moves,killed,power",

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
+import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -66,3 +70,65 @@ def test_jobs_are_done_when_the_host_of_the_queue_and_a_worker_die(
             begun = living.stdout.read().splitlines()
     assert {"hangs 2", *(f"{number} 1" for number in range(40))} <= {*begun}
     assert len(begun) == len({*begun}), "two attempts have the same number"
+
+
+COMPUTES = """
+import ctypes, os, sys
+import muster
+
+client = muster.Client()
+job = next(client.queue("jobs").work(sys.argv[1]))
+if sys.argv[1] == "forks" and os.fork() == 0:
+    sys.stdin.read()  # the child keeps all descriptors
+    os._exit(0)
+print("begun", flush=True)
+sys.stdin.readline()
+print("computing", flush=True)
+ctypes.PyDLL(None).sleep(600)  # with the GIL
+"""
+
+
+def test_the_daemon_vouches_for_a_consumer_until_it_is_stopped_or_dead(
+    make_cluster: Callable[..., LocalCluster], tmp_path: Path
+) -> None:
+    """All three hold the GIL, and their daemon has restarted since they took their jobs."""
+    (tmp_path / "jobs.py").write_text(JOBS)
+    [node] = (cluster := make_cluster(1)).nodes
+    node.start_host()
+    cluster.wait_for_leader()
+    muster(node, "run", str(tmp_path / "jobs.py"))
+    with contextlib.ExitStack() as stack:
+        queue = stack.enter_context(node.client(IN_TIME_S)).queue("jobs")
+        consumers = {}
+        for kind in ("computes", "stops", "forks"):
+            queue.put(id=kind, kind=kind)
+            consumers[kind] = consumer = subprocess.Popen(
+                [sys.executable, "-c", COMPUTES, kind], env={"MUSTER_SOCKET": str(node.socket)},
+                stdin=subprocess.PIPE, stdout=subprocess.PIPE, preexec_fn=die_with_parent,
+            )  # fmt: skip
+            stack.enter_context(consumer)
+            stack.callback(consumer.kill)
+            assert consumer.stdout.readline() == b"begun\n"
+
+        def running() -> set[str]:
+            return {row.id for row in queue.view("running").jobs}
+
+        def lists() -> int:
+            """The lists of jobs that the daemon has open."""
+            files = Path(f"/proc/{node.pid}/fd").iterdir()
+            return sum("muster-jobs" in os.path.realpath(file) for file in files)
+
+        node.kill()
+        node.start()
+        wait_for(lambda: lists() == 3 and len(running()) == 3, IN_TIME_S, "no new vouching")
+        for consumer in consumers.values():
+            os.write(consumer.stdin.fileno(), b"\n")
+            assert consumer.stdout.readline() == b"computing\n"
+        computing_at = time.monotonic()
+        consumers["stops"].send_signal(signal.SIGSTOP)
+        consumers["forks"].kill()
+        wait_for(lambda: running() <= {"computes"}, IN_TIME_S, "their leases have not ended")
+        while time.monotonic() < computing_at + 5.0:  # longer than any lease from its own thread
+            assert running() == {"computes"}
+        consumers["stops"].kill()
+        wait_for(lambda: lists() == 2, IN_TIME_S, "the daemon has not closed the files")

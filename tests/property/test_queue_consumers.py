@@ -170,10 +170,10 @@ class Consumers(RuleBasedStateMachine):
     @rule(number=PROCESSES)
     def take(self, number: int) -> None:
         process = self.processes[number]
-        if (last := process.attempt) is not None and not (last.end and last.end != "lost"):
-            if not last.handle.is_lost:
-                last.meant = "done"
-                self.ends(last, "done")
+        last = process.attempt
+        if last is not None and last.end in ("", "lost") and not last.handle.is_lost:
+            last.meant = "done"
+            self.ends(last, "done")
         process.work = process.work or process.client.queue("mails").work()
         try:
             handle = next(process.work)
@@ -225,11 +225,11 @@ class Consumers(RuleBasedStateMachine):
                 ENDS[end](attempt.handle)
                 attempt.meant = ""
             else:
-                with pytest.raises(muster.LeaseLost, match="cannot end this way: .+"):
+                with pytest.raises(muster.LeaseLost, match=r"cannot end this way: .+"):
                     ENDS[end](attempt.handle)
 
     def is_known(self, attempt: Attempt) -> bool:
-        """Only the queue can confirm the end that a loop has sent, and only while it has the job."""
+        """Only the queue can confirm the end that a loop has sent, while it has the job."""
         return not attempt.meant or attempt.job in self.jobs.values()
 
     @rule(number=PROCESSES)

@@ -40,10 +40,10 @@ class QueueHost:
 
     def call(self, action: str, params: dict[str, Any]) -> tuple[str, Any]:
         """Returns the refusal or "", and the reason or the answer. No call waits."""
-        params = _as_sent({name: params[name] for name in params if name != "within_s"})
+        params = as_sent({name: params[name] for name in params if name != "within_s"})
         for effect in self._handle(Asked(1, Invoke(action, params, uuid.uuid4().hex))):
             if isinstance(effect, Reply):
-                return "", _as_sent(effect.value)
+                return "", as_sent(effect.value)
             if isinstance(effect, Fail):
                 return getattr(effect.error, "reason", "usage"), str(effect.error)
         raise AssertionError(f"{action} has no answer")
@@ -58,7 +58,8 @@ class QueueHost:
         return effects
 
 
-def _as_sent(value: Any) -> Any:
+def as_sent(value: Any) -> Any:
+    """A value as its receiver decodes it."""
     return msgspec.msgpack.decode(msgspec.msgpack.encode(value))
 
 

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from acceptance import __main__ as runner
-from acceptance import alerts, catalog, data, group, health, noise, orders, shared
+from acceptance import alerts, catalog, data, group, health, jobs, noise, orders, shared
 from testkit.shared_ledger import Ledger, Write
 
 ExitCode = Callable[..., int]
@@ -71,6 +71,26 @@ def test_orders_fails_unless_a_shipped_order_alone_is_paid_once(
     replaced = {"payment_service": giving(("", ledger)), "LocalCluster": giving(cluster)}
     replaced |= {"declare": nothing, "take_orders": nothing, "statuses": lambda *_: {1: status}}
     assert exit_code(orders, **replaced) == code
+
+
+@pytest.mark.parametrize(
+    ("lines", "code"),
+    [
+        ("began 0 1,began 0 2,finished 0 2,done 0 2,finished 0 1,lost 0 1", 0),
+        ("began 0 1", 1),
+        ("began 0 1,finished 0 1,done 0 1,began 0 2", 1),
+        ("began 0 1,began 0 1,finished 0 1", 1),
+        ("began 0 1,began 0 2,finished 0 1,done 0 1,done 0 2", 1),
+    ],
+)
+def test_jobs_fails_for_a_job_that_is_lost_or_wrongly_repeated(
+    exit_code: ExitCode, lines: str, code: int
+) -> None:
+    def run(_cluster: object, ledger: Any, _arguments: object) -> None:
+        ledger.write_text(lines.replace(",", "\n"))
+
+    replaced = {"LocalCluster": giving(SimpleNamespace(nodes=[])), "Consumers": lambda path: path}
+    assert exit_code(jobs, "--jobs 1", run=run, **replaced) == code
 
 
 @pytest.mark.parametrize(
@@ -196,7 +216,7 @@ def test_the_runner_runs_all_and_fails_unless_all_passed(
     assert runner.main() == failed
     *rows, last = capsys.readouterr().out.splitlines()
     assert [line for line in rows if line.startswith("data") and line.endswith(row)]
-    assert last == f"{7 - failed} of 7 passed"
+    assert last == f"{8 - failed} of 8 passed"
 
 
 @pytest.mark.parametrize("words", [["nothing"], ["data", "no"], ["", "", "--runs"]])

@@ -1,0 +1,73 @@
+"""A queue moves between this release and the previous one, while consumers hold its jobs."""
+
+from __future__ import annotations
+
+import ast
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import muster
+from testkit import queues
+from testkit.queues import Consumer, QueueHost
+from testkit.releases import environment
+
+PREVIOUS = """
+import ast, runpy, sys
+import muster
+
+host = runpy.run_path(sys.argv[1])["QueueHost"](muster.Queue)
+for line in sys.stdin:
+    host.saved, host.now, action, params = ast.literal_eval(line)
+    host.fail_over()
+    print(repr((host.call(action, params), host.saved)), flush=True)
+"""
+"""Runs with that release: each line is a call, with the store before and after it."""
+
+
+def test_attempts_outlive_moves_to_the_previous_release_and_back(previous: Path) -> None:
+    host, calls = QueueHost(muster.Queue), []
+    client = Consumer(host)
+    queue = client.queue("mails")
+    with subprocess.Popen(
+        [sys.executable, "-P", "-c", PREVIOUS, queues.__file__],
+        env=environment(previous), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+    ) as old:  # fmt: skip
+
+        def call_previous(action: str, params: dict[str, Any]) -> Any:
+            line = repr((host.saved, host.now, action, queues.as_sent(params)))
+            print(line, file=old.stdin, flush=True)
+            answer, host.saved = ast.literal_eval(old.stdout.readline())
+            calls.append((action, answer[0]))
+            return answer
+
+        for name in "abcdef":
+            queue.put(name, id=name)
+        a, b, c = (next(queue.work()) for _ in range(3))
+
+        host.call = call_previous
+        d, e = (next(queue.work()) for _ in range(2))
+        host.now += 11.0
+        client.turn()
+        assert calls[-2:] == [("keep", "usage"), ("keep", "")]
+        a.done("by the previous")
+        e.failed("no")
+        queue.put("g", id="g", in_s=60.0)
+        c.give_back()
+        again = next(queue.work())
+
+        del host.call
+        host.fail_over()
+    counts = {"done": 1, "running": 3, "waiting": 1, "planned": 2, "failed": 0}
+    assert queue.view().counts == counts
+    host.advance(11.0)
+    client.turn()
+    assert not any(job.is_lost for job in (a, b, c, d, e, again))
+    for job in (b, d, again):
+        job.done(job.tries)
+    assert [queue.result(name) for name in "abcd"] == ["by the previous", 1, 2, 1]
+    with pytest.raises(muster.LeaseLost):
+        c.done()
