@@ -28,6 +28,8 @@ class TurnSender:
         self._waiting: list[bytes] = []
         self._waiting_bytes = 0
         self._has_messages = trio.Event()
+        self._is_sending = False
+        self._flushing = trio.lowlevel.ParkingLot()
 
     @property
     def is_full(self) -> bool:
@@ -42,6 +44,11 @@ class TurnSender:
         self._waiting_bytes += len(encoded)
         self._has_messages.set()
 
+    async def flush(self) -> None:
+        """Wait until no message is left to send."""
+        if self._waiting or self._is_sending:
+            await self._flushing.park()
+
     async def run(self) -> None:
         """Send the messages that are added, until cancelled. Errors: those of `send`."""
         while True:
@@ -49,8 +56,12 @@ class TurnSender:
             await trio.lowlevel.checkpoint()  # let the other tasks of this turn add theirs
             self._has_messages = trio.Event()
             waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
+            self._is_sending = True
             for part in _parts(waiting):
                 await self._send(encode([msgspec.Raw(message) for message in part]))
+            self._is_sending = False
+            if self._flushing and not self._waiting:
+                self._flushing.unpark_all()
 
 
 def _parts(messages: Sequence[bytes]) -> Iterator[Sequence[bytes]]:

@@ -2,15 +2,20 @@
 
 **Copies.** A call that names only the program goes to the copy on this host, if no call of this
 node is under way there, and otherwise to the one with the fewest. Each copy has a state of its own.
-So after an attempt with an unclear end, only the same copy knows whether the call was done.
+So after an attempt with an unclear end, only the same copy knows whether the call was done. A
+copy that starts or stops takes no calls, so the next attempt goes to another one.
+
+**An agent that no host can load** will not come by waiting, so its calls are refused.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
+import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.agent_names import copy_of, full_name, held_name, slots_of
@@ -22,6 +27,10 @@ if TYPE_CHECKING:
     from muster.user_agents.calling import AgentCaller
     from muster_protocol.store.registry import Registry
     from muster_protocol.user_agents.link import CallAttempts
+
+ASK_LEADER_S: Final = 0.5
+"""How often a node asks the leader why agents do not run, however many calls wait, and how long it
+waits for the answer."""
 
 
 class Load:
@@ -61,6 +70,9 @@ class AgentFinder:
         self._loads: dict[str, Load] = {}
         """By the full names of copies."""
         self._choices = itertools.count(1)
+        self._asked = -math.inf
+        self._unloadable: dict[tuple[str, int], str] = {}
+        """Why no host can load an agent, by its program's name and version."""
 
     def find_here(self, call: CallAttempts) -> Target | None:
         """The agent for the next attempt. None if it takes no calls now, or if this node does not
@@ -69,8 +81,32 @@ class AgentFinder:
         return self._target(call, *known) if known is not None else None
 
     async def find(self, call: CallAttempts, *, deadline: float) -> Target | None:
-        """As `find_here`, but if this node does not know the agent, ask the leader."""
-        return self._target(call, *await self._known(call.agent.partition("/")[0], deadline))
+        """As `find_here`, but if this node does not know the agent, ask the leader. Errors: also
+        Refused("not-loaded") if no host can load the agent."""
+        name = call.agent.partition("/")[0]
+        program, node_of = await self._known(name, deadline)
+        target = self._target(call, program, node_of)
+        if target is None and program.is_wanted and not call.may_be_done:
+            await self._ask_leader()
+            if why := self._unloadable.get((name, program.version)):
+                raise Refused("not-loaded", f"{name} does not run: {why}")
+        return target
+
+    async def _ask_leader(self) -> None:
+        """Find out which agents no host can load, unless that is known from a moment ago."""
+        node = self._caller.node
+        hosting, now = node.running.agents.hosting, node.world.clock.now()
+        if hosting is None or now < self._asked + ASK_LEADER_S:
+            return
+        self._asked, self._unloadable = now, {}
+        with contextlib.suppress(Refused):  # no leader answers now, so the calls go on waiting
+            overview = await hosting.overview(deadline=now + ASK_LEADER_S)
+            coming = {c.name for c in overview.copies if not (c.epoch or c.is_unloadable)}
+            self._unloadable = {
+                (copy.name, overview.programs[copy.name].version): copy.note
+                for copy in overview.copies
+                if copy.is_unloadable and copy.name not in coming
+            }
 
     async def copies(self, called: str, *, deadline: float) -> dict[str, str]:
         """The names of all copies of an agent, by the number of each or its node's name. Errors:
@@ -108,8 +144,11 @@ class AgentFinder:
                 copies.append(Target(full, node, self._loads.setdefault(full, Load())))
         if not copies:
             return None
-        me = self._caller.node.running.me
-        free = min(copies, key=lambda c: (c.load.calls, c.node != me, c.load.newest))
+        me, misses = self._caller.node.running.me, call.misses
+        free = min(
+            copies,
+            key=lambda c: (misses.get(c.agent, 0), c.load.calls, c.node != me, c.load.newest),
+        )
         free.load.newest = next(self._choices)
         return free
 

@@ -298,6 +298,7 @@ def _why_never(program: Program, size: int) -> str:
             program.waits and not program.cron,
             "only a run of a schedule (cron) can wait for the last",
         ),
+        (task.start_within_s and not task.agent, "`start-within` limits the import of an agent"),
         (task.limit_s and not task.once, "only a job has a time limit"),
         (program.retry and not task.once, "only a job can be repeated after its host died"),
         (size > DECLARATION_BYTES_MAX, f"it has {size} bytes, and {DECLARATION_BYTES_MAX} fit"),

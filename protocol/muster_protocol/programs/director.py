@@ -35,18 +35,24 @@ from muster_protocol.programs.exchange import (
     digest_of,
 )
 from muster_protocol.programs.fencing import SilentHost
-from muster_protocol.programs.hosts import Hosts
+from muster_protocol.programs.hosts import Hosts, is_drained
 from muster_protocol.programs.moves import MoveTracker
 from muster_protocol.programs.names import named_programs
 from muster_protocol.programs.overview import HostView, Overview, OverviewRequest, copies_of
-from muster_protocol.programs.placement import UNCHECKED, Choice, Strategy, explained
+from muster_protocol.programs.placement import (
+    CandidateHost,
+    Choice,
+    Strategy,
+    excluded,
+    explained,
+    is_awaited,
+)
 from muster_protocol.programs.plan import (
     ClusterSignal,
     Copy,
     Plan,
     PlannedChange,
     StoredPrograms,
-    ToldMissed,
 )
 from muster_protocol.programs.program_data import BOOT_S
 from muster_protocol.programs.program_records import (
@@ -62,7 +68,9 @@ from muster_protocol.programs.program_records import (
 )
 from muster_protocol.programs.rebalancing import Rebalancing
 from muster_protocol.programs.room import MemoryHistory, Shortage
+from muster_protocol.programs.schedule import ToldMissed
 from muster_protocol.programs.spread import ShareSignals
+from muster_protocol.programs.standby import Standby
 from muster_protocol.programs.stored import PendingPrograms
 from muster_protocol.programs.worker_sessions import ReportedWorker, WorkerSessions
 from muster_protocol.store.commands import Delete, Put
@@ -83,11 +91,13 @@ EXPLAIN_S: Final = 10.0
 
 class UserQuestion(msgspec.Struct, frozen=True):
     """A user's `muster explain`, which repeats its request until all hosts have checked the
-    program. `began`, `heard`: when the first and the newest request came."""
+    program. `began`, `heard`: when the first and the newest request came. `was_stopped`: the
+    program was stopped then."""
 
     began: float
     heard: float
     is_answered: bool
+    was_stopped: bool
 
 
 class HeldCopies:
@@ -132,6 +142,7 @@ class Director:
         self.silent: Mapping[str, SilentHost] = {}
         """The hosts that have to be cut off, by node."""
         self._refused: Mapping[Copy, None] = {}
+        self._unloadable: Mapping[Copy, None] = {}
         self._refused_on: tuple[object, ...] = ()
         """The `_refusal_facts` of the newest decision."""
         self.alerts: tuple[ClusterSignal, ...] = ()
@@ -158,6 +169,8 @@ class Director:
         self._leaving: Mapping[Copy, None] = {}
         self._checks: Mapping[str, float] = {}
         """The programs that the hosts check, and since when."""
+        self._standby = Standby()
+        self._names: Mapping[NodeId, str] = {}
         self._questions: dict[str, UserQuestion] = {}
         """By program."""
         self._digests: dict[str, bytes] = {}
@@ -204,10 +217,35 @@ class Director:
             for copy, entry in self._held_in(stored).by_session.get(session, ())
         ]
         unexpected = [state.epoch for state in self._unexpected(session, stored)]
-        checks = [(name, _revision(programs.get(name)), self._asked(name)) for name in self._checks]
+        checked = self._checked_by(session, stored)
+        checks = [(name, programs[name].revision, self._asked(name)) for name in checked]
         data = [orders[each[0]] for each in own if each[0] in orders] if orders else ()
         sends = [(name, self._send(session, name)) for name in self._data.hand_overs]
         return digest_of((own, unexpected, checks, data, sends))
+
+    def _checked_by(self, session: str, stored: StoredPrograms) -> list[str]:
+        """The programs that this worker checks. A check imports an agent, so that is left to the
+        hosts that may run it, and ends when somebody stops it."""
+        names = [
+            name for name in {**self._standby.until, **self._checks} if name in stored.programs
+        ]
+        if not names:
+            return []
+        worker = self.worker_sessions.workers[session]
+        host = CandidateHost(
+            worker.node,
+            self._names.get(worker.node, ""),
+            worker.renew.load,
+            worker.renew.facts.labels,
+            is_drained=is_drained(worker, stored.drains),
+        )
+
+        def may_check(name: str) -> bool:
+            program, question = stored.programs[name].record, self._questions.get(name)
+            is_wanted = program.is_wanted or (question is not None and question.was_stopped)
+            return program.task.agent is None or (is_wanted and not excluded(program, host))
+
+        return list(filter(may_check, names))
 
     def _send(self, session: str, name: str) -> DataOrder | None:
         """See `CheckProgram.send`."""
@@ -240,10 +278,10 @@ class Director:
                 self._asked(name),
                 program.alike_since,
                 self._send(session, name),
+                may_load=True,
             )
-            for name in self._checks
-            if (entry := stored.programs.get(name)) is not None
-            for program in [entry.record]
+            for name in self._checked_by(session, stored)
+            for program in [stored.programs[name].record]
         ]
         return (*own, *unexpected, *checks)
 
@@ -316,15 +354,20 @@ class Director:
         self.alerts = told((*doubled, *moves), classes, now=now)
         self._pending.decided(plan, (*self._tracker.under_way, *pending.moves))
         self._doubles, self._missed, self.silent = plan.doubles, plan.missed, plan.fencing.due
-        # The hosts go on checking a program as long as a user or the plan needs their answers.
+        self._unloadable, self._names = plan.unloadable, names
+        self._update_checks(plan, stored, now)
+        steps += plan.steps
+        return [replace(each, signals=told(each.signals, classes, now=now)) for each in steps]
+
+    def _update_checks(self, plan: Plan, stored: StoredPrograms, now: float) -> None:
+        """The hosts go on checking a program as long as a user or the plan needs their answers."""
         self._questions = {
             name: question
             for name, question in self._questions.items()
             if now - question.heard < EXPLAIN_S
         }
         self._checks = {name: each.began for name, each in self._questions.items()} | plan.checks
-        steps += plan.steps
-        return [replace(each, signals=told(each.signals, classes, now=now)) for each in steps]
+        self._standby.update(self._checks, stored.programs, self._open(stored).values(), now=now)
 
     def rebalance(
         self, stored: StoredPrograms, names: Mapping[NodeId, str], *, now: float
@@ -414,7 +457,9 @@ class Director:
             is_leader=True,
             is_held=stored.is_held,
             programs={name: entry.record for name, entry in stored.programs.items()},
-            copies=copies_of(stored, self._states(stored), notes, refused, self._doubles),
+            copies=copies_of(
+                stored, self._states(stored), notes, refused, self._doubles, self._unloadable
+            ),
             hosts=tuple(
                 HostView(
                     node=worker.node,
@@ -471,8 +516,8 @@ class Director:
             entry = self._held.places.get((name, "0"))
             place = entry.record if entry is not None else Place()
             choices = tuple(self._data.judged((name, "0"), program, place, choices))
-        is_answered = all(choice.why_not != UNCHECKED for choice in choices)
-        self._questions[name] = UserQuestion(began, now, is_answered)
+        is_answered = not any(is_awaited(choice.why_not) for choice in choices)
+        self._questions[name] = UserQuestion(began, now, is_answered, not program.is_wanted)
         return choices
 
     def _refusal_facts(self, stored: StoredPrograms) -> tuple[object, ...]:

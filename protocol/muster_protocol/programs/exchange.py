@@ -295,6 +295,8 @@ class CheckProgram(msgspec.Struct, frozen=True, array_like=True, tag="check"):
     alike_since: UInt = 0
     send: DataOrder | None = None
     """The program does not run. Send its volume, which has the mark `base`, to another host."""
+    may_load: bool = False
+    """The leader knows the answers of `loading`."""
 
     def is_alike(self, run: RunCopy) -> bool:
         """Whether this copy only needs another health check to run this version."""
@@ -468,6 +470,12 @@ class SendVolumes(Effect, msgspec.Struct, frozen=True):
     """Send the volumes of these programs as their `send` says, and no others."""
 
     checks: tuple[CheckProgram, ...]
+
+
+class KeepAgents(Effect, msgspec.Struct, frozen=True):
+    """Keep the trial processes of these agents, and end all others. `versions`: by program."""
+
+    versions: Mapping[str, int]
 
 
 class TryFit(Effect, msgspec.Struct, frozen=True):

@@ -17,6 +17,7 @@ from muster_protocol.programs.placement import (
     HostRanking,
     Strategy,
     excluded,
+    is_refusal,
     judge,
     refusal,
     strays,
@@ -25,6 +26,13 @@ from muster_protocol.programs.program_records import Drain, Place, Program, Stor
 from muster_protocol.programs.room import Memory, Shortage
 from muster_protocol.programs.worker_sessions import ReportedWorker
 from muster_protocol.types import NodeId
+
+
+def is_drained(worker: ReportedWorker, drains: Mapping[str, StoredRecord[Drain]]) -> bool:
+    """Whether an operator has drained this host, or its worker is about to end. A drain until the
+    next boot ends with it."""
+    renew, drain = worker.renew, drains.get(worker.node)
+    return renew.is_leaving or (drain is not None and drain.record.boot in ("", renew.facts.boot))
 
 
 class Hosts:
@@ -245,6 +253,12 @@ class Hosts:
         found = (self._candidate(node, name, program) for node in self._by_node)
         return any(refusal(program, host) == UNCHECKED for host in found)
 
+    def refusals(self, name: str, program: Program) -> list[str]:
+        """The reasons of the hosts that have checked this program, and cannot run it."""
+        answers = (worker.answers.of for _, worker in self._by_node.values())
+        fits = (each.get((name, program.version)) for each in answers)
+        return [fit.why_not for fit in fits if fit is not None and is_refusal(fit.why_not)]
+
     def __contains__(self, node: str) -> bool:
         """Whether this node has a worker that may get copies."""
         return NodeId(node) in self._by_node
@@ -297,7 +311,8 @@ class Hosts:
         if fit is not None and asked not in (None, fit.asked):
             fit = None
         is_older = program.needs_new_worker and renew.data is None
-        if fit is not None and (is_older or (program.task.more_data and self.is_older(node))):
+        has_new_fields = program.has_more_data or program.has_start_limit
+        if fit is not None and (is_older or (has_new_fields and self.is_older(node))):
             fit = Fit(name, program.version, "its muster-worker is older: restart it")
         return CandidateHost(
             node=node,
@@ -329,9 +344,5 @@ class Hosts:
         return NodeId(node) in self._by_node and self.is_drained(NodeId(node))
 
     def is_drained(self, node: NodeId) -> bool:
-        """Whether an operator has drained this host, or its worker is about to end. A drain until
-        the next boot ends with it."""
-        renew, drain = self._by_node[node][1].renew, self._drains.get(node)
-        return renew.is_leaving or (
-            drain is not None and drain.record.boot in ("", renew.facts.boot)
-        )
+        """Whether this node's host is drained, or its worker is about to end."""
+        return is_drained(self._by_node[node][1], self._drains)

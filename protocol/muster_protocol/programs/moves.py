@@ -22,6 +22,7 @@ from muster_protocol.programs.copies import HOST_LOST, avoided
 from muster_protocol.programs.data_copies import DATA_FIRST
 from muster_protocol.programs.exchange import SILENT_S, CopyState, Phase
 from muster_protocol.programs.hosts import Hosts
+from muster_protocol.programs.loading import is_loading
 from muster_protocol.programs.plan import ClusterSignal, Copy, PlannedChange, StoredPrograms
 from muster_protocol.programs.program_records import MOVES, Place, Program, StoredRecord
 from muster_protocol.store.commands import Delete
@@ -58,7 +59,7 @@ class MoveTracker:
         """Why this leader moves copies without an operator."""
         self._wanted: dict[Copy, float] = {}
         """The moves that operators have asked for, and since when they wait for something else than
-        their data."""
+        their data or an import."""
 
     def update(
         self,
@@ -106,7 +107,7 @@ class MoveTracker:
         """Call off the moves that have waited for too long. `notes`: why copies do not leave their
         host."""
         self._wanted = {
-            copy: now if DATA_FIRST in notes.get(copy, "") else self._wanted.get(copy, now)
+            copy: now if is_preparing(notes.get(copy, "")) else self._wanted.get(copy, now)
             for copy in stored.moves
         }
         steps = []
@@ -131,6 +132,11 @@ class MoveTracker:
             return SPREAD
         is_led = bool(program.task.where)
         return "its command does not succeed there any more" if is_led else EXCLUDED
+
+
+def is_preparing(note: str) -> bool:
+    """Whether the target of a move receives the volume, or imports the agent."""
+    return DATA_FIRST in note or is_loading(note)
 
 
 def _may_move(program: StoredRecord[Program] | None, place: Place) -> bool:

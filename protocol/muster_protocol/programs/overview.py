@@ -43,7 +43,8 @@ class OverviewRequest(msgspec.Struct, frozen=True, array_like=True, tag=4):
 class CopyView(msgspec.Struct, frozen=True, array_like=True):
     """One copy. `epoch`: 0 if nobody holds it. `state`: the report of its worker. `note`: why it
     does not run yet, or does not leave its host yet. `is_refused`: all hosts have checked it, and
-    none can run it. `is_double`: its unit or its address is on another host, too."""
+    none can run it. `is_double`: its unit or its address is on another host, too.
+    `is_unloadable`: it is an agent that stays down, because its check fails on all its hosts."""
 
     name: ProgramName
     slot: str
@@ -53,6 +54,7 @@ class CopyView(msgspec.Struct, frozen=True, array_like=True):
     note: str = ""
     is_refused: bool = False
     is_double: bool = False
+    is_unloadable: bool = False
 
 
 class HostView(msgspec.Struct, frozen=True, array_like=True):
@@ -133,6 +135,7 @@ def copies_of(
     notes: Mapping[tuple[str, str], str],
     refused: Container[tuple[str, str]],
     doubles: Container[tuple[str, str]],
+    unloadable: Container[tuple[str, str]] = (),
 ) -> tuple[CopyView, ...]:
     """All copies that exist, or that wait for a host."""
     views = []
@@ -152,6 +155,7 @@ def copies_of(
                 note=notes.get((name, slot), ""),
                 is_refused=(name, slot) in refused,
                 is_double=(name, slot) in doubles,
+                is_unloadable=(name, slot) in refused and (name, slot) in unloadable,
             )
         )
     return tuple(views)

@@ -30,6 +30,7 @@ from typing import Final, Literal
 import msgspec
 
 from muster_protocol.programs.exchange import PULLING, HostLoad
+from muster_protocol.programs.loading import BLOCKED, LOADING, is_loading, is_pending
 from muster_protocol.programs.program_records import Place, Program
 from muster_protocol.types import NodeId
 
@@ -144,6 +145,16 @@ class HostRanking:
         return -_score(self._bases[node], self._copies[node], self._most), node
 
 
+def is_awaited(why_not: str) -> bool:
+    """Whether a host's check is still under way."""
+    return why_not == UNCHECKED or is_loading(why_not)
+
+
+def is_refusal(why_not: str) -> bool:
+    """Whether a host cannot run a program, and that will not change by waiting."""
+    return why_not not in ("", UNCHECKED, PULLING) and not is_pending(why_not)
+
+
 def strays(candidates: Sequence[CandidateHost]) -> list[str]:
     """The hosts where a program's unit runs without the cluster."""
     return sorted(each.name for each in candidates if each.runs_unit and not each.own)
@@ -207,11 +218,25 @@ def _together(names: list[str]) -> str:
     return ", ".join(names) if len(names) <= NAMED_MAX else f"{len(names)} hosts"
 
 
+def progress(program: Program, place: Place, choices: list[Choice]) -> str:
+    """The note about hosts that import an agent, such as `loading on n3 (12 s)`, or ""."""
+    loading = sorted((each.name, each.why_not) for each in choices if is_loading(each.why_not))
+    what = " the new version" if place.session and place.version != program.version else ""
+    hosts = [name + why_not.removeprefix(LOADING) for name, why_not in loading]
+    return f"{LOADING}{what} on {_together(hosts)}" if hosts else ""
+
+
 def why_none(program: Program, place: Place, choices: list[Choice]) -> str:
     """Why no host can run a copy, each reason once."""
     what = "no host can run it"
     if any(choice.why_not == PULLING for choice in choices):
         return PULLING
+    if note := progress(program, place, choices):
+        return note
+    if names := sorted(choice.name for choice in choices if choice.why_not == UNCHECKED):
+        return f"{CHECKING}: waiting for {_together(names)}"
+    if names := sorted(choice.name for choice in choices if choice.why_not == BLOCKED):
+        return f"{_together(names)}: {BLOCKED}"
     if place.session and place.version != program.version:
         what = "no host can run the wanted version"
     elif place.session:  # it still runs, but should move to another host

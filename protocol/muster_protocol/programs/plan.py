@@ -7,7 +7,6 @@ copies that have ended, and those that have to leave their host. Then it gives f
 from __future__ import annotations
 
 import functools
-import math
 from collections import Counter
 from collections.abc import Container, Iterator, Mapping
 from typing import TYPE_CHECKING, Final
@@ -15,13 +14,13 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from muster_protocol.programs import copies
+from muster_protocol.programs import copies, placement, rollout
 from muster_protocol.programs.addresses import rivals
-from muster_protocol.programs.exchange import PULLING, CopyState, Phase
+from muster_protocol.programs.exchange import CopyState, Phase
 from muster_protocol.programs.fencing import Fencing
 from muster_protocol.programs.hand_over import DATA_FIRST
 from muster_protocol.programs.hosts import Hosts
-from muster_protocol.programs.placement import CHECKING, NO_WORKER, UNCHECKED, Choice, why_none
+from muster_protocol.programs.placement import CHECKING, NO_WORKER, Choice, is_awaited, is_refusal
 from muster_protocol.programs.program_records import (
     MOVES,
     PREFIX,
@@ -38,7 +37,7 @@ from muster_protocol.programs.program_records import (
     place_key,
     record_bytes,
 )
-from muster_protocol.programs.schedule import Due
+from muster_protocol.programs.schedule import Due, ToldMissed
 from muster_protocol.programs.spread import surplus
 from muster_protocol.store.commands import Delete, DeletePrefix, Operation, Put
 
@@ -53,7 +52,7 @@ TOLD_S: Final = 3_600.0
 """People hear of missed runs at most so often, while a program misses one after the other."""
 
 LOAD_S: Final = 6.0
-"""A Python agent waits longer for these checks, because its packages may take long to load."""
+"""An agent waits longer for the other hosts, counted from the end of the first one's import."""
 
 TAKE_BACK_S: Final = 10.0
 """How long all hosts refuse the new version of an agent that does not run, before the earlier one
@@ -71,19 +70,8 @@ KEEPS_EARLIER: Final = (
     "it keeps the earlier version until {} works; muster run --replace goes back to that"
 )
 
-SETTLED_S: Final = 5.0
-"""A copy without a health check has to run for so long before the next one gets its version."""
-
 Copy = tuple[str, str]
 """A copy of a program: the program's name, and its slot."""
-
-
-class ToldMissed(msgspec.Struct, frozen=True):
-    """The missed runs of a copy of which people know. `planned`: the newest run when they were
-    told. `at`: when that was."""
-
-    planned: float = 0.0
-    at: float = -math.inf
 
 
 class StoredPrograms(msgspec.Struct, frozen=True):
@@ -164,6 +152,8 @@ class Plan:
         """Why a copy does not run yet, or does not leave its host yet."""
         self.refused: dict[Copy, None] = {}
         """The copies that no host can run, as all hosts have said."""
+        self.unloadable: dict[Copy, None] = {}
+        """Of these, the agents that do not run because their checks fail. Calls need not wait."""
         self.doubles: dict[Copy, list[str]] = {}
         """The hosts where a unit runs, or which have an address, if there are too many."""
         self.missed: dict[Copy, ToldMissed] = {}
@@ -332,7 +322,7 @@ class Plan:
         is_current = bool(program.alike_since) and self._needs_no_restart(copy, program, place)
         # The runs of a schedule get a new version when they next start.
         if not (is_current or place.version == program.version or program.has_schedule):
-            return self._is_its_turn(copy, program) and self._find(copy, program, place) is not None
+            return self._is_its_turn(copy, program) and self._can_replace(copy, program, place)
         if program.task.once:
             return False  # a job may finish, also on a drained host
         if program.task.where:
@@ -350,6 +340,19 @@ class Plan:
         choice = self._find(copy, program, place) if is_wrong else None
         return choice is not None and choice.node != place.node
 
+    def _can_replace(self, copy: Copy, program: Program, place: Place) -> bool:
+        """Whether a host can run the new version, or can try it only once this copy has ended."""
+        name, agent = copy[0], program.task.agent
+        if not (agent and rollout.must_stop_first(place, self._choices(copy, program, place))):
+            return self._find(copy, program, place) is not None
+        self._check(name)
+        places = (self._place((name, slot)) for slot in self._slots(name, program))
+        if agent.keyed or not rollout.has_stalled(self._hosts, name, program, place, places):
+            return True
+        self.notes[copy] = KEEPS_EARLIER.format("the first new copy")
+        self.refused[copy] = None
+        return False
+
     def _needs_no_restart(self, copy: Copy, program: Program, place: Place) -> bool:
         """It needs none if it has the newest version, or only lacks its health check. Its host
         tries that first, and no other host gets the copy for it."""
@@ -361,7 +364,7 @@ class Plan:
         if state.version < program.version:
             self._check(copy[0])
             for choice in self._choices(copy, program, place):
-                if choice.node == place.node and choice.why_not not in ("", UNCHECKED):
+                if choice.node == place.node and is_refusal(choice.why_not):
                     self.refused[copy] = None
                     self.notes[copy] = f"it keeps its earlier health check: {choice.why_not}"
         return True
@@ -385,7 +388,7 @@ class Plan:
         if not surplus(held):
             return excluded
         since = self._check(name)  # a host without shares may not be able to run it
-        if self._now - since < LOAD_S and any(each.why_not == UNCHECKED for each in choices):
+        if self._now - since < LOAD_S and any(is_awaited(each.why_not) for each in choices):
             return excluded
         fitting = [each.node for each in choices if not each.why_not and each.has_room]
         sound = [node for node in held if self._fled[name, node] <= FLED_MAX]
@@ -431,25 +434,17 @@ class Plan:
         return True
 
     def _works(self, copy: Copy, program: Program) -> bool:
-        """Tell whether a copy runs. One of the new version may still crash: it has to run for a
-        while, and for longer if it has failed before."""
         entry = self._stored.places.get(copy)
         if entry is None or copy in self.leaving or copy in self._former_leaving:
             return False
-        place, task = entry.record, program.task
-        state = self._states.get((place.session, entry.revision))
-        if state is None or state.phase is not Phase.RUNNING:
-            return False
-        for_s = 0.0 if task.health or task.agent else SETTLED_S
-        is_sound = not state.trouble and state.age_s >= (copies.LONG_S if place.failures else for_s)
-        return is_sound or place.version != program.version
+        state = self._states.get((entry.record.session, entry.revision))
+        return rollout.works(program, entry.record, state)
 
     def _has_no_host(self, copy: Copy, program: Program) -> bool:
         place = self._place(copy)
         if place.session:
             return False  # it has one, and is only starting or stopping
-        reasons = [choice.why_not for choice in self._choices(copy, program, place)]
-        return all(reason not in ("", UNCHECKED) for reason in reasons)
+        return all(is_refusal(choice.why_not) for choice in self._choices(copy, program, place))
 
     def _must_move(self, copy: Copy, program: Program, place: Place) -> bool:
         """Whether a copy has to end, because an operator moves it and its new host can run it."""
@@ -460,8 +455,9 @@ class Plan:
         choice = self._find(copy, program, place)
         if choice is not None and choice.name != target:
             choices = self._choices(copy, program, place)
-            why = next((c.why_not for c in choices if c.name == target), NO_WORKER)
-            self.notes[copy] = f"it cannot move to {target}: {why}"
+            there = [each for each in choices if each.name == target]
+            why = f"it cannot move to {target}: {there[0].why_not if there else NO_WORKER}"
+            self.notes[copy] = placement.progress(program, place, there) or why
         return choice is not None and choice.name == target
 
     # --- free copies ------------------------------------------------------------------------
@@ -492,7 +488,7 @@ class Plan:
             self.notes.setdefault(copy, "the new leader waits for the hosts to report")
             if self._may_give:
                 self._tell(self._missed(copy, place, run))
-            if copy in self.refused:
+            if copy in self.refused and program.task.agent is not None:
                 self._take_back(copy, program, place)
             return False
         session = self._hosts.session(choice.node)
@@ -524,14 +520,15 @@ class Plan:
     def _take_back(self, copy: Copy, program: Program, place: Place) -> None:
         """Let the earlier version of an agent start again, if no host has ever been able to run the
         new one. It has ended, perhaps with its host."""
-        name, entry = copy[0], self._stored.earlier.get(copy[0])
-        if entry is None or entry.record.task.agent == program.task.agent:
+        name = copy[0]
+        if not rollout.is_verdict(self._hosts, name, program):
             return
-        has_run = not place.version <= entry.record.version < program.version
-        is_early = self._now - self._check(name) < TAKE_BACK_S
-        if has_run or is_early or self._hosts.unwanted(program) is not None:
+        earlier = rollout.fallback(program, place, self._stored.earlier.get(name))
+        if earlier is None and self._hosts.refusals(name, program):
+            self.unloadable[copy] = None
+        if earlier is None or self._now - self._check(name) < TAKE_BACK_S:
             return
-        earlier = replace(entry.record, version=program.version + 1, is_wanted=True)
+        earlier = replace(earlier, version=program.version + 1, is_wanted=True)
         put = Put(PROGRAMS + name, record_bytes(earlier), self._stored.programs[name].revision)
         told = self._signal("cluster.agent.reverted", copy, place, why=self.notes[copy])
         self.steps.append(PlannedChange(put, (told,)))
@@ -555,13 +552,17 @@ class Plan:
                 self.notes[copy] = CHECKING
                 return None
         choices = self._choices(copy, program, place)
-        if is_early and any(choice.why_not == UNCHECKED for choice in choices):
-            self.notes[copy] = CHECKING
-            return None
         fitting = [choice for choice in choices if not choice.why_not]
+        is_refused = all(is_refusal(choice.why_not) for choice in choices)
+        if program.task.agent is not None and not (fitting or is_refused):
+            self.checks[copy[0]] = self._now  # `LOAD_S` and `TAKE_BACK_S` count from a verdict
+        if is_early and any(is_awaited(choice.why_not) for choice in choices):
+            self.notes[copy] = placement.progress(program, place, choices) or CHECKING
+            return None
         if not fitting:
-            self.notes[copy] = self._data.waits.get(copy[0]) or why_none(program, place, choices)
-            if not any(choice.why_not in (UNCHECKED, PULLING) for choice in choices):
+            waits = self._data.waits.get(copy[0])
+            self.notes[copy] = waits or placement.why_none(program, place, choices)
+            if is_refused:
                 self.refused[copy] = None
             return None
         return self._preferred(copy, program, place, fitting)

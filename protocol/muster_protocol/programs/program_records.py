@@ -18,6 +18,7 @@ that does not know them.
                            a person who has done it
     before/AGENT         the last state that an earlier version of it has saved
     undo/NAME            the `Program` of that version
+    withdrawn/NAME       after the rollback of a keyed class: the version in `undo`, which it left
     apart/AGENT          its state on a host without the quorum (`user_agents.state.Apart`)
     data/NAME            the newest copy of a program's directory, written by the leader alone
     removed/DIGEST       `RemovedVolume`: the hosts with a removed program's newest data
@@ -68,6 +69,7 @@ without them."""
 
 BEFORE: Final = "\0before/"
 UNDO: Final = "\0undo/"
+WITHDRAWN: Final = "\0withdrawn/"
 APART: Final = "\0apart/"
 DATA: Final = "\0data/"
 REMOVED: Final = "\0removed/"
@@ -100,6 +102,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 START_S: Final = 60.0
 """Before the first success of a health check, its failures count only after this time: a program
 may start slowly."""
+
+
+LOAD_WITHIN_S: Final = 600.0
+"""The default of `Task.start_within_s`. A large model takes minutes to load."""
 
 
 class Health(Record, frozen=True, kw_only=True):
@@ -220,6 +226,8 @@ class Task(Record, frozen=True, kw_only=True):
     more_data: tuple[str, ...] = ()
     """Further directories of the volume. Each snapshot shows all of them at one moment. The program
     finds them in MUSTER_DATA_2, MUSTER_DATA_3 and so on."""
+    start_within_s: Seconds = 0.0
+    """How long the import of an agent may take on a host. 0: 10 minutes."""
 
     @property
     def volume(self) -> tuple[str, ...]:
@@ -334,6 +342,11 @@ class Program(Record, frozen=True, kw_only=True):
         return bool(self.task.more_data)
 
     @property
+    def has_start_limit(self) -> bool:
+        """Its user has set how long the import of its agent may take."""
+        return bool(self.task.start_within_s)
+
+    @property
     def needs_new_worker(self) -> bool:
         """The worker of release 0.3.0 would drop a part of its task, or mix the states of its
         agents."""
@@ -356,7 +369,7 @@ NEEDED: Final[Mapping[str, int]] = dict.fromkeys(
         "alike_since",
     ),
     3,
-) | {"has_more_data": 5}
+) | {"has_more_data": 5, "has_start_limit": 5}
 """These wait for a cluster version: an older release would drop them."""
 
 

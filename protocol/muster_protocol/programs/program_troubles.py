@@ -26,6 +26,7 @@ from muster_protocol.programs.copies import (
     why_not_now,
 )
 from muster_protocol.programs.exchange import HostData, Phase
+from muster_protocol.programs.loading import is_loading
 from muster_protocol.programs.overview import CopyView, DataView, Overview, unfenced
 from muster_protocol.programs.program_data import is_lost
 from muster_protocol.programs.program_records import DataRules, Fence, Origin, Program
@@ -173,14 +174,16 @@ def _of_runs(
         severity = Severity.WARNING if runs_elsewhere else Severity.ERROR
         if 0 <= wall - since < waiting_s:
             severity = Severity.INFO
-        if copy.is_refused or severity is not Severity.INFO:
+        if copy.is_refused or is_loading(copy.note) or severity is not Severity.INFO:
             yield _trouble(copy, severity, text, "muster explain", since)
 
 
 def _of_notes(program: Program, copy: CopyView, wall: float) -> Iterator[Trouble]:
     """The troubles of a running copy, from the worker's report and the leader's notes."""
     name, reported = copy.name, copy.state.trouble if copy.state is not None and copy.epoch else ""
-    if reported and program.task.health is not None:  # the worker restarts it
+    if is_loading(reported):
+        yield _trouble(copy, Severity.INFO, f"{name}: {reported}", "muster logs", wall)
+    elif reported and program.task.health is not None:  # the worker restarts it
         text = f"{name}: its health check fails: {reported}"
         yield _trouble(copy, Severity.INFO, text, "muster logs", wall)
     elif reported and program.task.agent is not None:

@@ -15,6 +15,7 @@ import datetime as dt
 import functools
 import hashlib
 import itertools
+import math
 import re
 from typing import Final
 from zoneinfo import ZoneInfo
@@ -38,6 +39,14 @@ class Due(msgspec.Struct, frozen=True):
 
     planned: float
     missed: int
+
+
+class ToldMissed(msgspec.Struct, frozen=True):
+    """The missed runs of a copy of which people know. `planned`: the newest run when they were
+    told. `at`: when that was."""
+
+    planned: float = 0.0
+    at: float = -math.inf
 
 
 def delay_of(name: str, longest_s: float) -> float:

@@ -61,6 +61,7 @@ from muster_protocol.programs.exchange import (
     HostFacts,
     HostLoad,
     Judged,
+    KeepAgents,
     Kill,
     Killed,
     Launch,
@@ -81,7 +82,9 @@ from muster_protocol.programs.exchange import (
     WorkerReloaded,
     WorkerRenewal,
 )
+from muster_protocol.programs.loading import is_pending
 from muster_protocol.programs.program_records import Task
+from muster_protocol.programs.standby import WantedAgents
 from muster_protocol.types import Severity
 
 FIT_S: Final = 10.0
@@ -90,6 +93,9 @@ FIT_S: Final = 10.0
 WHERE_S: Final = 2.0
 """A host checks these tasks more often: those with `where`, which run where its command succeeds,
 and systemd units that already run here, until somebody stops them."""
+
+PENDING_S: Final = 0.05
+"""The pause before the next check of an agent that is loading. The check itself waits a second."""
 
 UNANSWERED_MAX: Final = 3
 """How many renewals of the last `RENEW_S` may wait for an answer. News then wait, too."""
@@ -178,6 +184,8 @@ class WorkerMachine:
         self._measured = Measured(HostLoad())
         self._data: tuple[HostData, ...] = ()
         self._sends: tuple[CheckProgram, ...] = ()
+        self._agents = WantedAgents()
+        self._kept: dict[str, int] = {}
         self._number = 0
         self._effects: list[Effect] = []
         self._is_stopping = False
@@ -214,6 +222,7 @@ class WorkerMachine:
         self._sent = {n: at for n, at in self._sent.items() if now < at + LEASE_S}
         self._take(event, now)
         self._watch_lease(now)
+        self._keep_agents(now)
         self._start_and_kill(now)
         if self._must_renew(now):
             self._renew(now)
@@ -339,6 +348,7 @@ class WorkerMachine:
         """This session is over. The next one opens when no copy is left that must end with it."""
         self._is_over = True
         self._send_volumes(())
+        self._agents.orphan(now)
         for life in self._bound():
             self._stop(life, now, why=CLOSED, kill_by=now)
             if life.run.task.data:
@@ -382,6 +392,7 @@ class WorkerMachine:
                 self._copy_data(order)
             elif isinstance(order, StopCopy):
                 self._stop_epoch(order, now)
+        self._agents.follow(self._orders)
         # A new question is checked at once. The others keep their time.
         checks = [order for order in self._orders if isinstance(order, CheckProgram)]
         self._send_volumes(tuple(replace(check, asked=0.0) for check in checks if check.send))
@@ -396,6 +407,12 @@ class WorkerMachine:
         if sends != self._sends:
             self._sends = sends
             self._effects.append(SendVolumes(sends))
+
+    def _keep_agents(self, now: float) -> None:
+        versions = self._agents.versions(now)
+        if versions != self._kept:
+            self._kept = versions
+            self._effects.append(KeepAgents(versions))
 
     def _continue(self, order: RunCopy, going_on: dict[tuple[str, str, int], int]) -> None:
         """Let a copy from an earlier session go on under this epoch, if its program is the same.
@@ -556,6 +573,8 @@ class WorkerMachine:
             return
         if fit.runs_unit:  # somebody should stop the unit: see that soon
             self._fit_at[key] = now + WHERE_S
+        if is_pending(fit.why_not):
+            self._fit_at[key] = now + PENDING_S
         if self._fits.get(key) != fit:
             self._fits[key] = fit
             self._has_news = True

@@ -326,6 +326,8 @@ class CallAttempts:
         """As people call it."""
         self.copy = ""
         """The full name of the copy that may have done this."""
+        self.misses: dict[str, int] = {}
+        """How often each copy has answered `NotHere`, by its full name."""
         self._call = self._sent = call
         self._revision = revision
         self._lost = 0
@@ -348,6 +350,7 @@ class CallAttempts:
             return None if is_in_doubt else outcome
         if isinstance(ending, NotHere):  # nothing has happened, as if this was never sent
             self._call = self._sent
+            self.misses[self._sent.agent] = self.misses.get(self._sent.agent, 0) + 1
             return None
         self._lost += 1  # the agent has ended, and may have done it
         self.copy = self._sent.agent
@@ -356,9 +359,14 @@ class CallAttempts:
         why = f"{self.agent} has ended twice while it did this"
         return CallOutcome(refusal="unknown-outcome", why=why)
 
+    @property
+    def may_be_done(self) -> bool:
+        """Whether an attempt may have reached the agent."""
+        return self._call.since is not None
+
     def given_up(self) -> Refused | OutcomeUnknown:
         """The error for a caller who waits no longer."""
-        if self._call.since is not None:
+        if self.may_be_done:
             why = f"{self.agent} has not answered in time, and may still do it"
             return OutcomeUnknown(f"{why}: muster state show {self.agent}")
         program = self.agent.partition("/")[0]

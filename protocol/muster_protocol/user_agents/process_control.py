@@ -52,13 +52,14 @@ class AgentChecked(msgspec.Struct, frozen=True, array_like=True, tag=3):
 class StartAgent(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Run this agent. `code`: `AgentCode.identity`. `may_overlap`: as in `Task`. `ended_in`: the
     action in which this agent has ended its last process: the id of a planned one, or the name of
-    one of its `schedules`."""
+    one of its `schedules`. `stop_within_s`: as in `Task`."""
 
     agent: AgentName
     epoch: UInt
     code: str
     may_overlap: bool = False
     ended_in: str = ""
+    stop_within_s: float = 5.0
 
 
 class AgentRunning(msgspec.Struct, frozen=True, array_like=True, tag=5):

@@ -39,12 +39,12 @@ UNIT_STOP_S: Final = 90.0
 """systemd's own default. A database may write for a while before it ends."""
 
 ZONES: Final = "/usr/share/zoneinfo/"
-NUMBERS: Final = ("memory", "cpus", "replicas", "stop-after")
+NUMBERS: Final = ("memory", "cpus", "replicas", "stop-after", "start-within")
 """Options that a file may set to a number such as 0.5."""
 
 MAX_LOSS: Final = "after a failure, start from a copy only if it lacks no more than that"
 
-STOPS: Final = "default: 5s; a unit: 90s"
+STOPS: Final = "default: 5s; a unit: 90s; an agent's running actions have that time to finish"
 
 EMAIL_TO: Final = """of failures and moves, instead of email_to in [alerts]; smtp there names the
 mail server, by default that of the leader's host"""
@@ -167,6 +167,8 @@ def _add_what(parser: Parser) -> None:
         ("--cpus", "N", number, 0.0, "such as 0.5"),
         ("--stop-after", "T", seconds, None,
          f"kill it if it has not ended so long after SIGTERM, such as 10m ({STOPS})"),
+        ("--start-within", "T", seconds, None,
+         "how long a host may take to import an agent (default: 10m)"),
     ))  # fmt: skip
     _add(parser, "a container, which Podman runs", (
         ("--image", "IMAGE", str, "", "the image to run; COMMAND, if there is one, runs inside"),
@@ -269,6 +271,8 @@ def declared(
     command = args.command[args.command[:1] == ["--"] :]
     beside = [] if args.image else [os.path.join(directory, word) for word in command]
     agent, code = packing.agent_of(beside, args.module, args.python, keyed=args.keyed)
+    if code and (warning := packing.private_files(beside[0])):
+        context.terminal.note(warning)
     task = replace(_task(args), command=() if code else tuple(command), agent=agent)
     ports = {name: outside for name, outside, _ in args.port}
     if members := getattr(args, "members", ()):
@@ -323,6 +327,7 @@ def _task(args: argparse.Namespace) -> Task:
         data=args.data[0] if args.data else "",
         more_data=tuple(args.data[1:]),
         container=_container(args),
+        start_within_s=args.start_within or 0.0,
         **({"limit_s": args.time_limit} if args.time_limit else {}),
     )
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age, duration
+from muster_protocol.programs.loading import LOADING, is_loading
 
 if TYPE_CHECKING:
     from muster.control.cli.render import Terminal
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 _STATES: Final = {
     "running": "good",
     "done": "good",
+    "loading": "warn",
     "starting": "warn",
     "stopping": "warn",
     "waiting": "warn",
@@ -42,6 +44,7 @@ _OPTIONS: Final = {
     "cpus_max": "cpus",
     "mounts": "needs-mount",
     "stop_within_s": "stop-after",
+    "start_within_s": "start-within",
     "limit_s": "time-limit",
     "delay_s": "random-delay",
     "waits": "if-running",
@@ -100,7 +103,7 @@ def _lines(row: ProgramRow, *, has_many: bool) -> list[list[str]]:
         [
             row.name,
             *([_slot(row, copy)] if has_many else []),
-            _state(copy.state),
+            _state(_shown_state(copy.state, copy.note)),
             copy.node or "-",
             "-" if copy.age_s is None else duration(copy.age_s),
             what,
@@ -124,6 +127,12 @@ def _as_one(row: ProgramRow) -> CopyRow:
 def _slot(row: ProgramRow, copy: CopyRow) -> str:
     """The number of a copy. Those of a program that runs everywhere have none, only a node."""
     return "-" if row.program is not None and row.program.everywhere else copy.copy or "-"
+
+
+def _shown_state(state: str, note: str) -> str:
+    """The state for people. In JSON, an agent that is loading stays `waiting` or `starting`."""
+    is_on_its_way = state in ("waiting", "starting")
+    return LOADING if is_on_its_way and any(map(is_loading, note.split("; "))) else state
 
 
 def _state(word: str) -> str:
@@ -229,7 +238,7 @@ def explain(result: ExplainResult) -> list[Block]:
     if not any(copy.is_refused for copy in row.copies):  # the note of a refused copy says the same
         notes.append(result.note)
     lines = [
-        f"{row.name} is {row.state}: {_what(row.program)}",
+        f"{row.name} is {_shown_state(row.state, '; '.join(notes))}: {_what(row.program)}",
         *dict.fromkeys(filter(None, notes)),
     ]
     table = Table(["NODE", "SCORE", "WHY"], rows, right=("SCORE",))

@@ -11,6 +11,7 @@ from muster.control.cli.parser import Misused, values_of
 from muster.programs.commands import program_views as views
 from muster.programs.commands.declaring import add_options, declared, from_table
 from muster.user_agents.commands import packing
+from muster.user_agents.commands.stopping import stop_after_s
 from muster_protocol.errors import UsageError
 
 if TYPE_CHECKING:
@@ -148,7 +149,7 @@ Agents with keys keep their newest states.
 
 
 ROLLBACK_S: Final = 30.0
-"""An agent may need 5 s to stop, and the cluster 12 s if its host is dead."""
+"""Besides the time in which the agent stops. The cluster needs 12 s if its host is dead."""
 
 
 def _rollback_arguments(parser: Parser) -> None:
@@ -159,7 +160,8 @@ def _rollback_arguments(parser: Parser) -> None:
 def _rollback(args: argparse.Namespace, context: Context) -> int:
     from muster.programs.commands.waiting import until_up
 
-    result = context.client.call("programs.rollback", timeout_s=ROLLBACK_S, name=args.name)
+    timeout_s = ROLLBACK_S + stop_after_s(context, args.name)
+    result = context.client.call("programs.rollback", timeout_s=timeout_s, name=args.name)
     until_up(context, args.name)
     context.show(result, render.done)
     return Exit.OK
@@ -174,10 +176,10 @@ def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any])
     from muster.programs.commands.waiting import ask_hosts
 
     name, program = fields["name"], fields["program"]
+    # The packages or the module of an agent may have changed on the hosts.
+    restart = program.task.once or program.task.agent is not None
     try:
-        result = context.ask(
-            "programs.put", replace=args.replace, restart=program.task.once, **fields
-        )
+        result = context.ask("programs.put", replace=args.replace, restart=restart, **fields)
     except Conflict as error:
         error.hint = f"muster explain {name} shows it; --replace changes it"
         raise

@@ -18,6 +18,7 @@ from muster.programs.commands import program_views as views
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.data_copies import DATA_FIRST
+from muster_protocol.programs.loading import BLOCKED, is_loading
 
 if TYPE_CHECKING:
     from muster.control.cli.context import Context
@@ -32,7 +33,7 @@ PATIENCE_S: Final = 6.0
 
 CHECK_PATIENCE_S: Final = 12.0
 """The command waits longer while hosts check whether they can run a program, and for an agent: a
-busy host may take 10 s to load its code."""
+worker of an earlier release is silent for 10 s while it loads one."""
 
 LINES: Final = 10
 """Lines of its output that explain why a program ended."""
@@ -211,7 +212,7 @@ def until_moved(context: Context, name: str, to: str) -> None:
         if any(copy.node == to and _is_up(row, copy) for row, copy in _copies(result)):
             return "done"
         copies = [copy for _, copy in _copies(result)]
-        is_moving = any(copy.state in MOVING or DATA_FIRST in copy.note for copy in copies)
+        is_moving = any(_is_moving(copy) or DATA_FIRST in copy.note for copy in copies)
         return "busy" if is_moving else "quiet"
 
     result, has_moved = until(context, judge, name)
@@ -237,7 +238,7 @@ def until_empty(context: Context, host: str) -> None:
             context.terminal.note(f"waits for the end of {names}: muster stop ends it now")
         # A run that takes longer than the time until the next one may have hung.
         is_job = any(not row.program.cron or row.next_wall for row in jobs.values() if row.program)
-        is_moving = any(copy.state in MOVING for row in rows for copy in row.copies)
+        is_moving = any(_is_moving(copy) for row in rows for copy in row.copies)
         return "done" if not rows else "busy" if is_job or is_moving else "quiet"
 
     result, is_empty = until(context, judge, host=host)
@@ -255,11 +256,22 @@ def _copies(result: ProgramsResult) -> Iterator[tuple[ProgramRow, CopyRow]]:
     return ((row, copy) for row in result.programs for copy in row.copies)
 
 
+def _is_moving(copy: CopyRow) -> bool:
+    return copy.state in MOVING or _is_loading(copy)
+
+
+def _is_loading(copy: CopyRow) -> bool:
+    """Whether a host imports this agent, or is about to."""
+    return is_loading(copy.note) or BLOCKED in copy.note
+
+
 def _quiet(copies: list[CopyRow]) -> Progress:
     """The progress of copies to which nothing happens. It is "refused" if no host can run them, and
-    "busy" while they wait for an image, or for the end of a silent host's lease."""
+    "busy" while they wait for an image, an import, or the end of a silent host's lease."""
     from muster_protocol.programs.exchange import PULLING
 
+    if any(map(_is_loading, copies)):
+        return "busy"
     if any(copy.note == PULLING or (copy.node and not copy.is_refused) for copy in copies):
         return "busy"
     return "refused" if copies and all(copy.is_refused for copy in copies) else "quiet"

@@ -7,7 +7,7 @@ from typing import Final
 from muster.control.requests import Methods
 from muster.programs.methods.program_rows import hosting_of
 from muster_protocol.programs.overview import Overview
-from muster_protocol.programs.placement import UNCHECKED
+from muster_protocol.programs.placement import is_awaited
 from muster_protocol.programs.stored import no_program
 
 OVERVIEW_S: Final = 5.0
@@ -43,6 +43,6 @@ class LeaderMethods(Methods):
                 raise no_program(name)
             reasons = [c.why_not for c in overview.choices if to in ("", c.name, c.node)]
             within_s = CHECKED_S if "" in reasons else SLOW_CHECK_S
-            if UNCHECKED not in reasons or self._clock.now() >= began + within_s:
+            if not any(map(is_awaited, reasons)) or self._clock.now() >= began + within_s:
                 return overview
             await self._clock.sleep(ASK_AGAIN_S)

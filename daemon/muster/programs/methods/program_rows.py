@@ -20,9 +20,10 @@ from muster_protocol.errors import Refused
 from muster_protocol.ground.wire.membership import PRESENT, MemberState
 from muster_protocol.programs.agent_names import SHARES, share_of
 from muster_protocol.programs.copies import NEXT_WAITS, NOT_DUE, TOO_LONG, is_over, may_move
-from muster_protocol.programs.exchange import PULLING, CopyState, Phase
+from muster_protocol.programs.exchange import CopyState, Phase
+from muster_protocol.programs.loading import is_loading
 from muster_protocol.programs.overview import CopyView, Overview
-from muster_protocol.programs.placement import NO_WORKER, UNCHECKED, Choice, reasons
+from muster_protocol.programs.placement import NO_WORKER, Choice, is_refusal, reasons
 from muster_protocol.programs.program_data import FORMER
 from muster_protocol.programs.program_records import CopyEnd, Place, Program
 from muster_protocol.programs.schedule import next_run, why_never
@@ -104,7 +105,7 @@ class ProgramRows:
         holders = [copy.place.node for copy in copies]
         fitting = [choice for choice in choices if not choice.why_not or choice.node in holders]
         others = [choice for choice in choices if choice not in fitting]
-        is_known = all(choice.why_not not in (UNCHECKED, PULLING) for choice in others)
+        is_known = all(is_refusal(choice.why_not) for choice in others)
         note = ""
         if is_known and not fitting:
             note = f"no host can run it ({reasons(others)})"
@@ -172,7 +173,8 @@ class ProgramRows:
     def _copy(self, view: CopyView, program: Program | None) -> CopyRow:
         place, state = view.place, _state(view, program)
         trouble = view.state.trouble if view.state is not None and view.epoch else ""
-        if trouble and program is not None and program.task.health is not None:
+        has_check = program is not None and program.task.health is not None
+        if trouble and has_check and not is_loading(trouble):
             trouble = f"its health check fails: {trouble}"
         node = NodeId(place.node) if view.epoch else NodeId("")
         member = self._members.get(node)
@@ -214,7 +216,7 @@ def _together(shares: list[CopyRow]) -> CopyRow:
     worst = min(shares, key=lambda share: (ATTENTION.index(share.state), -(share.age_s or 0)))
     cores = [share.cores for share in shares if share.cores is not None]
     note = worst.note or next((share.note for share in shares if share.note), "")
-    if note and not worst.node and len(shares) < SHARES:
+    if note and not (worst.node or is_loading(note)) and len(shares) < SHARES:
         note = f"a part of it waits: {note}"
     return replace(
         worst,

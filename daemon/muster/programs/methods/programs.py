@@ -39,6 +39,7 @@ from muster_protocol.programs.balance import Move
 from muster_protocol.programs.copies import may_move
 from muster_protocol.programs.data_copies import NO_COPY
 from muster_protocol.programs.exchange import VOLUMES_SINCE
+from muster_protocol.programs.loading import is_loading
 from muster_protocol.programs.local import LogsWanted
 from muster_protocol.programs.overview import CopyView, HostView, Overview, unfenced
 from muster_protocol.programs.placement import NO_WORKER
@@ -60,6 +61,7 @@ from muster_protocol.programs.program_records import (
     RESUME,
     STATES,
     UNDO,
+    WITHDRAWN,
     DataRules,
     Drain,
     Fence,
@@ -89,6 +91,11 @@ NO_FENCING: Final = (
     "command in [fencing] is not set on the leader's host: if the host of this program falls "
     "silent, it waits for a person"
 )
+
+LOST_IN_A_DOWNGRADE: Final = {
+    "has_more_data": "several directories need",
+    "has_start_limit": "--start-within needs",
+}
 
 _PROGRAM: Final[Decoder[Program]] = DECODERS[PROGRAMS]
 
@@ -233,10 +240,11 @@ class ProgramMethods(LeaderMethods):
         for field, version in NEEDED.items():
             if getattr(wanted, field):
                 await until_known(self._node, version)
-        have, needed = self._node.cluster_version(), NEEDED["has_more_data"]
-        if wanted.has_more_data and have < needed:  # a downgrade would leave directories behind
-            why = f"several directories need cluster version {needed}, but the cluster uses {have}"
-            raise Refused("unsupported", f"{why}: see muster upgrade")
+        have = self._node.cluster_version()
+        for field, what in LOST_IN_A_DOWNGRADE.items():
+            if getattr(wanted, field) and have < NEEDED[field]:
+                why = f"{what} cluster version {NEEDED[field]}, but the cluster uses {have}"
+                raise Refused("unsupported", f"{why}: see muster upgrade")
 
     def _need_member(self, name: str) -> None:
         """Errors: Refused("not-found") if no member has this name. One that is down counts."""
@@ -332,7 +340,7 @@ class ProgramMethods(LeaderMethods):
         await remember_volume(records, name)
         was_there = await records.write(PROGRAMS + name, None)
         await _forget_files(records, name, but=())
-        for prefix in (STATES, BEFORE, UNDO, APART, DATA):
+        for prefix in (STATES, BEFORE, UNDO, WITHDRAWN, APART, DATA):
             await records.write(prefix + name, None)
         if self._node.cluster_version() >= NEEDED["has_many_agents"]:
             await records.delete_below(entries_of(name))
@@ -370,7 +378,7 @@ class ProgramMethods(LeaderMethods):
             self._need_member(params.to)
             raise Refused("conflict", f"{params.to} cannot run {name}: {NO_WORKER}")
         is_there = copies[slot].epoch and copies[slot].place.node == choice.node
-        if choice.why_not not in ("", NO_COPY) and not is_there:
+        if choice.why_not not in ("", NO_COPY) and not (is_there or is_loading(choice.why_not)):
             raise Refused("conflict", f"{choice.name} cannot run {name}: {choice.why_not}")
         self._audit.command(caller, "move", {"program": name, "to": choice.name})
         await StoredRecords(self._node).write(f"{MOVES}{name}/{slot}", record_bytes(choice.name))
@@ -397,7 +405,8 @@ class ProgramMethods(LeaderMethods):
         """The host to which this copy should move. Errors: Refused if there is none."""
         migration = self._node.running.agents.migration
         slow = migration.state.slow if migration is not None else ()
-        others = [c for c in overview.choices if not c.why_not and c.node != copy.place.node]
+        able = [c for c in overview.choices if not c.why_not or is_loading(c.why_not)]
+        others = [c for c in able if c.node != copy.place.node]
         if not others:
             raise Refused("conflict", f"no other host can run {copy.name} now")
         return min(others, key=lambda choice: choice.name in slow).name

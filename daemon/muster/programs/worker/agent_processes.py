@@ -4,8 +4,10 @@ Agents with the same task share a process, so a thousand small ones fit a host. 
 leaks memory hurts only agents with the same code. An agent that has ended their process gets one of
 its own, and the others start again at once (`user_agents.process.last_step`).
 
-A process stays for `IDLE_S` after its last agent has ended. So a host that has just checked an
-agent can start it within milliseconds.
+A process follows its programs. A restart gives a program a new version, and a new version never
+runs in a process that has had another one, so its packages are imported again. A process ends with
+its last agent. Only a trial process stays without one, while the leader has its agent checked
+(`keep`), so that a host can start an agent within milliseconds after the check.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ import re
 import shutil
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -31,17 +33,18 @@ from muster.programs.worker.copies import CannotStart, ExitStatus
 from muster.programs.worker.logs import CopyLog
 from muster.programs.worker.processes import Processes, RunningCommand
 from muster.user_agents.process import last_step
-from muster.user_agents.process.process import MARK
+from muster.user_agents.process.output import MARK
 from muster_protocol.errors import RemoteError
 from muster_protocol.ground.wire.framing import encode
 from muster_protocol.programs.agent_names import held_name
 from muster_protocol.programs.exchange import CheckProgram, RunCopy
-from muster_protocol.programs.program_records import Task
+from muster_protocol.programs.loading import loading
+from muster_protocol.programs.program_records import LOAD_WITHIN_S, Task
 from muster_protocol.user_agents import process_control as control
 
-IDLE_S: Final = 60.0
-CHECK_S: Final = 10.0
-"""How long the imports of an agent may take."""
+RESTARTED_MAX: Final = 8
+"""Processes with the same task. Further programs that restart join the newest one, or restarting a
+thousand that shared a process would take a thousand."""
 
 SECRETS: Final = ".secrets"
 """The directory of secret files, in that of the code."""
@@ -77,12 +80,31 @@ class AgentCopy:
         """Gets the troubles of the running agent."""
         self.trouble = ""  # the newest one that its process has told
         self.process = process
+        self.is_stopping = False
         self.source = process.command.source
         self._ended: ExitStatus | None = None
         self._has_ended = trio.Event()
 
+    async def until_up(self, report: Callable[[str], object], clock: Clock) -> None:
+        """Wait until the agent runs or has ended. Its process may still have to import it, if the
+        one of the check has ended. `report` gets the progress of that."""
+        began = clock.now()
+        while not self.process.has_loaded:
+            with clock.move_on_after(LOOK_S):
+                await self.is_up.wait()
+                return
+            for_s = clock.now() - began
+            report(loading(for_s))
+            if for_s > load_within_s(self.run.task) and not self.process.has_loaded:
+                self.process.kill(too_slow(self.run.task))
+        await self.is_up.wait()
+
     def ask_to_stop(self) -> None:
+        self.is_stopping = True
         self.process.send(control.EndAgent(self.run.epoch))
+        copies = self.process.copies.values()
+        if not self.process.has_loaded and all(copy.is_stopping for copy in copies):
+            self.process.kill("it had to stop while it was loading")
 
     def kill(self) -> None:
         """Kill the process with all its agents, because this agent does not stop."""
@@ -117,7 +139,11 @@ class AgentProcess:
         `last_step.make_memory`. `directory`: for its code."""
         self.copies: dict[int, AgentCopy] = {}
         """By epoch."""
-        self.idle_since: float | None = None
+        self.versions: dict[str, int] = {}
+        """The version of each program that it has checked or run."""
+        self.on_standby: dict[str, int] = {}
+        """The same for those whose agents may still start here after a check."""
+        self.has_loaded = False
         self.why_killed = ""
         self.culprit: AgentCopy | None = None
         """The agent that has ended this process, if that is known."""
@@ -155,6 +181,7 @@ class AgentProcess:
 
     async def check(self, name: str, version: int) -> str:
         """Why this process cannot run an agent; "" if it can."""
+        self._checks.pop((name, version), None)  # the answer to a check that was cancelled
         self.send(control.CheckAgent(name, version))
         while (name, version) not in self._checks:
             if self.has_ended.is_set():
@@ -205,6 +232,7 @@ class AgentProcess:
         """Take a message from the process. Returns whether it wants a connection to the daemon."""
         if isinstance(message, control.ConnectionWanted):
             return True
+        self.has_loaded = True
         if isinstance(message, control.AgentChecked):
             self._checks[message.agent, message.version] = message.why_not
             self._notice()
@@ -258,8 +286,12 @@ class AgentProcesses:
         self._clock = clock
         self._directory = directory
         self._numbers = itertools.count(1)
-        self._running: dict[bytes, AgentProcess] = {}
-        """By `_key`."""
+        self._running: dict[bytes, list[AgentProcess]] = {}
+        """By `_key`, the newest last."""
+        self._known: dict[bytes, set[str]] = {}
+        """The programs that have been in any process of a key, while one of them is left."""
+        self._kept: Mapping[str, int] = {}
+        """As in `KeepAgents`."""
         self._apart: set[bytes] = set()
         """The keys of copies that have ended a process, and so share none any more."""
         self._ended_in: dict[bytes, str] = {}
@@ -274,50 +306,68 @@ class AgentProcesses:
         directory.mkdir(mode=0o711)
 
     async def run(self) -> None:
-        """Look after all processes, and kill those that have been idle for `IDLE_S`, until
-        cancelled."""
+        """Look after all processes, until cancelled."""
         async with trio.open_nursery() as self._nursery:
             while True:
                 await self._clock.sleep(LOOK_S)
-                for process in list(self._running.values()):
+                for process in self._all():
                     process.look(self._clock.now())
-                    since = process.idle_since
-                    if since is not None and self._clock.now() - since > IDLE_S:
-                        process.kill("no agent needs it any more")
+                    self._end_if_unused(process)
+
+    def keep(self, versions: Mapping[str, int]) -> None:
+        """Keep the trial processes of these programs' versions, and end all others."""
+        self._kept = versions
+        for process in self._all():
+            self._end_if_unused(process)
 
     def close(self) -> None:
         """Delete the code of all agents, and their secret files."""
         shutil.rmtree(self._directory, ignore_errors=True)  # the next worker reports an error
 
     async def check(self, check: CheckProgram) -> str:
-        """Why this host cannot run an agent; "" if it can."""
-        try:
-            process = self._process(check.name, check.task)
-        except CannotStart as error:
-            return str(error)
-        with self._clock.move_on_after(CHECK_S):
-            return await process.check(held_name(check.task, check.name, "0"), check.version)
-        return f"its code was not loaded within {CHECK_S:.0f} s"
+        """Why this host cannot run an agent; "" if it can. Errors: CannotStart."""
+        name, task = check.name, check.task
+        for process in self._all():  # it may still hold what the import needs
+            if process.why_killed and name in process.versions:
+                await process.has_ended.wait()
+        process = self._process(name, check.version, task)
+        process.on_standby[name] = check.version
+        why_not = too_slow(task)
+        with self._clock.move_on_after(load_within_s(task)):
+            why_not = await process.check(held_name(task, name, "0"), check.version)
+        if why_not:
+            process.on_standby.pop(name, None)
+            self._end_if_unused(process)
+        return why_not
+
+    def of_earlier_versions(self, name: str, version: int) -> list[AgentProcess]:
+        """The processes of this program's earlier versions in which no other program runs."""
+        return [
+            process
+            for process in self._all()
+            if process.versions.get(name, version) < version
+            and all(copy.run.name == name for copy in process.copies.values())
+        ]
 
     def start(self, run: RunCopy, log: CopyLog) -> AgentCopy:
         """Start an agent. Errors: CannotStart."""
-        process = self._process(run.name, run.task, run.slot)
+        process = self._process(run.name, run.version, run.task, run.slot)
         if run.secrets:
             write_secrets(process.directory / SECRETS, run.secrets, process.account)
         copy = process.copies[run.epoch] = AgentCopy(process, run, log)
-        process.idle_since = None
         assert run.task.agent is not None
         identity, may_overlap = run.task.agent.identity, run.task.may_overlap
         ended_in = self._ended_in.pop(_own_key(run.name, run.task, run.slot), "")
         agent = held_name(run.task, run.name, run.slot)
-        process.send(control.StartAgent(agent, run.epoch, identity, may_overlap, ended_in))
+        stop_s = run.task.stop_within_s
+        process.send(control.StartAgent(agent, run.epoch, identity, may_overlap, ended_in, stop_s))
         return copy
 
     def ended(self, copy: AgentCopy) -> None:
-        """Forget a copy that has ended."""
-        copies = copy.process.copies
-        del copies[copy.run.epoch]
-        copy.process.idle_since = None if copies else self._clock.now()
+        """Forget a copy that has ended. The last one ends its process."""
+        del copy.process.copies[copy.run.epoch]
+        copy.process.on_standby.pop(copy.run.name, None)
+        self._end_if_unused(copy.process)
 
     async def take_connection(self, stream: trio.SocketStream) -> None:
         """Give a connection from the daemon to the next process that wants one. If another
@@ -331,17 +381,30 @@ class AgentProcesses:
 
     # --- processes ----------------------------------------------------------------------------
 
-    def _process(self, name: str, task: Task, slot: str = "0") -> AgentProcess:
-        """The process for agents with this task. Errors: CannotStart."""
+    def _all(self) -> list[AgentProcess]:
+        return [process for alike in self._running.values() for process in alike]
+
+    def _end_if_unused(self, process: AgentProcess) -> None:
+        if process.copies or process.why_killed or process.has_ended.is_set():
+            return
+        if process.on_standby.items().isdisjoint(self._kept.items()):
+            process.kill("no agent needs it any more")
+
+    def _process(self, name: str, version: int, task: Task, slot: str = "0") -> AgentProcess:
+        """The process for this version of a program. Errors: CannotStart."""
         key = self._key(name, task, slot)
-        process = self._running.get(key)
-        if process is None or process.why_killed or process.has_ended.is_set():
+        restarts = name in self._known.get(key, ())
+        process = _usable(self._running.get(key, []), name, version, restarts=restarts)
+        if process is None:
             try:
-                process = self._running[key] = self._start_process(name, task)
+                process = self._start_process(name, task)
             except OSError as error:
                 raise CannotStart(f"cannot start its process: {error}") from error
+            self._running.setdefault(key, []).append(process)
             assert self._nursery is not None
             self._nursery.start_soon(self._look_after, key, process)
+        process.versions[name] = version
+        self._known.setdefault(key, set()).add(name)
         return process
 
     def _start_process(self, name: str, task: Task) -> AgentProcess:
@@ -374,7 +437,6 @@ class AgentProcesses:
         ours.setblocking(False)
         process = AgentProcess(running, ours, memory, directory, command.account)
         process.send(control.LoadCode(code, self._commands.node, str(directory)))
-        process.idle_since = self._clock.now()
         return process
 
     async def _look_after(self, key: bytes, process: AgentProcess) -> None:
@@ -393,8 +455,9 @@ class AgentProcesses:
         if process.culprit is not None:
             run = process.culprit.run
             self._apart.add(_own_key(run.name, run.task, run.slot))
-        if self._running.get(key) is process:
-            del self._running[key]
+        self._running[key].remove(process)
+        if not self._running[key]:
+            del self._running[key], self._known[key]
         if process in self._wanting:
             self._wanting.remove(process)
         shutil.rmtree(process.directory, ignore_errors=True)
@@ -410,6 +473,29 @@ class AgentProcesses:
                 if process.handle(control.FROM_PROCESS.decode(data)):
                     self._wanting.append(process)
                     self._wanted.set()
+
+
+def load_within_s(task: Task) -> float:
+    """How long the import of this task's agent may take."""
+    return task.start_within_s or LOAD_WITHIN_S
+
+
+def too_slow(task: Task) -> str:
+    """The reason for ending an import that takes longer."""
+    return f"its import took more than {load_within_s(task):g} s: raise --start-within"
+
+
+def _usable(
+    alike: list[AgentProcess], name: str, version: int, *, restarts: bool
+) -> AgentProcess | None:
+    """Of the processes with one task, the one for this version of a program. None: start one."""
+    alive = [process for process in alike if not process.why_killed]
+    for process in alive:
+        if process.versions.get(name) == version:
+            return process
+    if not alive or name in alive[-1].versions:
+        return None
+    return None if restarts and len(alive) < RESTARTED_MAX else alive[-1]
 
 
 def _own_key(name: str, task: Task, slot: str = "") -> bytes:

@@ -21,6 +21,7 @@ from muster.programs.worker.health import try_once
 from muster.programs.worker.units import runs_unasked, why_not_unit, why_not_volume
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.exchange import CheckProgram, Fit
+from muster_protocol.programs.loading import STILL_HANGS
 from muster_protocol.programs.program_records import Task
 
 if TYPE_CHECKING:
@@ -61,8 +62,7 @@ class Fits(msgspec.Struct, eq=False):
         began = self._began.get(program)
         if began is not None:
             is_stuck = now - began > 2 * ANSWER_S and not self.worker.data.is_reading(check.name)
-            why = "the last check still hangs"
-            return Fit(*program, why, asked=check.asked) if is_stuck else None
+            return Fit(*program, STILL_HANGS, asked=check.asked) if is_stuck else None
         self._began[program] = now
         try:
             while True:
@@ -115,7 +115,7 @@ class Fits(msgspec.Struct, eq=False):
             if words and not why:
                 why = await self._says(check, ("/bin/sh", "-c", LOOK, words[0]))
         if not why and task.agent is not None:
-            why = await self.worker.agents.check(check)
+            why = await self.worker.agent_checks.check(check)
         return why
 
     def _look_at(self, unit: str, volume: Sequence[str]) -> tuple[str, bool]:

@@ -26,6 +26,7 @@ from muster.ground.vitals.load import HostVitals, shown
 from muster.ground.world import Clock, SystemEntropy, ThreadOffload
 from muster.programs.worker import health
 from muster.programs.worker.addresses import Addresses
+from muster.programs.worker.agent_checks import AgentChecks
 from muster.programs.worker.agent_processes import AgentCopy, AgentProcesses
 from muster.programs.worker.cgroups import Cgroups
 from muster.programs.worker.commands import Accounts, Commands, ProcessSpec
@@ -60,6 +61,7 @@ from muster_protocol.programs.exchange import (
     HostFacts,
     HostLoad,
     Judged,
+    KeepAgents,
     Kill,
     Killed,
     Launch,
@@ -133,6 +135,7 @@ class Worker:
         self.agents = AgentProcesses(
             self.commands, self.processes, clock, directory=runtime / "agents"
         )
+        self.agent_checks = AgentChecks(self.agents, clock)
         self.containers = Containers(self.commands, self.processes, environ)
         self.data = ProgramData(section, self)
         self._fits = Fits(section, self)
@@ -143,6 +146,7 @@ class Worker:
     async def run(self, listener: socket.socket) -> None:
         """Run until `stop` has ended all copies."""
         async with trio.open_nursery() as self._nursery:
+            await self._nursery.start(self.agent_checks.run)
             self._nursery.start_soon(self.driver.run)
             self._nursery.start_soon(self.logs.run)
             self._nursery.start_soon(self.agents.run)
@@ -215,6 +219,8 @@ class Worker:
             self.data.follow(self._copies[effect.epoch].run.name, effect.order)
         elif isinstance(effect, SendVolumes):
             self.data.send(effect.checks, self._nursery)
+        elif isinstance(effect, KeepAgents):
+            self.agent_checks.keep(effect.versions)
         elif isinstance(effect, TryFit):
             self._nursery.start_soon(self._try, effect.check)
         elif isinstance(effect, Notify):
@@ -340,13 +346,21 @@ class Worker:
 
     async def _run_agent(self, copy: OrderedCopy, log: CopyLog) -> ExitStatus:
         agent = self.agents.start(copy.run, log)
+
+        def report(why: str) -> None:
+            copy.tell(Judged(copy.run.epoch, why, may_go_on=True))
+
         try:
             copy.started(agent)  # so that it can be stopped while it loads its state
-            await agent.is_up.wait()
-            agent.judge = lambda why: copy.tell(Judged(copy.run.epoch, why, may_go_on=True))
-            return await self._watch(copy, agent, log)
+            await agent.until_up(report, self.clock)
+            agent.judge = report
+            ended = await self._watch(copy, agent, log)
         finally:
             self.agents.ended(agent)
+        if agent.process.why_killed:  # its successor may need the GPU that the process holds
+            copy.tell(Killed(copy.run.epoch))
+            await agent.process.has_ended.wait()
+        return ended
 
     async def _watch(self, copy: OrderedCopy, running: RunningCopy, log: CopyLog) -> ExitStatus:
         """Check the health of a running copy until it has ended."""

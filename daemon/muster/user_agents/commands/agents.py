@@ -12,6 +12,7 @@ from muster.control.cli import render
 from muster.control.cli.context import Command, Exit, parse_json
 from muster.control.cli.parser import Verbs, pair
 from muster.control.cli.render import Block, Table
+from muster.user_agents.commands.stopping import stop_after_s
 from muster_protocol.errors import LocalError, UsageError
 
 if TYPE_CHECKING:
@@ -120,7 +121,7 @@ muster state reset cart/anna        # deletes the state of one of them
 """
 
 RESET_S = 30.0
-"""An agent may need 5 s to stop, and the cluster 12 s if its host is dead."""
+"""Besides the time in which the agent stops. The cluster needs 12 s if its host is dead."""
 
 
 def _state_arguments(parser: Parser) -> None:
@@ -174,7 +175,8 @@ def _state(args: argparse.Namespace, context: Context) -> int:
         return _entries(args, context)
     if not args.yes and not context.is_confirmed(_reset_question(args, context)):
         return Exit.FAILED
-    result = context.client.call("programs.reset", timeout_s=RESET_S, name=args.name)
+    timeout_s = RESET_S + stop_after_s(context, args.name)
+    result = context.client.call("programs.reset", timeout_s=timeout_s, name=args.name)
     context.show(result, render.done)
     return Exit.OK
 

@@ -28,6 +28,14 @@ SAYS_KEYED: Final = re.compile(r"keyed\b[^=]*= ")
 LEFT_OUT: Final = ("__pycache__", "node_modules", "venv")
 """Directories that are no code of an agent, besides those whose names begin with a dot."""
 
+IGNORE_FILE: Final = ".musterignore"
+
+ENV_FILE: Final = re.compile(r"\.env(\.(?!example$|sample$|template$).+)?")
+"""Files that usually hold passwords, such as `.env` and `.env.production`."""
+
+NAMED_MAX: Final = 5
+"""A warning names so many files."""
+
 BLOCK_BYTES: Final = 1024 * 1024
 """How much to pack before the next look at the size: a directory may have gigabytes of data."""
 
@@ -170,11 +178,46 @@ def _is_keyed(tree: ast.Module, module: str, kind: str) -> bool:
 
 
 def _files_below(directory: str) -> dict[str, str]:
-    """Path -> name in the archive."""
-    found = {}
+    """The paths of the files to send, by their names in the archive. Errors: UsageError."""
+    from pathlib import Path
+
+    from muster.user_agents.commands.ignoring import IgnoreFiles
+
+    found, ignored = {}, IgnoreFiles(IGNORE_FILE, Path(directory))
     for folder, folders, files in os.walk(directory):
-        folders[:] = [each for each in folders if each[0] != "." and each not in LEFT_OUT]
+        folders[:] = [
+            each
+            for each in folders
+            if each[0] != "." and each not in LEFT_OUT
+            if not ignored.verdict(Path(folder, each), is_directory=True)
+        ]
         for file in files:
             path = os.path.join(folder, file)
-            found[os.path.relpath(path, directory)] = path
+            if not ignored.verdict(Path(path)):
+                found[os.path.relpath(path, directory)] = path
     return found
+
+
+def private_files(path: str) -> str:
+    """A warning about `.env` files, and those that git ignores, in this directory; "" if it has
+    none. They are sent all the same: agents may rely on them. Errors: UsageError."""
+    from pathlib import Path
+
+    from muster.user_agents.commands.ignoring import IgnoreFiles
+
+    top = Path(os.path.abspath(path))
+    repository = next((each for each in (top, *top.parents) if (each / ".git").exists()), top)
+    by_git, by_muster = IgnoreFiles(".gitignore", repository), IgnoreFiles(IGNORE_FILE, top)
+    names = [
+        name
+        for name in sorted(_files_below(path))
+        if ENV_FILE.fullmatch(os.path.basename(name)) or by_git.verdict(top / name)
+        if by_muster.verdict(top / name) is None
+    ]
+    if not names:
+        return ""
+    more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
+    return (
+        f"all hosts get {', '.join(names[:NAMED_MAX])}{more}, which may be private: list files in "
+        f"{os.path.join(path, IGNORE_FILE)} to leave them out, and pass passwords with --secret"
+    )

@@ -26,6 +26,7 @@ from muster_protocol.programs.program_records import (
     PROGRAMS,
     STATES,
     UNDO,
+    WITHDRAWN,
     Program,
     entries_of,
     place_key,
@@ -50,7 +51,8 @@ if TYPE_CHECKING:
 
 CHECK_STOPPED_S: Final = 0.1
 RESTART_S: Final = 25.0
-"""A host that has died holds its agents for 12 s, and the command waits for 30 s."""
+"""A host that has died holds its agents for 12 s, and the command waits for 30 s. Both sides add
+the time in which the agent stops."""
 
 
 class StateMethods(Methods):
@@ -115,7 +117,7 @@ class StateMethods(Methods):
         return p.EntriesResult(entries=rows, next=rows[-1].key if page.more else "")
 
     async def programs_reset(self, params: p.ProgramParams, caller: Caller) -> DoneResult:
-        called, records = params.name, StoredRecords(self._node, within_s=RESTART_S)
+        called, records = params.name, await _records_for_restart(self._node, params.name)
         program, (name, _, one) = await _program(records, called), called.partition("/")
         agent = _full(self._node, program, called) if one else name
         self._audit.command(caller, "state reset", {"agent": called})
@@ -149,12 +151,9 @@ class StateMethods(Methods):
             raise Refused(outcome.refusal, outcome.why)
 
     async def programs_rollback(self, params: p.ProgramParams, caller: Caller) -> DoneResult:
-        name, records = params.name, StoredRecords(self._node, within_s=RESTART_S)
-        undo = await records.read(UNDO + name)
-        if undo is None:
-            raise Refused("not-found", f"there is no earlier version of {name}")
+        name, records = params.name, await _records_for_restart(self._node, params.name)
+        before = await _earlier_version(records, name)
         self._audit.command(caller, "rollback", {"agent": name})
-        before: Program = DECODERS[PROGRAMS].decode(undo.value)
         if before.keyed:
             return await _replace_by(records, name, before)
         needed, message = await code_of(records, name), f"{name} runs its earlier version again"
@@ -171,12 +170,31 @@ class StateMethods(Methods):
         return DoneResult(message=message)
 
 
+async def _records_for_restart(node: Node, called: str) -> StoredRecords:
+    """The store, with enough time to stop this agent and to start it again."""
+    entry = await StoredRecords(node).read(PROGRAMS + called.partition("/")[0])
+    stop_s = DECODERS[PROGRAMS].decode(entry.value).task.stop_within_s if entry is not None else 0.0
+    return StoredRecords(node, within_s=RESTART_S + stop_s)
+
+
+async def _earlier_version(records: StoredRecords, name: str) -> Program:
+    """The version to which a rollback returns. Errors: Refused("not-found")."""
+    undo, withdrawn = await records.read(UNDO + name), await records.read(WITHDRAWN + name)
+    if undo is not None:
+        before: Program = DECODERS[PROGRAMS].decode(undo.value)
+        if withdrawn is None or withdrawn.value != encode(before.version):
+            return before
+    raise Refused("not-found", f"there is no earlier version of {name}")
+
+
 async def _replace_by(records: StoredRecords, name: str, before: Program) -> DoneResult:
     """Return to the version `before` of a class with keys, which keeps its states. If they do not
-    fit that version, its hosts refuse it, and the present one goes on."""
+    fit that version, its hosts refuse it, and the present one goes on. So that stays in
+    `UNDO`, where the leader finds it, but no further rollback."""
     present = await _program(records, name)
+    await records.write(WITHDRAWN + name, encode(present.version))
     await records.write(UNDO + name, record_bytes(present))
-    after = replace(before, version=present.version + 1)
+    after = replace(before, version=present.version + 1, is_wanted=True)
     await records.write(PROGRAMS + name, record_bytes(after))
     return DoneResult(message=f"{name} returns to its earlier version, with the newest states")
 

@@ -156,8 +156,11 @@ class KeyedRun(AgentRun):
 
     @property
     def deadline(self) -> float | None:
-        """When to call `remind`."""
-        return self._mailbox.deadline if self._mailbox is not None else None
+        """When to call `remind`. An agent that stops begins no further planned action: one after
+        the other, they would use up all of `--stop-after`."""
+        if self._mailbox is None or self._stopping.is_set():
+            return None
+        return self._mailbox.deadline
 
     @property
     def wakes_at(self) -> float | None:

@@ -71,8 +71,9 @@ from muster_protocol.user_agents.planned import after_clock_change, planned_in
 from muster_protocol.user_agents.process_control import StartAgent
 from muster_protocol.user_agents.state import SAVED_STATES, SavedState
 
-ACTIONS_S: Final = 4.0
-"""How long a stopping agent waits for actions that are under way. After 5 s it may be killed."""
+LAST_SAVE_S: Final = 1.0
+"""The part of `--stop-after` that a stopping agent keeps for its last save. Running actions get the
+rest."""
 
 CHECK_SAVED_S: Final = 0.002
 """How often a stopping agent checks whether its last save is done."""
@@ -87,6 +88,9 @@ READ_ONLY: Final = "an async action can only read entries: change them in one of
 
 EPOCH: Final[contextvars.ContextVar[int]] = contextvars.ContextVar("EPOCH", default=0)
 """The epoch of the agent to which the present task belongs, for the mark in its output."""
+
+KEY: Final[contextvars.ContextVar[str]] = contextvars.ContextVar("KEY", default="")
+"""The key of the agent whose code runs now, for its log records."""
 
 ACTION: Final[contextvars.ContextVar[str]] = contextvars.ContextVar("ACTION", default="")
 """The id of the planned `async` action to which the present task belongs (`last_step`)."""
@@ -165,6 +169,7 @@ class AgentRun:
         self._mailbox: DurableMailbox | None = None
         self._context = contextvars.copy_context()
         self._context.run(EPOCH.set, start.epoch)
+        self._context.run(KEY.set, agent.key)
         self._stopping = trio.Event()
         self._starting = trio.CancelScope()
         self._lost = ""
@@ -187,7 +192,7 @@ class AgentRun:
                 await self._watch(self._ownership)
                 if self._lost and not self._ownership.is_alone:
                     raise TakenOver(self._lost)
-                deadline = self._clock.now() + ACTIONS_S
+                deadline = self._clock.now() + actions_s(self.start)
                 await self._finish(host, mailbox)
                 if self._lost and self._ownership.is_alone:
                     raise TakenOver(await self._part(gate, deadline))
@@ -258,7 +263,7 @@ class AgentRun:
 
     async def _finish(self, host: UserAgentHost, mailbox: DurableMailbox) -> None:
         mailbox.is_closing = True
-        with self._clock.move_on_after(ACTIONS_S):
+        with self._clock.move_on_after(actions_s(self.start)):
             while host.statistics().driver.inbox_length:
                 await self._clock.sleep(0)  # the calls in there find that the agent is closing
             await host.quiesce()
@@ -344,6 +349,11 @@ class AgentRun:
             self._stopping.set()
         elif step is not None and self._host is not None:
             self._context.run(self._host.tell, step)
+
+
+def actions_s(start: StartAgent) -> float:
+    """How long a stopping agent waits for its running `async` actions."""
+    return max(start.stop_within_s - LAST_SAVE_S, start.stop_within_s / 2)
 
 
 def taken_over(opened: AgentOpened, start: StartAgent, agent: Agent, *, wall: float) -> SavedState:

@@ -9,8 +9,6 @@ from __future__ import annotations
 import array
 import functools
 import gc
-import io
-import os
 import socket
 import sys
 import traceback
@@ -24,7 +22,7 @@ import trio
 from muster.ground.world import TrioClock
 from muster.runtime.actions import ACTION_TIMEOUT_S
 from muster.runtime.agent import Agent
-from muster.user_agents.process import loading
+from muster.user_agents.process import loading, output
 from muster.user_agents.process.last_step import StepWriter
 from muster.user_agents.process.life import EPOCH, check_planned, restored
 from muster.user_agents.process.running import RunningAgents
@@ -34,9 +32,6 @@ from muster_protocol.programs.agent_names import SHARES, called_name, copy_of
 from muster_protocol.user_agents import link
 from muster_protocol.user_agents import process_control as control
 from muster_protocol.user_agents.state import SAVED_STATES, SavedState
-
-MARK: Final = "\x1e"
-"""Begins a line of output, before the epoch of its agent and a space."""
 
 WHY_MAX: Final = 1_000
 """Characters of an error in a message to the worker. Each renewal of the worker repeats it."""
@@ -60,6 +55,8 @@ class Process:
         if steps is not None:
             self._agents.ports.note = steps.note
         self._told: dict[int, str] = {}  # the troubles of which the worker knows, by epoch
+        self._starting: dict[int, bool] = {}
+        """The agents that wait for the import, by epoch. False once they have to stop."""
         self._has_loaded = trio.Event()
         self._make_agent: Callable[[], Agent] = Agent
         self._why_not = ""
@@ -94,7 +91,10 @@ class Process:
         elif isinstance(message, control.CheckAgent):
             self._nursery.start_soon(self._check, message)
         elif isinstance(message, control.StartAgent):
+            self._starting[message.epoch] = True
             self._nursery.start_soon(self._live, message)
+        elif message.epoch in self._starting:
+            self._starting[message.epoch] = False
         elif (life := self._agents.lives.get(message.epoch)) is not None:
             life.stop()
 
@@ -189,12 +189,12 @@ class Process:
     async def _live(self, start: control.StartAgent) -> None:
         """Run one agent until its end. An error in it does not end the others."""
         await self._has_loaded.wait()
-        why = self._why_not
+        why, is_wanted = self._why_not, self._starting.pop(start.epoch)
         EPOCH.set(start.epoch)
         with warnings.catch_warnings():
             pass  # this forgets the warnings that came while the code loaded, which no log has
         try:
-            if not why:
+            if is_wanted and not why:
                 await self._agents.run(
                     start,
                     self._make_agent,
@@ -207,6 +207,7 @@ class Process:
             traceback.print_exception(error)
             why = f"{type(error).__name__}: {error}"
         self._agents.send(link.CloseAgent(start.agent, start.epoch))
+        await self._agents.flush()  # the worker kills this process after its last agent
         await self._say(control.AgentEnded(start.epoch, why[:WHY_MAX]))
 
     def _running(self, epoch: int, trouble: str) -> None:
@@ -220,30 +221,6 @@ class Process:
         await self._say(control.ConnectionWanted())
 
 
-class MarkedOutput(io.TextIOBase):
-    """Standard output, where a mark in each line names the agent that has written it."""
-
-    def __init__(self, descriptor: int) -> None:
-        self._descriptor = descriptor
-        self._rest: dict[int, str] = {}
-
-    def write(self, text: str) -> int:
-        epoch = EPOCH.get()
-        *lines, rest = (self._rest.pop(epoch, "") + text).split("\n")
-        if rest:
-            self._rest[epoch] = rest
-        for line in lines:
-            os.write(self._descriptor, f"{MARK}{epoch} {line}\n".encode(errors="replace"))
-        return len(text)
-
-    def writable(self) -> bool:
-        return True
-
-    def fileno(self) -> int:
-        """For a program that writes there, too: `subprocess.run(..., stdout=sys.stderr)`."""
-        return self._descriptor
-
-
 async def _main(*descriptors: int) -> None:
     steps = StepWriter(descriptors[1]) if len(descriptors) > 1 else None
     with trio.socket.socket(fileno=descriptors[0]) as worker:
@@ -253,5 +230,5 @@ async def _main(*descriptors: int) -> None:
 def main() -> None:
     """Run agents. The arguments are descriptors: of a socket to the worker, and of the memory for
     `last_step`."""
-    sys.stdout, sys.stderr = MarkedOutput(1), MarkedOutput(2)
+    output.capture()
     trio.run(_main, *map(int, sys.argv[1:]))

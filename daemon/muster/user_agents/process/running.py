@@ -27,6 +27,9 @@ ANSWER_S: Final = 2.0
 BUSY_S: Final = 1.0
 """How often the process reports how busy it is, at most."""
 
+FLUSH_S: Final = 0.5
+"""How long an agent that has ended waits until the daemon has taken its last answers."""
+
 OVER_MAX: Final = 16_384
 """Calls without a caller that are remembered. Most had their answer just when their caller left."""
 
@@ -76,6 +79,13 @@ class RunningAgents:
         """Tell the daemon. The message gets lost while there is no connection."""
         if self._line is not None:
             self._line.sender.add(message)
+
+    async def flush(self) -> None:
+        """Wait until all messages have left this process. If the daemon does not read them, callers
+        retry, and get the saved answers."""
+        if self._line is not None:
+            with trio.move_on_after(FLUSH_S):
+                await self._line.sender.flush()
 
     async def _call(self, call: link.AgentCall) -> link.Ending:
         """Call another agent."""

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from muster.runtime.agent import Agent
 from muster.user_agents.process.durable_mailbox import Tell
 from muster.user_agents.process.keyed import Given, KeyedRun
-from muster.user_agents.process.life import ACTIONS_S, Ports, TakenOver
+from muster.user_agents.process.life import KEY, Ports, TakenOver, actions_s
 from muster_protocol.errors import LocalError
 from muster_protocol.ground.wire.framing import encode
 from muster_protocol.programs.agent_names import key_of
@@ -85,7 +85,7 @@ class ShareRun:
                 self._handle_events()
                 self._step()
             self._stop_agents()
-            until = self._clock.now() + ACTIONS_S
+            until = self._clock.now() + actions_s(self.start)
             while self._awake or self._events:
                 await self._wait(until)
                 self._handle_events()
@@ -226,12 +226,15 @@ class ShareRun:
 
     def _handle(self, key: str, event: Callable[[], object]) -> None:
         """Let one agent handle an event. An error in it does not end the others."""
+        token = KEY.set(key)
         try:
             event()
         except (Exception, SystemExit) as error:  # noqa: BLE001 (the user's code)
             self._fail(key, error)
         else:
             self._look(key)
+        finally:
+            KEY.reset(token)
 
     def _look(self, key: str) -> None:
         """An agent has handled an event."""

@@ -425,6 +425,7 @@ def test_a_state_is_deleted_only_if_that_is_confirmed(daemon: FakeDaemon, at: Mu
     daemon.answers("programs.reset", DoneResult(message="counter begins with a new state"))
     assert "--yes" in at("state", "reset", "counter/1").stderr
     assert not daemon.requests
+    daemon.answers("programs.list", ProgramsResult(programs=[]))
     assert at("state", "reset", "counter", "--yes").out == "counter begins with a new state\n"
 
 

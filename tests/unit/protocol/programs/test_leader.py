@@ -29,6 +29,7 @@ from muster_protocol.programs.exchange import (
     StopCopy,
     WorkerRenewal,
 )
+from muster_protocol.programs.loading import BLOCKED, TOO_SLOW, loading
 from muster_protocol.programs.overview import OverviewRequest
 from muster_protocol.programs.plan import NOTHING, ClusterSignal, PlannedChange, StoredPrograms
 from muster_protocol.programs.program_records import (
@@ -85,6 +86,11 @@ class Host:
         """All copies fail here."""
         self.is_sick = False
         """The health checks of copies that start here fail."""
+        self.import_s = 0.0
+        self.is_tight = self.is_starved = False
+        """Two versions of an agent do not fit here; an earlier release gives up its import."""
+        self.imports: dict[tuple[str, int], float] = {}
+        """The agents that it is ordered to check, and when the import of each has begun."""
         self.boots, self.booted = 1, MIDNIGHT - 1.0
         self._lives = self._number = 0
         self.at = 0.0
@@ -160,12 +166,15 @@ class Host:
         self._is_new, told = False, []
         named = [order.epoch for order in orders if not isinstance(order, CheckProgram)]
         self.states = {epoch: state for epoch, state in self.states.items() if epoch in named}
+        checks = [(o.name, o.version) for o in orders if isinstance(o, CheckProgram)]
+        self.imports = {key: self.imports.get(key, self.at) for key in checks}
         for order in orders:
             if isinstance(order, RunCopy) and order.data is not None:
                 self.sends[order.name] = order.data
             if isinstance(order, CheckProgram):
                 code = order.task.agent
                 why_not = self.cannot.get(code.module if code is not None else order.name, "")
+                why_not = self._import(order) or why_not
                 self._fits[order.name, order.version] = Fit(order.name, order.version, why_not)
                 self._check_anew(order, why_not)
             elif isinstance(order, RunCopy) and order.epoch not in self.states:
@@ -181,6 +190,16 @@ class Host:
                 told.append(f"{self.name} stops {_named(f'{order.name}/{order.slot}')}")
                 self.end(order.epoch, -15, was_told=True)
         return told
+
+    def _import(self, order: CheckProgram) -> str:
+        """Why it has no verdict on an agent yet."""
+        key = order.name, order.version
+        running = (each for each in self.states.values() if each.phase is not Phase.ENDED)
+        if self.is_tight and any(each.version < order.version for each in running):
+            self.imports[key] = self.at
+            return BLOCKED
+        for_s = self.at - self.imports[key]
+        return TOO_SLOW if self.is_starved else loading(for_s) if for_s < self.import_s else ""
 
     def _check_anew(self, order: CheckProgram, why_not: str) -> None:
         """Give copies the new health check of their program, if it succeeds."""
@@ -240,7 +259,10 @@ class Cluster:
             host.memory = int(more)
         elif what == "takes":
             host.takes_s = self._at + float(more)
+        elif what == "loads":
+            host.import_s = float(more)
         elif what == "is":
+            host.is_tight, host.is_starved = more == "tight", more == "starved"
             host.is_old, host.is_full = more == "old", more == "full"
             host.is_sick = more == "sick"
         elif what == "reboots":
@@ -279,15 +301,28 @@ class Cluster:
 
     def _agent(self, words: str) -> None:
         """Declare an agent with this code, or change it. The store keeps the version that has run
-        before. `keyed`: it is a class with keys."""
+        before. `keyed`: it is a class with keys. Other words are as in `run`."""
         name, module, *more = words.split()
         stored = self._stored()
         before, place = stored.programs.get(name), stored.places.get((name, "0"))
         version = before.record.version + 1 if before is not None else 1
         if before is not None and place is not None and place.record.version == version - 1:
             self._apply(Put(UNDO + name, record_bytes(before.record)))
-        code = AgentCode(module=module, keyed=bool(more))
-        self._put(name, Program(task=Task(agent=code), version=version))
+        code = AgentCode(module=module, keyed="keyed" in more)
+        fields = dict(each for text in more if text != "keyed" for each in _settings(text))
+        self._put(name, Program(task=Task(agent=code), version=version, **fields))
+
+    def _importers(self, name: str) -> list[str]:
+        hosts = self._by_name.values()
+        found = [host.name for host in hosts if any(key[0] == name for key in host.imports)]
+        return [" ".join(found) or "nobody"]
+
+    def _calls(self, name: str) -> list[str]:
+        """Whether calls to an agent that does not run are refused at once."""
+        assert self._director is not None
+        names = {each.node: each.name for each in self._by_name.values()}
+        view = self._director.overview(OverviewRequest(), self._stored(), names, now=self._at)
+        return ["fail" if any(c.is_unloadable for c in view.copies if c.name == name) else "wait"]
 
     def _check(self, name: str) -> None:
         """Change only the health check of a program."""

@@ -22,7 +22,7 @@ from muster.programs.worker.agent_processes import AgentProcesses
 from muster.programs.worker.commands import Accounts, Commands
 from muster.programs.worker.copies import CannotStart, ExitStatus
 from muster.programs.worker.processes import Processes
-from muster.user_agents.process.process import MarkedOutput
+from muster.user_agents.process.output import MarkedOutput
 from muster_protocol.programs.exchange import CheckProgram, RunCopy
 from muster_protocol.programs.program_records import AgentCode, Task
 

@@ -1,0 +1,53 @@
+"""The answers of a host that cannot say yet whether it can run an agent.
+
+A host checks an agent by importing it in a trial process, which then runs the agent if the host
+gets it. An import may take minutes. Meanwhile the host answers `loading`, which is no refusal.
+
+A new version is imported beside the running one, so a broken version causes no outage. But a model
+may fit its GPU only once. If the import fails for lack of a resource that the running version may
+hold, the host answers `BLOCKED`. Unless another host can take over, the leader then stops the
+running version first, and returns to it if the import fails again (`plan`).
+
+These answers are texts in `Fit.why_not`, so that commands of earlier releases show them, too.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+LOADING: Final = "loading"
+
+BLOCKED: Final = "it loads the new version once the running one has ended"
+
+EARLIER_LIMIT_S: Final = 10.0
+TOO_SLOW: Final = f"its code was not loaded within {EARLIER_LIMIT_S:.0f} s"
+"""In place of `loading`, if the worker or the leader has an earlier release."""
+
+STILL_HANGS: Final = "the last check still hangs"
+
+_CONTENDED: Final = re.compile(
+    r"out ?of ?memory|MemoryError|ResourceExhausted|(failed to|cannot|unable to) allocate"
+    r"|already in use|BlockingIOError|temporarily unavailable|resource busy|is locked",
+    re.IGNORECASE,
+)
+
+
+def loading(for_s: float) -> str:
+    """The answer of a host whose import has run for so long."""
+    return f"{LOADING} ({for_s:.0f} s)"
+
+
+def is_loading(text: str) -> bool:
+    """Whether a host's answer, or the note about an instance, reports an import in progress."""
+    return text.startswith(f"{LOADING} ")
+
+
+def is_pending(why_not: str) -> bool:
+    """Whether a host will answer again soon, because it imports the agent or is about to."""
+    return is_loading(why_not) or why_not == BLOCKED
+
+
+def is_contended(error: str) -> bool:
+    """Whether an import has failed for lack of memory, a port, a device or a lock."""
+    return _CONTENDED.search(error) is not None
