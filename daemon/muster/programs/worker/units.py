@@ -382,10 +382,8 @@ def _verdict(unit: str, shown: Mapping[str, str]) -> ExitStatus:
     and the unit may accept other codes than 0."""
     status, result = int(shown["ExecMainStatus"] or 0), shown["Result"]
     code = {EXITED: status, KILLED: -status, DUMPED: -status}.get(shown["ExecMainCode"])
-    if result == "success":
-        if not code or code == -signal.SIGTERM:  # a job that somebody has stopped is not done
-            return ExitStatus(code or 0)
-        return ExitStatus(0, f"the unit counts {ExitStatus(code).how} as success")
+    if result == "success" and code != -signal.SIGTERM:  # a job that was stopped is not done
+        return ExitStatus(0)  # with a reason, it would count as failed
     if code:
         return ExitStatus(code, "" if result in SAID_BY_CODE else f"systemd reports: {result}")
     why = f"systemd reports: {result}, not of its main process: see journalctl -u '{unit}'"

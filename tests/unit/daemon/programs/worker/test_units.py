@@ -305,7 +305,7 @@ async def test_a_failure_has_its_exit_code(systemd: Systemd) -> None:
 @pytest.mark.parametrize(
     ("code", "result", "ended"),
     [
-        (24, "success", ExitStatus(0, "the unit counts exit code 24 as success")),
+        (24, "success", ExitStatus(0)),
         (0, "exit-code", ExitStatus(1, "systemd reports: exit-code, not of its main process")),
     ],
     ids=["SuccessExitStatus", "ExecStartPost"],
