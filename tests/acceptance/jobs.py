@@ -168,6 +168,12 @@ def put(node: LocalNode, number: int) -> None:
                     raise
 
 
+def has_recovered(cluster: LocalCluster) -> bool:
+    for node in cluster.nodes:
+        node.keep_worker()  # a worker that was paused beyond its lease ends
+    return is_whole(cluster)
+
+
 def run(cluster: LocalCluster, consumers: Consumers, arguments: argparse.Namespace) -> None:
     """Put the jobs, a part during each fault. Every other fault hits the queue's host."""
     chance, first = random.Random(arguments.seed), with_workers(cluster)
@@ -186,7 +192,7 @@ def run(cluster: LocalCluster, consumers: Consumers, arguments: argparse.Namespa
             fault = FAULTS[number % len(FAULTS)]
             fault(victim, consumers, chance.uniform(*PAUSE_S))
             list(putting)
-            wait_for(lambda: is_whole(cluster), WITHIN_S, "the cluster has not recovered")
+            wait_for(lambda: has_recovered(cluster), WITHIN_S, "the cluster has not recovered")
             print(f"{fault.__name__} {victim.name}; the queue was on {home}", flush=True)
     for node in cluster.nodes:
         consumers.start(node)

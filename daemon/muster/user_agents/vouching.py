@@ -49,7 +49,7 @@ class Consumer:
         self._status, self._cgroup, self._jobs = files
 
     def jobs(self) -> list[HeldJob]:
-        """The jobs that it holds. None while it rewrites the list: it can renew them itself."""
+        """The jobs that it holds. A list that it is just rewriting counts as empty."""
         frames = FrameDecoder(bytes_max=CONTROL_FRAME_BYTES_MAX)
         try:
             size = os.fstat(self._jobs.fileno()).st_size
@@ -59,8 +59,8 @@ class Consumer:
             return []
 
     def can_run(self) -> bool:
-        """Whether it lives, and is neither stopped nor frozen. An open connection does not prove
-        that, not even the first: a forked child may have inherited it."""
+        """Whether it lives, and is neither stopped nor frozen. An open connection does not even
+        prove that it lives: a forked child may have inherited it."""
         try:
             status = _read(self._status, PROC_BYTES_MAX)
             cgroups = os.fsdecode(_read(self._cgroup, PROC_BYTES_MAX))
@@ -105,11 +105,14 @@ class Voucher:
         async with trio.open_nursery() as nursery:
             while True:
                 due = self._due()
-                if due and await self._offload.run(self._consumer.can_run, kind="proc"):
+                if due and await self._can_run():
                     for queue, jobs in due.items():
                         self._asked.add(queue)
                         nursery.start_soon(self._renew, queue, jobs)
                 await until_look(self._clock, POLL_S)
+
+    async def _can_run(self) -> bool:
+        return await self._offload.run(self._consumer.can_run, kind="proc")
 
     def _due(self) -> dict[str, list[HeldJob]]:
         """The jobs to renew now, by queue. A new job may be one poll old, and a third of its lease
