@@ -55,6 +55,7 @@ def as_systemd_reads(file: Path) -> list[str]:
 @given(TEXT)
 @example("a\nLD_PRELOAD=x")
 @example('it\'s "$a" \\ ')
+@example("\uffff")
 def test_the_directory_of_a_unit_stays_one_variable(tmp_path_factory, name: str) -> None:
     task = accepted(Task(unit="db.service", data=f"/srv/db/{name}"))
     file = tmp_path_factory.getbasetemp() / "environment"

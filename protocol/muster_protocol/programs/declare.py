@@ -9,8 +9,8 @@ from __future__ import annotations
 import posixpath
 import re
 import shlex
-from collections.abc import Mapping
-from itertools import combinations
+from collections.abc import Mapping, Sequence
+from itertools import combinations, pairwise
 from typing import Final
 
 from msgspec.structs import replace
@@ -43,10 +43,13 @@ NICKNAMES: Final = {
 }
 """As crontab(5) has them."""
 
-CONTAINER: Final = re.compile(
-    r"(\S*/)?(docker|podman)(-compose)?(\s+(-\S+|container|compose))*\s+(run|start|up)\b"
+ENGINE: Final = re.compile(r"(.*/)?(docker|podman)(-compose)?")
+ENGINE_FLAGS: Final = ("-D", "--debug", "--tls", "--tlsverify", "-r", "--remote", "--verbose")
+"""Their usual options without a value. After any other option, a word may be its value."""
+
+LEAVES_CONTAINER: Final = (
+    "docker and podman leave a container behind: name its `image` or `unit` instead"
 )
-"""A command of docker or podman that leaves a container behind when it is killed."""
 
 IMAGE: Final = r"[A-Za-z0-9][A-Za-z0-9._:/@-]*"
 
@@ -63,6 +66,9 @@ OF_THE_HOST: Final = re.compile(
 """Directories that belong to the host, or to many programs."""
 
 CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
+
+NONCHARACTERS: Final = range(0xFDD0, 0xFDF0)
+"""Besides the last two of each plane. systemd ignores a file of variables that has one."""
 
 SET_IN_ITS_FILE: Final = (
     "user",
@@ -300,6 +306,10 @@ def _why_never(program: Program, size: int) -> str:
         ),
         (task.start_within_s and not task.agent, "`start-within` limits the import of an agent"),
         (task.limit_s and not task.once, "only a job has a time limit"),
+        (
+            task.waits_for_all and (not task.once or task.unit or task.container),
+            "only a job that is a command can wait for its background processes",
+        ),
         (program.retry and not task.once, "only a job can be repeated after its host died"),
         (size > DECLARATION_BYTES_MAX, f"it has {size} bytes, and {DECLARATION_BYTES_MAX} fit"),
     ) or (_why_no_group(program) if task.members else _why_no_task(task))
@@ -343,10 +353,7 @@ def _why_no_task(task: Task) -> str:
             task.container and re.fullmatch(IMAGE, task.container.image) is None,
             "an image has a name such as registry.example.org/shop:7",
         ),
-        (
-            CONTAINER.match(" ".join(command)),
-            "docker and podman leave a container behind: name its `image` or `unit` instead",
-        ),
+        (starts_container(command), LEAVES_CONTAINER),
         (
             BY_SYSTEMD.match(" ".join(command)),
             "systemd would start it apart from muster: name the command itself, and its `user`",
@@ -366,11 +373,26 @@ def _why_no_task(task: Task) -> str:
     ) or (_why_no_address(task.address) if task.address else "")
 
 
+def starts_container(words: Sequence[str]) -> bool:
+    """Whether this is a command of docker or podman that leaves a container behind when it is
+    killed."""
+    if not words or ENGINE.fullmatch(words[0]) is None:
+        return False
+    for before, word in pairwise(words):
+        if word in ("run", "start", "up"):
+            return True
+        is_value = before.startswith("-") and "=" not in before and before not in ENGINE_FLAGS
+        if not (is_value or word.startswith("-") or word in ("container", "compose")):
+            break
+    return False
+
+
 def _why_no_volume(task: Task) -> str:
     if len(task.volume) > DIRECTORIES_MAX:
         return f"a program has at most {DIRECTORIES_MAX} directories as `data`"
     for path in task.volume:
-        if CONTROL_CHARACTER.search(path):
+        is_no_text = any(code in NONCHARACTERS or code % 2**16 >= 0xFFFE for code in map(ord, path))
+        if CONTROL_CHARACTER.search(path) or (task.unit and is_no_text):
             return f"{path!r} has a control character: name another directory"
         if OF_THE_HOST.fullmatch(path):
             return f"{path} belongs to the whole host"

@@ -1,28 +1,30 @@
 """`muster import-cron`: writes a file for `muster apply` from a crontab.
 
-It reads a crontab as Debian's cron does. The result keeps the order of the lines: a job becomes a
-table, and all else a comment. People read and change it before they apply it, so it contains no
-more than they would write themselves.
+The result keeps the order of the lines: a job becomes a table, and all else a comment. Each job
+gets the command, shell and variables that Debian's cron gives it (`programs.crontab`).
 """
 
 from __future__ import annotations
 
-import itertools
-import json
+import collections
 import os
 import pwd
 import re
-import tomllib
-from pathlib import PurePath
-from typing import TYPE_CHECKING, Final
+import shutil
+from typing import TYPE_CHECKING, Any, Final
 
 from muster.control.cli.context import Command, Exit, read_value
+from muster.programs.commands import shell_lines
 from muster.programs.commands.declaring import declared, from_table, host_zone
 from muster_protocol.errors import UsageError
+from muster_protocol.programs import crontab
+from muster_protocol.programs.declare import LEAVES_CONTAINER, completed
+from muster_protocol.text import NotUtf8, decode_text, toml_comment, toml_key, toml_value
+from muster_protocol.types import MAIL_ADDRESS
 
 if TYPE_CHECKING:
     import argparse
-    from collections.abc import Container
+    from collections.abc import Iterator
 
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
@@ -40,19 +42,8 @@ HEAD: Final = """\
 # Each host must list the users of the jobs, also root, in `users` of its section [worker].
 """
 
-VARIABLE: Final = re.compile(r"(\w+)\s*=\s*(.*)", re.ASCII)
-
-OURS: Final = ("MAILTO", "SHELL", "CRON_TZ")
-"""Variables that have other places in a table."""
-
-PLAIN: Final = re.compile(r"(/[\w./+-]+|[\w.+-]+)( +[\w./+:@%,=-]+)*", re.ASCII)
-"""A command that needs no shell. `muster explain` can then say which hosts lack it."""
-
-WRAPPER: Final = re.compile(
-    "(ba)?sh|chronic|command|env|exec|export|flock|if|(io)?nice|node|nohup|perl|php|python3?"
-    "|run-parts|sleep|sudo|test|time|timeout"
-)
-"""A command before the one that a job is about."""
+WITH_INPUT: Final = ("/bin/sh", "-c", 'printf %s "$0" | "$@"')
+"""Runs the words after the next one, with that as their standard input."""
 
 
 def arguments(parser: Parser) -> None:
@@ -66,86 +57,151 @@ def arguments(parser: Parser) -> None:
 
 
 def run(args: argparse.Namespace, context: Context) -> int:
-    from muster_protocol.text import NotUtf8, decode_text
-
     try:
         text = decode_text(read_value(args, context))
     except NotUtf8 as error:
         raise UsageError(f"{args.file}:{error.line}: {error}") from error
-    user = args.user or ""
-    if not (user or args.system or os.path.realpath(args.file).startswith("/etc/")):
-        owner = os.getuid() if args.file == "-" else os.stat(args.file).st_uid
-        user = pwd.getpwuid(owner).pw_name
-    lines, names, refused = [HEAD], set[str](), 0
-    variables: dict[str, str] = {}
-    for line in map(str.strip, text.splitlines()):
-        if not line or line.startswith("#"):
-            lines.append(line)
-        elif found := VARIABLE.fullmatch(line):
-            variables[found[1]] = found[2].strip("\"'")
-            lines.append(f"# {line}")
-        else:
+    owner = "" if args.system else args.user or _owner(args.file)
+    file = _File(context, owner, is_guess=bool(owner) and not args.user)
+    for line in crontab.parse(text, has_users=not owner):
+        file.add(line)
+    context.terminal.write_bytes(file.text().encode())
+    whose = f"the crontab of {owner}" if owner else "a crontab with a user in each line"
+    taken = len(file.names)
+    context.terminal.note(f"{taken} of {taken + file.refused} jobs became programs, from {whose}")
+    for note in file.notes:
+        context.terminal.note(note)
+    return Exit.FAILED if file.refused else Exit.OK
+
+
+def _owner(file: str) -> str:
+    """The user whose crontab a file is; "" if its lines name the users. Errors: UsageError."""
+    directory, name = os.path.split(os.path.realpath(file))
+    if file != "-" and directory == "/etc/crontabs":  # busybox
+        return name
+    if file != "-" and f"{directory}/".startswith("/etc/"):
+        return ""
+    uid = os.getuid() if file == "-" else os.stat(file).st_uid
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError as error:
+        raise UsageError(f"there is no user with the id {uid}: add --user or --system") from error
+
+
+class _File:
+    """The file for `muster apply`."""
+
+    def __init__(self, context: Context, owner: str, *, is_guess: bool) -> None:
+        """`is_guess`: nobody has said that the crontab is that of `owner`."""
+        self._context = context
+        self._owner = owner
+        self._is_guess = is_guess
+        self._zone = host_zone()
+        self._lines = [HEAD]
+        self._numbers = collections.Counter[str]()
+        self.names: set[str] = set()
+        self.refused = 0
+        self.notes: dict[str, None] = {}
+        """For standard error, each once."""
+
+    def text(self) -> str:
+        return re.sub("\n{3,}", "\n\n", "\n".join(self._lines).rstrip() + "\n")
+
+    def add(self, line: crontab.Line) -> None:
+        comment, why = line.text and toml_comment(line.text).rstrip(), line.error
+        if line.job is not None:
             try:
-                name, table = _program(line, user, variables, names, context)
-                names.add(name)
-                lines += [f"[{name}]", *table, ""]
+                self._add_job(line.job)
             except UsageError as error:
-                refused += 1
-                lines += [f"# Not taken over: {error}", f"# {line}", ""]
-    context.terminal.write_data(re.sub("\n{3,}", "\n\n", "\n".join(lines).rstrip() + "\n"))
-    whose = f"the crontab of {user}" if user else "a crontab with a user in each line"
-    context.terminal.note(
-        f"{len(names)} of {len(names) + refused} jobs became programs, from {whose}"
-    )
-    return Exit.FAILED if refused else Exit.OK
+                why = str(error)
+        elif not why:
+            self._lines.append(comment)
+        if why:
+            self.refused += 1
+            self._lines += [toml_comment(f"Not taken over: {why}"), comment, ""]
+
+    def _add_job(self, job: crontab.Job) -> None:
+        """Errors: UsageError if `muster apply` would refuse it."""
+        if self._is_guess and _begins_with_user(job):
+            self.notes["if each line names a user, add --system; otherwise --user"] = None
+            raise UsageError(f"{job.command.split()[0]} is a user, and no program: add --system")
+        if shell_lines.has_container(job.command):
+            raise UsageError(LEAVES_CONTAINER)
+        table = _table(job, job.user or self._owner, self._zone)
+        program = declared("job", from_table(table), self._context)["program"]
+        completed(program, name="job", files=(), size=0)
+        variables = table.pop("env")
+        self._lines += [
+            *map(toml_comment, _remarks(job)),
+            f"[{self._new_name(shell_lines.subject(job.command))}]",
+            *(f"{key} = {toml_value(value)}" for key, value in table.items()),
+            *(f"env.{toml_key(key)} = {toml_value(value)}" for key, value in variables.items()),
+            "",
+        ]
+        for user in _recipients(job):
+            if user not in table.get("email-to", ()):
+                self.notes[f"{user} gets no mail any more: failures go to [alerts]"] = None
+
+    def _new_name(self, subject: str) -> str:
+        """With a number, if another program has this name."""
+        name = subject
+        while name in self.names:
+            self._numbers[subject] += 1
+            name = f"{subject}-{self._numbers[subject] + 1}"
+        self.names.add(name)
+        return name
 
 
-def _program(
-    line: str, user: str, variables: dict[str, str], taken: Container[str], context: Context
-) -> tuple[str, list[str]]:
-    """The name of a job's program, and the lines of its table. Errors: UsageError if muster cannot
-    run it."""
-    from muster_protocol.programs.declare import CONTAINER, completed
-
-    count = (1 if line.startswith("@") else 5) + (not user)
-    *when, command = line.split(maxsplit=count)
-    if len(when) < count:
-        raise UsageError("this is neither a job nor a variable")
-    user = user or when.pop()
-    if "%" in re.sub(r"\\.", "", command):
-        raise UsageError("cron gives it the text after % as input: write that into a script")
-    # muster ends what still runs in the background when the shell ends.
-    command = re.sub(r"\\([%\\])", r"\1", command).removesuffix("&").rstrip()
-    name = _name(command, taken)
-    if container := CONTAINER.search(command):
-        command = container[0]  # muster refuses it, and would not see it behind a shell
-    in_shell = [variables.get("SHELL", "/bin/sh"), "-c", command]
-    zone = variables.get("CRON_TZ") or host_zone()
-    table = {
-        "command": command if PLAIN.fullmatch(command) else in_shell,
-        **({"at-boot": True} if when == ["@reboot"] else {"cron": " ".join(when), "zone": zone}),
+def _table(job: crontab.Job, user: str, zone: str) -> dict[str, Any]:
+    """The options of a job."""
+    variables = job.environment
+    command: str | list[str] = [variables["SHELL"], "-c", job.command]
+    if job.input:
+        command = [*WITH_INPUT, job.input, *command]
+    elif not shell_lines.needs_shell(job.command, variables["SHELL"]):
+        command = job.command.rstrip()
+    table: dict[str, Any] = {"command": command}
+    if job.when == "@reboot":
+        table["at-boot"] = True
+    else:
+        table["cron"] = crontab.plain_times(job.when)
+        table["zone"] = variables.get("CRON_TZ") or zone
+        if re.fullmatch("[1-9][0-9]*", minutes := variables.get("RANDOM_DELAY", "")):
+            table["random-delay"] = f"{minutes}m"
+    table |= {
         "user": user,
         "directory": variables.get("HOME"),
-        "email-to": re.findall(r"[^\s,]+@[^\s,]+", variables.get("MAILTO", "")),
-        **{f"env.{key}": value for key, value in variables.items() if key not in OURS},
+        "email-to": [each for each in _recipients(job) if re.fullmatch(MAIL_ADDRESS, each)],
+        "wait-for-all": True,  # cron kills nothing, and any script may start something
+        "env": dict(variables),
     }
-    lines = [
-        f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in table.items() if value
-    ]
-    program = declared(name, from_table(tomllib.loads("\n".join(lines))), context)["program"]
-    completed(program, name=name, files=(), size=0)  # it refuses what `muster apply` would refuse
-    return name, lines
+    return {key: value for key, value in table.items() if value}
 
 
-def _name(command: str, taken: Container[str]) -> str:
-    """The first word of a command that says what it is about, with a number if another program has
-    this name. Paths count by their ends, and the directory in which it runs does not."""
-    words = re.sub(r"\bcd \S+", "", command).split()
-    ends = (PurePath(word.strip("(){};\"'")).stem for word in words)
-    names = (word for word in ends if re.fullmatch(r"(?a)[A-Za-z][\w-]{,40}", word))
-    name = next((name for name in names if not WRAPPER.fullmatch(name)), "job")
-    numbered = (f"{name}-{number}" for number in itertools.count(2))
-    return next(each for each in itertools.chain([name], numbered) if each not in taken)
+def _recipients(job: crontab.Job) -> list[str]:
+    return re.findall(r"[^\s,]+", job.environment.get("MAILTO", ""))
+
+
+def _remarks(job: crontab.Job) -> Iterator[str]:
+    """Warnings about a line that probably does something else than its author thinks."""
+    if job.input:
+        yield r"The text after % is the command's input. For a percent sign, cron needs \%."
+    if crontab.plain_times(job.when) != job.when:
+        yield f"Debian's cron does not understand {job.when}, so this job may never have run."
+    if "&>" in job.command and job.environment["SHELL"] == "/bin/sh":
+        yield "Debian's /bin/sh reads &> as &, which hides the exit code. Write > FILE 2>&1."
+
+
+def _begins_with_user(job: crontab.Job) -> bool:
+    """Whether a job's command looks like the last two columns of a system crontab."""
+    found = re.match(r"([\w.-]+)[ \t]+[^\s-]", job.command)
+    if found is None or shutil.which(found[1], path=job.environment["PATH"]):
+        return False
+    try:
+        pwd.getpwnam(found[1])
+    except KeyError:
+        return False
+    return True
 
 
 IMPORT_CRON = Command(run, EXAMPLES, arguments, asks_daemon=False)

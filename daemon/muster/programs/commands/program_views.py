@@ -48,6 +48,7 @@ _OPTIONS: Final = {
     "limit_s": "time-limit",
     "delay_s": "random-delay",
     "waits": "if-running",
+    "waits_for_all": "wait-for-all",
     "may_overlap": "when-alone",
     "labels": "label",
     "ports": "port",

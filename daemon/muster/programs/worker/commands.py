@@ -196,6 +196,7 @@ class Commands:
                 environment={**command.environment, **variables},
                 memory_bytes_max=run.task.memory_bytes_max,
                 cpus_max=run.task.cpus_max,
+                waits_for_all=run.task.waits_for_all,
             )
 
     @contextlib.contextmanager

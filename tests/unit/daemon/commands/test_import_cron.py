@@ -7,10 +7,11 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from muster.programs.commands.declaring import host_zone
+from muster.programs.commands.import_cron import _owner
 from muster_protocol.programs.declare import NICKNAMES
 from muster_protocol.programs.schedule import next_run
 from testkit.commandline import Outcome, muster
@@ -62,6 +63,79 @@ def test_a_new_line_below_changes_no_program(jobs: list[str], new: str) -> None:
     assert len(before) == len(jobs)
 
 
+ANY_TEXT = st.text(
+    st.sampled_from("\"'\\&%# \x1b\x7f\x0c\x85\u2028") | st.characters(codec="utf-8"), max_size=8
+)
+
+
+@settings(max_examples=40)
+@given(ANY_TEXT, ANY_TEXT, ANY_TEXT)
+def test_the_result_is_toml_with_the_text_of_the_crontab(
+    comment: str, value: str, end: str
+) -> None:
+    assume(not {"\n", "\r", "\0"} & set(comment + value + end))
+    command = f": {end}"
+    escaped = command.replace("\\", "\\\\").replace("%", "\\%")
+    outcome = imported(f"#{comment}\nA=a{value}a\n@daily {escaped}\n", "--user", "deploy")
+    (table,) = tomllib.loads(outcome.out).values()
+    assert (table["command"], table["env"]["A"]) == (["/bin/sh", "-c", command], f"a{value}a")
+
+
+@pytest.mark.parametrize(
+    "crontab",
+    ["@daily exec /bin/x", "@daily . /srv/x", "@daily time x", "SHELL=/bin/bash\n@daily /bin/x"],
+)
+def test_a_line_keeps_the_shell_that_it_needs(crontab: str) -> None:
+    (table,) = tomllib.loads(imported(crontab, "--user", "a").out).values()
+    assert table["command"] == [table["env"]["SHELL"], "-c", crontab.partition("@daily ")[2]]
+
+
+@pytest.mark.parametrize(
+    ("line", "options", "why"),
+    [
+        ("@daily root /srv/x", (), "root is a user, and no program: add --system"),
+        ("@daily /srv/x now", ("--system",), "/srv/x is no user: if the lines name none, add"),
+        ("0 0 3 * * * /bin/x", (), "its time has too many fields"),
+        ("0 0 3 * * mon-fri root /bin/x", ("--system",), "its time has too many fields"),
+        ('A="say" hi', (), "a value that begins with a quote must end at the next one"),
+        ("@daily sudo docker compose -f /srv/a.yml up", (), "leave a container behind"),
+        ("@daily bash -lc 'cd /;podman --log-level error run x'", (), "leave a container behind"),
+    ],
+)
+def test_a_line_that_would_be_misread_is_refused(line: str, options: tuple, why: str) -> None:
+    outcome = imported(line, *options)
+    assert (outcome.code, tomllib.loads(outcome.out)) == (1, {})
+    assert why in outcome.out
+
+
+@pytest.mark.parametrize(
+    "command", ['echo "docker run failed" | mail root', "docker -H tcp://a exec db run", "root x"]
+)
+def test_a_line_that_only_looks_wrong_is_taken(command: str) -> None:
+    assert imported(f"@daily {command}", "--user", "a").code == 0
+
+
+@pytest.mark.parametrize(
+    ("when", "plain"),
+    [
+        ("0 3 * * Monday", "0 3 * * Mon"),
+        ("0 3 * May,june-September fri-sun", "0 3 * May,jun-Sep fri-7"),
+        ("0 3 * march 5-0,wednesday", "0 3 * mar 5-7,wed"),
+    ],
+)
+def test_the_times_of_other_crons_are_rewritten_with_a_warning(when: str, plain: str) -> None:
+    outcome = imported(f"{when} /srv/x", "--user", "a")
+    assert tomllib.loads(outcome.out)["x"]["cron"] == plain
+    assert "may never have run" in outcome.out
+
+
+def test_a_local_user_gets_no_mail_and_hears_of_it() -> None:
+    outcome = imported("MAILTO=root,ops@example.org\nRANDOM_DELAY=5\n@daily /srv/x", "--user", "a")
+    table = tomllib.loads(outcome.out)["x"]
+    assert (table["email-to"], table["random-delay"]) == (["ops@example.org"], "5m")
+    assert outcome.stderr.endswith("root gets no mail any more: failures go to [alerts]\n")
+
+
 @pytest.mark.parametrize(
     ("saved", "as_people_do"),
     [
@@ -89,6 +163,10 @@ def test_a_job_runs_as_the_owner_of_the_crontab_or_as_its_line_says(tmp_path: Pa
         for words in ([str(mine)], ["--system", str(system)])
     ]
     assert users == [[mine.owner()], ["root", "nobody"]]
+
+
+def test_the_place_of_a_file_says_whether_its_lines_name_users() -> None:
+    assert (_owner("/etc/cron.d/shop"), _owner("/etc/crontabs/deploy")) == ("", "deploy")
 
 
 def test_a_file_of_another_encoding_is_refused(tmp_path: Path) -> None:
