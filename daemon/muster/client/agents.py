@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, overload
 
 from muster.client.errors import BadRequest, Failed, RequestError, Unknown
-from muster_protocol.errors import Refused
+from muster_protocol import errors
 from muster_protocol.user_agents.link import CALL_S
 from muster_protocol.user_agents.method_calls import Async, AsyncCalls, Called, P, Plain, R
 
@@ -24,13 +24,17 @@ MARGIN_S = 2.0
 client's own time-out cannot."""
 
 
-class CallRefused(Failed, Refused):
+class Refused(Failed, errors.Refused):
     """The agent has refused the call, or raised an error. Its state has not changed. `reason` is
     that of the `muster.Refused` which the agent has raised, or "failed" for any other error."""
 
     def __init__(self, message: str, reason: str) -> None:
-        Refused.__init__(self, reason, message)
+        errors.Refused.__init__(self, reason, message)
         self.hint = ""
+
+
+CallRefused = Refused
+"""The name for imports. A traceback shows the one under which programs catch it."""
 
 
 class _OneAgent:

@@ -10,14 +10,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
+from muster_protocol import errors
 from muster_protocol.control.connection import Code, Failure
-from muster_protocol.errors import (
-    LocalError,
-    MusterError,
-    OutcomeUnknown,
-    RemoteError,
-    UsageError,
-)
+from muster_protocol.errors import LocalError, MusterError, RemoteError, UsageError
 
 
 def _show(error: Exception, hint: str) -> None:
@@ -165,7 +160,7 @@ class Unsupported(RequestError):
     code = Code.UNSUPPORTED
 
 
-class Unknown(RequestError, OutcomeUnknown):
+class OutcomeUnknown(RequestError, errors.OutcomeUnknown):
     """A change may or may not have taken effect. A retry with the same `session`, `request` and
     `since` gets the first answer."""
 
@@ -186,6 +181,9 @@ class Unknown(RequestError, OutcomeUnknown):
         self.request = request
         self.since = since
 
+
+Unknown = OutcomeUnknown
+"""The name for imports. A traceback shows the one under which programs catch it."""
 
 _CLASSES: dict[Code, type[RequestError]] = {
     kind.code: kind

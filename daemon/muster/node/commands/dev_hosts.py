@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 from typing import Final
 
 from muster.node.commands.dev_control import Request
-from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
+from muster.node.commands.local_cluster import LocalCluster, LocalNode, OutOfTime, ask, wait_for
 from muster.troubles.doctor.state_directory import holder_of
 from muster_protocol.errors import LocalError, UsageError
 
 START_S: Final = 60.0
 """How long a revived daemon may take to answer. On a busy machine it takes 10 s."""
+
+EXIT_S: Final = 5.0
+"""How long a worker may take to exit after its programs have ended."""
 
 
 class Hosts:
@@ -62,8 +66,25 @@ class Hosts:
     def _stop(self) -> str:
         _check_ours(self._cluster.nodes)
         self.is_stopped = True
+        self._stop_workers()
         self._cluster.close()
         return "the cluster is stopped"
+
+    def _stop_workers(self) -> None:
+        """Stop the workers while the daemons still renew their leases, so that programs get all of
+        their `--stop-after`."""
+        listed = next(
+            filter(None, (ask(n, "programs.list") for n in self._cluster.running())), None
+        )
+        if listed is None:  # without a quorum, no lease is renewed
+            return
+        stops_s = (row.program.task.stop_within_s for row in listed.programs if row.program)
+        within_s = max(stops_s, default=0.0) + EXIT_S
+        workers = [node.worker for node in self._cluster.nodes if node.worker is not None]
+        for worker in workers:
+            worker.terminate()
+        with contextlib.suppress(OutOfTime):  # `close` deals with a worker that hangs
+            wait_for(lambda: all(each.poll() is not None for each in workers), within_s, "")
 
 
 def is_dead(config: Path) -> bool:

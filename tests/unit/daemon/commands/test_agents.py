@@ -101,6 +101,25 @@ def test_the_code_of_an_agent_is_a_file_or_a_directory(here: Path) -> None:
     assert packing.packed("jobs", "")[1] == packing.packed("jobs", "")[1]
 
 
+def test_private_files_are_sent_with_a_warning_until_they_are_listed(
+    here: Path, daemon: FakeDaemon, at: Muster
+) -> None:
+    for name in (".git/HEAD", "jobs/data/rows", "jobs/lib/data", "jobs/lib/run.log"):
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).touch()
+    for name in ("agent.py", ".env", ".env.example", "kept.log"):
+        Path("jobs", name).touch()
+    Path(".gitignore").write_text("# notes\n*.log\n!/jobs/kept.log\ndata/\n")
+    daemon.answers("programs.put", PutResult(name="jobs", outcome="created"))
+    warning = at("run", "-d", "jobs").stderr
+    assert "all hosts get .env, data/rows, lib/run.log, which may be private" in warning
+    assert "jobs/.musterignore" in warning
+    assert ".env" in packed("jobs")[2]
+    Path("jobs/.musterignore").write_text(".*\n/data\n!lib/**/*.log\n")
+    assert packed("jobs")[2] == ["agent.py", "kept.log", "lib/data", "lib/run.log"]
+    assert not at("run", "-d", "jobs").stderr
+
+
 KEYED = """
 class Cart(muster.Agent):
     keyed = True
@@ -215,13 +234,22 @@ def test_packing_stops_at_the_limit(here: Path) -> None:
         packing.packed("site", "")
 
 
+@pytest.mark.parametrize(
+    ("note", "polls"),
+    [("the hosts check whether they can run it", 10), ("loading on n1 (9 s)", 30)],
+)
 def test_run_waits_until_a_busy_host_has_loaded_the_agent(
-    here: Path, daemon: FakeDaemon, at: Muster, monkeypatch: pytest.MonkeyPatch
+    here: Path,
+    daemon: FakeDaemon,
+    at: Muster,
+    monkeypatch: pytest.MonkeyPatch,
+    note: str,
+    polls: int,
 ) -> None:
     """All programs else have an answer within 6 s."""
     Path("counter.py").touch()
     program = Program(task=Task(agent=AgentCode(module="counter")))
-    loading = CopyRow(copy="0", state="waiting", note="the hosts check whether they can run it")
+    loading = CopyRow(copy="0", state="waiting", note=note)
     running = CopyRow(copy="0", state="running", node="n1", version=program.version)
     answers = [
         ProgramsResult(
@@ -229,7 +257,7 @@ def test_run_waits_until_a_busy_host_has_loaded_the_agent(
             hosts=[],
             is_held=False,
         )
-        for copy in [loading] * 10 + [running]
+        for copy in [loading] * polls + [running]
     ]
     daemon.answers("programs.put", PutResult(name="counter", outcome="created"))
     daemon.answers("programs.list", *answers)
@@ -425,7 +453,7 @@ def test_a_state_is_deleted_only_if_that_is_confirmed(daemon: FakeDaemon, at: Mu
     daemon.answers("programs.reset", DoneResult(message="counter begins with a new state"))
     assert "--yes" in at("state", "reset", "counter/1").stderr
     assert not daemon.requests
-    daemon.answers("programs.list", ProgramsResult(programs=[]))
+    daemon.answers("programs.list", ProgramsResult(programs=[], hosts=[], is_held=False))
     assert at("state", "reset", "counter", "--yes").out == "counter begins with a new state\n"
 
 

@@ -165,3 +165,13 @@ def test_a_new_program_with_the_same_name_counts_at_once(cluster: Cluster) -> No
     cluster.run("cart", {"0": "n2"}, keyed=True)
     with pytest.raises(UsageError):
         cluster.find("cart")
+
+
+def test_a_call_passes_over_a_copy_that_stops(cluster: Cluster) -> None:
+    """Its running actions may take minutes."""
+    cluster.run("cart", {"0": "n1", "1": "n2"}, replicas=2)
+    attempts = call("cart")
+    assert cluster.find("cart", attempts) == ("cart", "n1")
+    attempts.begin("cart")
+    attempts.ended(NotHere(0))
+    assert cluster.find("cart", attempts) == ("cart/1", "n2")

@@ -199,6 +199,11 @@ async def test_a_class_with_keys_keeps_its_newest_states_after_a_rollback(
         ("cart", 8),
         ("newer", 7),
     ]
+    await daemon.ask("programs.restart", name="cart")
+    with pytest.raises(Refused, match="there is no earlier version of cart"):
+        await daemon.ask("programs.rollback", name="cart")
+    store(daemon, UNDO + "cart", record_bytes(replace(CARTS, version=9)))  # as a later deployment
+    await daemon.ask("programs.rollback", name="cart")
 
 
 async def test_a_rollback_brings_back_the_states_of_all_copies(daemon: ProgramsDaemon) -> None:

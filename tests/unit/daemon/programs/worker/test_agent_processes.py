@@ -17,13 +17,15 @@ import trio.testing
 from msgspec.structs import replace
 
 from muster.ground.world import BootClock
-from muster.programs.worker import agent_processes
+from muster.programs.worker import agent_checks, agent_processes
+from muster.programs.worker.agent_checks import AgentChecks
 from muster.programs.worker.agent_processes import AgentProcesses
 from muster.programs.worker.commands import Accounts, Commands
 from muster.programs.worker.copies import CannotStart, ExitStatus
 from muster.programs.worker.processes import Processes
 from muster.user_agents.process.output import MarkedOutput
 from muster_protocol.programs.exchange import CheckProgram, RunCopy
+from muster_protocol.programs.loading import BLOCKED, is_loading
 from muster_protocol.programs.program_records import AgentCode, Task
 
 ME = pwd.getpwuid(os.geteuid()).pw_name
@@ -221,6 +223,7 @@ async def test_an_older_muster_of_an_agent_is_named_as_the_reason(
     order = run(OLDER)
     assert order.task.agent is not None
     keyed = replace(order.task, agent=replace(order.task.agent, keyed=True))
+    agents.keep({"cart": 1})
     with trio.fail_after(20):
         assert await agents.check(CheckProgram("cart", 1, keyed)) == agent_processes.TOO_OLD
         second = agents.start(replace(order, slot="1"), log)
@@ -252,6 +255,93 @@ async def test_people_hear_of_an_agent_that_answers_nobody(
         copy.kill()
         await copy.wait()
     assert troubles[0].startswith("it does not answer: its action Hang has run for ")
+
+
+SLEEPS = "import time; time.sleep(60)"
+
+HOLDS_A_GPU = r"""
+import fcntl, socket, sys
+gpu = open(sys.argv[0] + ".gpu", "w")
+fcntl.flock(gpu, fcntl.LOCK_EX | fcntl.LOCK_NB)
+worker = socket.socket(fileno=int(sys.argv[3]))
+while order := worker.recv(9999):
+    if order[1] == 2:  # CheckAgent, which ends with the version, gets AgentChecked
+        worker.send(b"\x94\x03" + order[2:] + b"\xa0")
+"""
+
+
+@pytest.fixture
+async def checks(
+    agents: AgentProcesses, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> AgentChecks:
+    monkeypatch.setattr(agent_checks, "ANSWER_S", 0.05)
+    checks = AgentChecks(agents, BootClock())
+    await nursery.start(checks.run)
+    return checks
+
+
+async def verdict(checks: AgentChecks, order: RunCopy) -> str:
+    """The first answer other than `loading`."""
+    checks.keep({order.name: order.version})
+    check = CheckProgram(order.name, order.version, order.task, may_load=True)
+    while is_loading(answer := await checks.check(check)):
+        pass
+    return answer
+
+
+async def test_a_restart_leaves_a_shared_process_which_ends_with_its_last_agent(
+    agents: AgentProcesses, run: Callable[[str], RunCopy], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(agent_processes, "RESTARTED_MAX", 3)
+    log: Any = Log()
+    order = run(SLEEPS)
+    orders = [replace(order, name=name, epoch=epoch) for epoch, name in enumerate("abc", start=1)]
+    old = [agents.start(each, log) for each in orders]
+    new = [agents.start(replace(each, version=2), log) for each in orders]
+    assert old[0].process is old[1].process is old[2].process
+    assert len({id(copy.process) for copy in (old[0], *new[:2])}) == 3
+    assert new[2].process is new[1].process, "their number is limited"
+    for copy in old:
+        assert not copy.process.why_killed
+        agents.ended(copy)
+    assert old[0].process.why_killed
+    for copy in new:
+        copy.ask_to_stop()  # an import must not hold that up
+    with trio.fail_after(10):
+        for copy in (*old, *new):
+            await copy.process.has_ended.wait()
+
+
+async def test_an_import_is_loading_until_its_limit(
+    agents: AgentProcesses, checks: AgentChecks, run: Callable[[str], RunCopy]
+) -> None:
+    order = run(SLEEPS)
+    order = replace(order, task=replace(order.task, start_within_s=0.3))
+    checks.keep({"counter": 1})
+    assert is_loading(await checks.check(CheckProgram("counter", 1, order.task, may_load=True)))
+    with trio.fail_after(10):
+        (trial,) = agents.of_earlier_versions("counter", 2)
+        why = await verdict(checks, order)
+        await trial.has_ended.wait()
+    assert why == "its import took more than 0.3 s: raise --start-within"
+
+
+async def test_a_model_that_fits_once_is_loaded_when_its_earlier_version_has_ended(
+    agents: AgentProcesses, checks: AgentChecks, run: Callable[[str], RunCopy]
+) -> None:
+    log: Any = Log()
+    order = run(HOLDS_A_GPU)
+    newer = replace(order, version=2, epoch=8)
+    with trio.fail_after(20):
+        assert await verdict(checks, order) == ""
+        old = agents.start(order, log)
+        assert await verdict(checks, newer) == BLOCKED
+        agents.ended(old)
+        await old.process.has_ended.wait()
+        assert await verdict(checks, newer) == ""
+        (trial,) = agents.of_earlier_versions("counter", 3)
+        checks.keep({})
+        await trial.has_ended.wait()
 
 
 def test_an_agent_can_give_its_output_to_another_program() -> None:

@@ -4,6 +4,7 @@
 
 import contextlib
 import functools
+import logging
 
 import msgspec
 import pytest
@@ -12,13 +13,16 @@ import trio.testing
 
 import muster
 from muster.client.agents import CallRefused
+from muster.ground.world import TrioClock
 from muster.testing import Cluster
 from muster.user_agents.process.life import Ports
 from muster.user_agents.process.loading import CannotLoad
+from muster.user_agents.process.output import KeyFormatter
 from muster.user_agents.process.process import Process
+from muster.user_agents.process.running import RunningAgents
 from muster.user_agents.process.share import ShareRun
 from muster_protocol.ground.wire.framing import encode
-from muster_protocol.programs.agent_names import share_of
+from muster_protocol.programs.agent_names import holder_of, share_of
 from muster_protocol.programs.program_records import STATES
 from muster_protocol.store.commands import Get, List
 from muster_protocol.user_agents.link import (
@@ -27,6 +31,8 @@ from muster_protocol.user_agents.link import (
     CallAnswer,
     CallLost,
     NotHere,
+    OpenAgent,
+    SaveState,
     StateSaved,
 )
 from muster_protocol.user_agents.process_control import CheckAgent, StartAgent
@@ -376,6 +382,58 @@ async def test_a_share_ends_when_its_last_save_is_done_although_an_action_runs(a
             await trio.sleep(10.0)
             share.receive(StateSaved(agent, 7, 1, 2))
     assert [type(ending) for ending in endings] == [CallAnswer, CallLost]
+
+
+@muster.action(name="Think", timeout_s=HOUR)
+async def think(state, params, context):
+    logging.getLogger("chat").warning("thinking")
+    await trio.sleep(60.0)
+    return "done"
+
+
+@muster.action(name="ThinkLater")
+def think_later(state, params, context):
+    return state, (muster.Schedule(muster.Invoke("Think"), 30.0),)
+
+
+class Thinker(muster.Agent):
+    actions = (think, think_later)
+
+
+class KeyedThinker(Thinker):
+    keyed = True
+
+
+@pytest.mark.parametrize(("stop_within_s", "ending"), [(5.0, CallLost), (120.0, CallAnswer)])
+@pytest.mark.parametrize(("kind", "agent"), [(Thinker, "chat"), (KeyedThinker, "chat/17/anna")])
+async def test_running_actions_have_the_time_of_stop_after_and_no_other_begins(
+    autojump_clock, caplog, kind, agent, stop_within_s, ending
+):
+    endings, agents = [], RunningAgents(TrioClock())
+    caplog.handler.setFormatter(KeyFormatter())
+
+    def daemon(message):
+        if isinstance(message, OpenAgent):
+            nursery.start_soon(answer, AgentOpened(agent, 7, 0, None))
+        elif isinstance(message, SaveState):
+            nursery.start_soon(answer, StateSaved(agent, 7, message.expected, message.expected + 1))
+
+    async def answer(message):
+        agents.lives[7].receive(message)
+
+    agents.ports.send = daemon
+    start = StartAgent(holder_of(agent), 7, "a", stop_within_s=stop_within_s)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(functools.partial(agents.run, start, kind, on_running=lambda _: None))
+        await trio.sleep(1.0)
+        for action in ("ThinkLater", "Think"):
+            call = AgentCall(1, agent, action, encode({}), action, 1)
+            agents.lives[7].receive_call(call, endings.append)
+        await trio.sleep(1.0)
+        agents.lives[7].stop()
+    assert [type(each) for each in endings] == [CallAnswer, ending]
+    assert trio.current_time() < min(2.0 + stop_within_s, 62.0)
+    assert caplog.text == f"warning: {'key=anna ' * kind.keyed}thinking\n"
 
 
 async def test_a_share_that_ends_gives_all_waiting_calls_back(autojump_clock):
