@@ -75,6 +75,12 @@ so long is usually replaced before."""
 RESEAL_S: Final = 5.0
 """How often the leader checks whether secret files need another seal."""
 
+POKE_S: Final = 0.03
+POKES_AT_ONCE_S: Final = 3.0
+"""In the long run, the leader pokes one worker in `POKE_S`, after a burst of a hundred. Each new
+program is news for every host, and each poke brings renewals. So during a large `muster apply`, one
+poke covers several programs."""
+
 ANSWERS_MAX: Final = 4
 """Answers that wait for one stream. A worker needs only the newest."""
 
@@ -124,7 +130,7 @@ class ProgramLeader(Agent):
         self._term: _Term | None = None
         self._beginning = trio.Lock()
         self._news = trio.Event()
-        self._reseal_at = -math.inf
+        self._reseal_at = self._poke_at = -math.inf
         self._send: dict[str, SendToWorker] = {}
         """How to reach the worker of each session."""
 
@@ -361,8 +367,13 @@ class ProgramLeader(Agent):
         """Ask those workers to renew that have new orders."""
         workers = term.director.worker_sessions.workers
         self._send = {session: send for session, send in self._send.items() if session in workers}
+        now = self._clock.now()
+        if now < self._poke_at:
+            return  # the next decision pokes, and regular renewals bring the orders, too
+        self._poke_at = max(self._poke_at, now - POKES_AT_ONCE_S)
         for session in term.director.news(self._stored(term.leadership)):
             if session in self._send:
+                self._poke_at += POKE_S
                 self._send[session](Poke())
 
     def _stored(self, leadership: Leadership) -> StoredPrograms:

@@ -40,6 +40,16 @@ found=$(command -v "$0") && case $found in */*) [ -f "$found" ] && [ -x "$found"
 """
 """Looks for a command as the program's user, in its directory. The worker may see other files."""
 
+SHARED_S: Final = 5.0
+"""How long programs share the lookup of a command. `muster apply` may declare hundreds with the
+same shell or interpreter, and each lookup starts processes on every host."""
+
+
+class _Lookup(msgspec.Struct):
+    until: float
+    is_found: bool = False
+    running: trio.Lock = msgspec.field(default_factory=trio.Lock)
+
 
 class Fits(msgspec.Struct, eq=False):
     """Answers `CheckProgram`."""
@@ -51,6 +61,7 @@ class Fits(msgspec.Struct, eq=False):
     """Held while `section` is replaced."""
     _began: dict[tuple[str, int], float] = {}
     """When the checks that are under way began."""
+    _lookups: dict[tuple[str | None, ...], _Lookup] = {}
 
     async def check(self, check: CheckProgram) -> Fit | None:
         """The answer to the leader; None if another check of this program is under way.
@@ -113,10 +124,23 @@ class Fits(msgspec.Struct, eq=False):
         health = task.health.command if task.health is not None else ()
         for words in (task.command, health):
             if words and not why:
-                why = await self._says(check, ("/bin/sh", "-c", LOOK, words[0]))
+                why = await self._why_no_command(check, words[0])
         if not why and task.agent is not None:
             why = await self.worker.agent_checks.check(check)
         return why
+
+    async def _why_no_command(self, check: CheckProgram, command: str) -> str:
+        """Programs with the same command and surroundings share one lookup, if it succeeds."""
+        task, now = check.task, self.worker.clock.now()
+        self._lookups = {key: each for key, each in self._lookups.items() if now < each.until}
+        key = (command, task.user, task.directory, task.environment.get("PATH"))
+        lookup = self._lookups.setdefault(key, _Lookup(until=now + SHARED_S))
+        async with lookup.running:
+            if lookup.is_found:
+                return ""
+            why = await self._says(check, ("/bin/sh", "-c", LOOK, command))
+            lookup.is_found = not why
+            return why
 
     def _look_at(self, unit: str, volume: Sequence[str]) -> tuple[str, bool]:
         """Why this host cannot run a unit, and whether it runs it already. Blocks."""
