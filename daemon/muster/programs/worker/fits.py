@@ -133,7 +133,8 @@ class Fits(msgspec.Struct, eq=False):
         """Programs with the same command and surroundings share one lookup, if it succeeds."""
         task, now = check.task, self.worker.clock.now()
         self._lookups = {key: each for key, each in self._lookups.items() if now < each.until}
-        key = (command, task.user, task.directory, task.environment.get("PATH"))
+        path = task.environment.get("PATH")
+        key = (command, task.user, task.directory, path, *self.section.users)
         lookup = self._lookups.setdefault(key, _Lookup(until=now + SHARED_S))
         async with lookup.running:
             if lookup.is_found:
