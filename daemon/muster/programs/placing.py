@@ -75,8 +75,8 @@ so long is usually replaced before."""
 RESEAL_S: Final = 5.0
 """How often the leader checks whether secret files need another seal."""
 
-POKE_S: Final = 0.03
-POKES_AT_ONCE_S: Final = 3.0
+POKE_S: Final = 0.01
+POKES_AT_ONCE_S: Final = 1.0
 """In the long run, the leader pokes one worker in `POKE_S`, after a burst of a hundred. Each new
 program is news for every host, and each poke brings renewals. So during a large `muster apply`, one
 poke covers several programs."""

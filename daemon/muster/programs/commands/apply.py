@@ -93,6 +93,8 @@ def _change(context: Context, wanted: list[dict[str, Any]], removed: list[str]) 
 
 def _wait(context: Context, programs: dict[str, Program]) -> int:
     """Wait until these programs run. Jobs only need a host. Returns the exit code."""
+    from msgspec.structs import replace
+
     from muster.programs.commands.waiting import ask_hosts, for_each, until_up
 
     can_move: list[Program] = []
@@ -101,8 +103,10 @@ def _wait(context: Context, programs: dict[str, Program]) -> int:
         program = programs[name]
         if not (program.has_schedule or program.task.once):
             until_up(context, name)
-        if program not in can_move and not ask_hosts(context, name).note:
-            can_move.append(program)  # the hosts would answer the same for an equal program
+        # The hosts would answer the same for a program that differs only in its arguments.
+        checked = replace(program, task=replace(program.task, command=program.task.command[:1]))
+        if checked not in can_move and not ask_hosts(context, name).note:
+            can_move.append(checked)
         return Exit.OK
 
     return for_each(context, list(programs), wait)
