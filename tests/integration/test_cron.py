@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import os
+import pwd
 import shutil
 import signal
 import subprocess
@@ -17,7 +18,8 @@ from pathlib import Path
 import pytest
 
 from muster.node.commands.local_cluster import wait_for
-from muster.programs.commands.declaring import from_table
+from muster.programs.commands.declaring import declared, from_table
+from muster.programs.worker.commands import Accounts, Commands
 from testkit.commandline import muster
 
 CRON = shutil.which("cron", path="/usr/local/libexec/muster-tests:/usr/sbin")
@@ -45,6 +47,9 @@ record = sys.argv[1:], sys.stdin.buffer.read(), os.getcwd(), dict(v.split("=", 1
 with open({log!r}, "a") as log:
     log.write(ascii(record) + "\\n")
 """
+
+ADDED = ("USER", "PYTHONUNBUFFERED", "MUSTER_PROGRAM", "MUSTER_NODE")
+"""By muster, as docs/jobs.md says."""
 
 VARIABLES = [
     'A=say "hi"', "A='say \"hi\"'", "A=ssh -i '/root/my key'", 'A=" x "  ', 'A=""', "A = b  c \t",
@@ -78,7 +83,7 @@ def records(log: Path) -> list[tuple]:
 def run_cron(root: Path, path: str, text: str) -> None:
     """Let cron run the jobs of one crontab, as it does after a boot."""
     files = {
-        "etc/passwd": f"root:x:0:0::{root}:/bin/false\n",
+        "etc/passwd": f"root:x:0:0::{pwd.getpwnam('root').pw_dir}:/bin/false\n",
         "etc/pam.d/cron": "".join(
             f"{kind} sufficient pam_permit.so\n" for kind in ("auth", "account", "session")
         ),
@@ -115,9 +120,15 @@ def test_each_job_starts_as_under_cron(tmp_path: Path, path: str, column: str, o
     log.write_text("")
     imported = muster("import-cron", option, "-", stdin=text.encode())
     assert imported.code == 0, imported.out
-    for table in tomllib.loads(imported.out).values():
-        job = from_table(table)
-        variables = {"HOME": str(tmp_path), "LOGNAME": job.user, **dict(job.env)}  # as the worker
-        directory = job.directory or tmp_path
-        subprocess.run(job.command, env=variables, cwd=directory, input=b"", check=True)
+    of_worker = {"PATH": "/usr/local/bin"}
+    commands = Commands(Accounts(["root"]), node="n1", environ=of_worker, secrets=tmp_path / "s")
+    for name, table in tomllib.loads(imported.out).items():
+        task = declared(name, from_table(table), context=None)["program"].task
+        job = commands.make(name, task, task.command)
+        variables = {
+            key: value
+            for key, value in job.environment.items()
+            if key not in ADDED or key in task.environment
+        }
+        subprocess.run(job.words, env=variables, cwd=job.directory, input=b"", check=True)
     assert records(log) == of_cron

@@ -18,6 +18,8 @@ from typing import Final
 import msgspec
 import trio
 
+from muster.ground.world import TrioClock
+
 SERVICE: Final = "/run/muster-command.socket"
 
 OUTPUT_BYTES_MAX: Final = 64 * 1024
@@ -113,17 +115,18 @@ async def run_here(order: Order, environment: Mapping[str, str]) -> Ended:
 
 async def _end_group(process: trio.Process) -> None:
     """End a process with its group. SIGTERM comes first, because `sudo` can pass only that on."""
+    clock = TrioClock()  # a real process does not follow a simulated clock
     # The group's number is not given away while it has a process. PermissionError: all that are
     # left belong to root, and `systemd/muster-command@.service` ends them.
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGTERM)
-        with trio.move_on_after(GRACE_S):
+        with clock.move_on_after(GRACE_S):
             await process.wait()
             while True:
                 os.killpg(process.pid, 0)
-                await trio.sleep(POLL_S)
+                await clock.sleep(POLL_S)
         os.killpg(process.pid, signal.SIGKILL)
-    with trio.move_on_after(GRACE_S):
+    with clock.move_on_after(GRACE_S):
         await process.wait()
 
 

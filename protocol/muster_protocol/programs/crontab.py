@@ -29,13 +29,17 @@ _TIME: Final = re.compile(r"(?i)([*?,/0-9-]|sun|mon|tue|wed|thu|fri|sat)+")
 
 class Job(msgspec.Struct, frozen=True):
     """`when`: five fields, or a word such as @daily. `user`: "" if the crontab has no such column.
-    `command`: for the shell that `environment` names. `input`: its standard input."""
+    `command`: for the shell. `input`: its standard input. `environment`: without `DEFAULTS`."""
 
     when: str
     user: str
     command: str
     input: str
     environment: Mapping[str, str]
+
+    @property
+    def shell(self) -> str:
+        return self.environment.get("SHELL", DEFAULTS["SHELL"])
 
 
 class Line(msgspec.Struct, frozen=True):
@@ -48,7 +52,7 @@ class Line(msgspec.Struct, frozen=True):
 
 def parse(crontab: str, *, has_users: bool) -> Iterator[Line]:
     """All lines of a crontab. `has_users`: each job names its user, as in /etc/cron.d."""
-    environment = DEFAULTS
+    environment: dict[str, str] = {}
     for whole in re.split(r"\r?\n" if "\n" in crontab else "\r", crontab):
         text = whole.lstrip(_BLANK)
         try:

@@ -307,8 +307,8 @@ def _why_never(program: Program, size: int) -> str:
         (task.start_within_s and not task.agent, "`start-within` limits the import of an agent"),
         (task.limit_s and not task.once, "only a job has a time limit"),
         (
-            task.waits_for_all and (not task.once or task.unit or task.container),
-            "only a job that is a command can wait for its background processes",
+            task.like_cron and (not task.once or task.unit or task.container),
+            "only a job that is a command can run like one of cron",
         ),
         (program.retry and not task.once, "only a job can be repeated after its host died"),
         (size > DECLARATION_BYTES_MAX, f"it has {size} bytes, and {DECLARATION_BYTES_MAX} fit"),

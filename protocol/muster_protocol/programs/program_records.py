@@ -228,8 +228,8 @@ class Task(Record, frozen=True, kw_only=True):
     finds them in MUSTER_DATA_2, MUSTER_DATA_3 and so on."""
     start_within_s: Seconds = 0.0
     """How long the import of an agent may take on a host. 0: 10 minutes."""
-    waits_for_all: bool = False
-    """A job runs until its background processes have ended, too. Otherwise they are killed."""
+    like_cron: bool = False
+    """A job gets cron's PATH and SHELL, and runs until its background processes have ended."""
 
     @property
     def volume(self) -> tuple[str, ...]:
@@ -349,9 +349,9 @@ class Program(Record, frozen=True, kw_only=True):
         return bool(self.task.start_within_s)
 
     @property
-    def waits_for_all(self) -> bool:
-        """It is a job that keeps its background processes."""
-        return self.task.waits_for_all
+    def is_like_cron(self) -> bool:
+        """It is a job that runs as under cron."""
+        return self.task.like_cron
 
     @property
     def needs_new_worker(self) -> bool:
@@ -376,7 +376,7 @@ NEEDED: Final[Mapping[str, int]] = dict.fromkeys(
         "alike_since",
     ),
     3,
-) | {"has_more_data": 5, "has_start_limit": 5, "waits_for_all": 5}
+) | {"has_more_data": 5, "has_start_limit": 5, "is_like_cron": 5}
 """These wait for a cluster version: an older release would drop them."""
 
 

@@ -26,7 +26,7 @@ Additions of each version:
   3  fields of `Program`: see `programs.program_records.NEEDED`; entries of agents
   4  the Raft frame `Awaiting`, which a node sends to each peer whose hello names this version
   5  `Task.more_data`: several directories in a volume; `Task.start_within_s`;
-     `Task.waits_for_all`
+     `Task.like_cron`
 
 etcd and CockroachDB also use the minimum of all versions, but etcd cannot hold it back.
 """

@@ -49,7 +49,7 @@ HTTP_PORT: Final = 7412
 _LIBC: Final = ctypes.CDLL(None)
 _PR_SET_PDEATHSIG: Final = 1
 
-Settings = Mapping[str, Mapping[str, object]]
+Settings = Mapping[str, Mapping[str, Any]]
 """Settings by section and key, as in a configuration file."""
 
 

@@ -223,8 +223,8 @@ def _add_where_and_when(parser: Parser) -> None:
         ("--retry", "", bool, False, "repeat a job if its host dies while it runs"),
         ("--at-boot", "", bool, False, "a job: run it once on each host after each boot"),
         ("--time-limit", "T", seconds, None, "a job: end it if it runs for longer, such as 2h"),
-        ("--wait-for-all", "", bool, False,
-         "a job: it runs until its background processes have ended, instead of killing them"),
+        ("--like-cron", "", bool, False,
+         "a job: give it cron's PATH and SHELL, and wait for its background processes"),
         ("--random-delay", "T", seconds, None,
          "a job: begin up to so much later, so that not all begin at once"),
     ))  # fmt: skip
@@ -329,7 +329,7 @@ def _task(args: argparse.Namespace) -> Task:
         data=args.data[0] if args.data else "",
         more_data=tuple(args.data[1:]),
         container=_container(args),
-        waits_for_all=args.wait_for_all,
+        like_cron=args.like_cron,
         start_within_s=args.start_within or 0.0,
         **({"limit_s": args.time_limit} if args.time_limit else {}),
     )

@@ -130,7 +130,7 @@ class _File:
         table = _table(job, job.user or self._owner, self._zone)
         program = declared("job", from_table(table), self._context)["program"]
         completed(program, name="job", files=(), size=0)
-        variables = table.pop("env")
+        variables = table.pop("env", {})
         self._lines += [
             *map(toml_comment, _remarks(job)),
             f"[{self._new_name(shell_lines.subject(job.command))}]",
@@ -155,10 +155,10 @@ class _File:
 def _table(job: crontab.Job, user: str, zone: str) -> dict[str, Any]:
     """The options of a job."""
     variables = job.environment
-    command: str | list[str] = [variables["SHELL"], "-c", job.command]
+    command: str | list[str] = [job.shell, "-c", job.command]
     if job.input:
         command = [*WITH_INPUT, job.input, *command]
-    elif not shell_lines.needs_shell(job.command, variables["SHELL"]):
+    elif not shell_lines.needs_shell(job.command, job.shell):
         command = job.command.rstrip()
     table: dict[str, Any] = {"command": command}
     if job.when == "@reboot":
@@ -172,7 +172,7 @@ def _table(job: crontab.Job, user: str, zone: str) -> dict[str, Any]:
         "user": user,
         "directory": variables.get("HOME"),
         "email-to": [each for each in _recipients(job) if re.fullmatch(MAIL_ADDRESS, each)],
-        "wait-for-all": True,  # cron kills nothing, and any script may start something
+        "like-cron": True,
         "env": dict(variables),
     }
     return {key: value for key, value in table.items() if value}
@@ -188,14 +188,15 @@ def _remarks(job: crontab.Job) -> Iterator[str]:
         yield r"The text after % is the command's input. For a percent sign, cron needs \%."
     if crontab.plain_times(job.when) != job.when:
         yield f"Debian's cron does not understand {job.when}, so this job may never have run."
-    if "&>" in job.command and job.environment["SHELL"] == "/bin/sh":
+    if "&>" in job.command and job.shell == "/bin/sh":
         yield "Debian's /bin/sh reads &> as &, which hides the exit code. Write > FILE 2>&1."
 
 
 def _begins_with_user(job: crontab.Job) -> bool:
     """Whether a job's command looks like the last two columns of a system crontab."""
     found = re.match(r"([\w.-]+)[ \t]+[^\s-]", job.command)
-    if found is None or shutil.which(found[1], path=job.environment["PATH"]):
+    path = job.environment.get("PATH", crontab.DEFAULTS["PATH"])
+    if found is None or shutil.which(found[1], path=path):
         return False
     try:
         pwd.getpwnam(found[1])

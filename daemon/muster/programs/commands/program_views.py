@@ -48,7 +48,7 @@ _OPTIONS: Final = {
     "limit_s": "time-limit",
     "delay_s": "random-delay",
     "waits": "if-running",
-    "waits_for_all": "wait-for-all",
+    "like_cron": "like-cron",
     "may_overlap": "when-alone",
     "labels": "label",
     "ports": "port",

@@ -93,7 +93,7 @@ NO_FENCING: Final = (
 )
 
 LOST_IN_A_DOWNGRADE: Final = {
-    "waits_for_all": "--wait-for-all needs",
+    "is_like_cron": "--like-cron needs",
     "has_more_data": "several directories need",
     "has_start_limit": "--start-within needs",
 }

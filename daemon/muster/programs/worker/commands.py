@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from muster.ground.world import Clock
 from muster.programs.worker.copies import CannotStart, not_allowed
+from muster_protocol.programs import crontab
 from muster_protocol.programs.exchange import RunCopy
 from muster_protocol.programs.program_records import Task
 
@@ -115,7 +116,7 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
     is_marked: bool = True
     """False: processes that leave its control group are not its own, and go on (`marks`)."""
     waits_for_all: bool = False
-    """As in `Task`."""
+    """Its background processes are not killed when it ends."""
 
 
 class Commands:
@@ -170,6 +171,7 @@ class Commands:
             "USER": account.name,
             "LOGNAME": account.name,
             "SHELL": account.shell,
+            **(crontab.DEFAULTS if task.like_cron else {}),
             **task.environment,
             "MUSTER_PROGRAM": name,
             "MUSTER_NODE": self.node,
@@ -196,7 +198,7 @@ class Commands:
                 environment={**command.environment, **variables},
                 memory_bytes_max=run.task.memory_bytes_max,
                 cpus_max=run.task.cpus_max,
-                waits_for_all=run.task.waits_for_all,
+                waits_for_all=run.task.like_cron,
             )
 
     @contextlib.contextmanager

@@ -87,7 +87,8 @@ def test_the_result_is_toml_with_the_text_of_the_crontab(
 )
 def test_a_line_keeps_the_shell_that_it_needs(crontab: str) -> None:
     (table,) = tomllib.loads(imported(crontab, "--user", "a").out).values()
-    assert table["command"] == [table["env"]["SHELL"], "-c", crontab.partition("@daily ")[2]]
+    shell = "/bin/bash" if "bash" in crontab else "/bin/sh"
+    assert table["command"] == [shell, "-c", crontab.partition("@daily ")[2]]
 
 
 @pytest.mark.parametrize(

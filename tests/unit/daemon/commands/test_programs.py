@@ -234,7 +234,7 @@ def test_a_taken_name_is_a_conflict_with_a_way_out(at: Muster) -> None:
         (("--name", "web", "--on", ",", "serve"), "',' names no node"),
         (("--name", "web", "--secret", "a=", "serve"), "--secret a=: name its file"),
         (("--name", "web", "--cron", "*/90 * * * *", "serve"), "a step of the minute is at most"),
-        (("--name", "web", "--wait-for-all", "serve"), "only a job that is a command can wait"),
+        (("--name", "web", "--like-cron", "serve"), "only a job that is a command can run"),
         (("--name", "web", "docker", "compose", "-f", "/a", "up"), "leave a container behind"),
         (("--name", "web", "docker-compose", "-p", "a", "run", "x"), "leave a container behind"),
         (("--nam", "web", "serve"), "unrecognized arguments: --nam"),
