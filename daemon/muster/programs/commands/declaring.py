@@ -330,7 +330,7 @@ def _task(args: argparse.Namespace) -> Task:
         more_data=tuple(args.data[1:]),
         container=_container(args),
         like_cron=args.like_cron,
-        start_within_s=args.start_within or 0.0,
+        **({"start_within_s": args.start_within} if args.start_within else {}),
         **({"limit_s": args.time_limit} if args.time_limit else {}),
     )
 
