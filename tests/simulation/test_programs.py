@@ -17,10 +17,11 @@ from muster.ground.world import SeededEntropy
 from muster.programs.methods.programs import ProgramMethods
 from muster.store.disaster_recovery import read_voter, recover, restore
 from muster.store.disk.backups import Backup, BackupFileHeader
+from muster.store.methods.stored_records import StoredRecords
 from muster.troubles.health import recovery as daemon_recovery
 from muster.troubles.health.checks import Checks
 from muster_protocol.control.programs import PROGRAM_METHODS, PutParams
-from muster_protocol.errors import Refused, RemoteError
+from muster_protocol.errors import OutcomeUnknown, Refused, RemoteError
 from muster_protocol.programs.exchange import ASK_TO_STOP_S, SILENT_S, HostLoad
 from muster_protocol.programs.local import LogsWanted
 from muster_protocol.programs.overview import OverviewRequest
@@ -522,3 +523,48 @@ async def test_programs_of_a_former_cluster_wait_for_an_operator(
         await here.cluster.until(here.on)
         ((_, process),) = here.workers.running()
         assert process.epoch > epoch + 10**12, "a database refuses the old holder"
+
+
+async def test_programs_fail_over_stop_and_drain_in_a_full_store(autojump_clock: object) -> None:
+    async with site() as here:
+        holder, leader = await holder_and_leader(here)
+        await here.cluster.put(leader, "large", bytes(250_000))
+        await trio.sleep(15.0)  # the cluster version has risen, and all replicas are level
+        assert registry_of(leader).version == NEWEST
+        for sim in here.cluster.nodes:
+            registry_of(sim).store_bytes_max = registry_of(sim).store_bytes - 1_000
+        with pytest.raises(Refused, match="the store is full"):
+            await here.ask(leader, "programs.put", name="new", program=WEB["program"])
+        await here.cluster.power_off(holder)
+        await here.cluster.until(lambda: here.on() not in ([], [holder]), MOVED_S)
+        (second,) = here.on()
+        await here.ask(leader, "hosts.drain", node=second.name)
+        await here.cluster.until(lambda: here.on() not in ([], [second]))
+        await here.ask(leader, "programs.stop", name="web")
+        await here.cluster.until(lambda: not here.on())
+        assert (await here.ask(leader, "programs.list")).is_store_full
+
+
+async def test_a_request_that_loses_the_quorum_halfway_does_not_claim_that_nothing_changed(
+    autojump_clock: object,
+) -> None:
+    async with node_cluster(3) as cluster:
+        await cluster.start()
+        leader = await cluster.founded()
+        begun, fresh = StoredRecords(leader.running), StoredRecords(leader.running)
+        assert await begun.write("first", b"")
+        await cluster.power_off(*(sim for sim in cluster.nodes if sim is not leader))
+        await trio.sleep(5.0)
+        with pytest.raises(OutcomeUnknown, match="only a part"):
+            await begun.write("second", b"")
+        with pytest.raises(Refused):
+            await fresh.write("second", b"")
+
+
+async def test_a_container_command_that_earlier_releases_took_gets_a_warning(
+    autojump_clock: object,
+) -> None:
+    async with site(1) as here:
+        program = {"task": {"command": ("docker", "compose", "-f", "/srv/shop.yml", "up")}}
+        result = await here.ask(here.cluster.nodes[0], "programs.put", name="shop", program=program)
+        assert result.note.startswith("shop may run twice after a move: docker and podman leave")

@@ -182,3 +182,19 @@ async def test_hosts_are_equal_soon_after_a_short_cut(cut_s: float, autojump_clo
         cluster.fabric.heal_all()
         await trio.sleep(4.0)
         assert [(await ask(sim, "shared")).keys[0].elements for sim in (one, two)] == [2, 2]
+
+
+async def test_full_shared_data_says_what_was_written_and_is_an_error(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    for module in ("muster_protocol.shared.values", "muster.shared.agent"):
+        monkeypatch.setattr(f"{module}.ENTRIES_MAX", 3)
+    async with node_cluster(1) as cluster:
+        await cluster.start()
+        node = await cluster.founded()
+        with pytest.raises(Refused, match="shared data is full") as refused:
+            await put(node, "bans", "set", a="", b="", c="", d="", e="")
+        assert refused.value.details == {"written": 3}
+        status = await ask(node, "status")
+        assert status.word == "DEGRADED"
+        assert status.problems[0].what == "the capacity for shared entries is 100 % full"

@@ -64,7 +64,7 @@ def with_workers(cluster: LocalCluster) -> LocalNode:
     cluster.wait_for_leader()
     first = cluster.nodes[0]
     wait_for(
-        lambda: (told := ask(first, "programs.list")) and len(told.hosts) == 3,
+        lambda: (told := ask(first, "programs.list")) and len(told.hosts) == cluster.size,
         IN_TIME_S,
         "no hosts",
     )

@@ -83,6 +83,9 @@ READS: Final = frozenset(
 )
 """The requests that change nothing more when they come again."""
 
+WRITES: Final = frozenset({"shared.put", "shared.remove", "volumes.piece"})
+"""Those of them whose change lasts, unlike a lease. Once one was sent, it may have been made."""
+
 ADDED: Final = {"seen": 1, "vote": 1}
 """Parameters that a daemon can do without, each with the first minor version that knows it. An
 older daemon would refuse them."""
@@ -159,6 +162,8 @@ class Call:
         self._is_read = method in READS
         self._in_flight = False
         self._in_doubt = False
+        self._may_have_written = False
+        """An attempt of one of `WRITES` got no answer."""
         self._since = params.since if isinstance(params, ChangeParams) else None
         self._wait_s = RETRY_MIN_S
         self._was_reached = was_reached
@@ -172,6 +177,10 @@ class Call:
     def may_repeat(self) -> bool:
         """Whether the method may be sent again; False for commands."""
         return self._is_read or isinstance(self._params, ChangeParams)
+
+    @property
+    def _is_writing(self) -> bool:
+        return self._in_flight and self.request.method in WRITES
 
     def sending(self, request_id: int, *, revision: int, minor: int = PROTOCOL_MINOR) -> bytes:
         """The message for the next attempt. From here on the daemon may have seen this attempt.
@@ -206,6 +215,8 @@ class Call:
             self._in_doubt = not self._is_read
             self._was_reached = True
             return None
+        if self._may_have_written and failure.code is Code.TIMED_OUT:
+            return None
         if self._in_doubt and failure.code not in _SETTLED_BY_THE_STORE:
             return None
         return error_of(failure)
@@ -213,6 +224,7 @@ class Call:
     def lost(self) -> MusterError | None:
         """The connection broke, before or after the request was sent."""
         self._was_reached = True
+        self._may_have_written |= self._is_writing
         if self._in_flight and not self._is_read:
             self._in_doubt = True
             if not self.may_repeat:
@@ -237,6 +249,9 @@ class Call:
 
     def out_of_time(self, timeout_s: float) -> MusterError:
         """The error if there is no time for another attempt, or to finish this one."""
+        if self._may_have_written or self._is_writing:
+            why = f"no answer within {timeout_s:g} s: the write may or may not have been made"
+            return Unknown(why, "it is safe to repeat")
         if self._in_doubt or (self._in_flight and not self._is_read):
             return self._unknown(f"no final answer within {timeout_s:g} s")
         return self._away or no_answer(timeout_s)

@@ -106,8 +106,7 @@ class TimedOut(RequestError):
     """The time ran out while waiting for the daemon, a lock, an agent or a job's result. Retry, or
     raise `timeout_s`.
 
-    The request changed nothing in the store or in an agent: otherwise you get `OutcomeUnknown`. A
-    write of shared data may have been made, but is safe to repeat.
+    The request changed nothing: otherwise you get `OutcomeUnknown`.
     """
 
     code = Code.TIMED_OUT

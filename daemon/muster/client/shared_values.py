@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, Generic, Literal, TypeVar
 
 import msgspec
 
+from muster.client.errors import RequestError, TimedOut, Unknown, Unreachable
 from muster_protocol.control.shared import PARTS_MAX, SharedItem
 from muster_protocol.errors import UsageError
 from muster_protocol.ground.wire.framing import TOO_DEEP, check_depth
@@ -83,6 +85,22 @@ def batches(parts: Mapping[str, str]) -> Iterator[dict[str, str]]:
             batch, size = {}, 0
     if batch:
         yield batch
+
+
+@contextlib.contextmanager
+def after_batches(written: int, total: int) -> Iterator[None]:
+    """Send one batch in this block. If it fails, the error says how many parts are written."""
+    try:
+        yield
+    except (RequestError, Unreachable) as error:
+        written += getattr(error, "details", {}).get("written", 0)
+        if not written:
+            raise
+        message = f"{error}; the first {written:,} of {total:,} were written"
+        if isinstance(error, TimedOut | Unreachable):  # these promise that nothing has changed
+            raise Unknown(message, "it is safe to repeat") from error
+        error.args, error.details = (message,), {**error.details, "written": written}
+        raise
 
 
 def change(parts: dict[str, str], item: SharedItem) -> None:

@@ -182,7 +182,8 @@ class ProgramLeader(Agent):
         stored, now = self._stored(term.leadership), self._clock.now()
         names, count = self._node.names(), term.leadership.count
         overview = term.director.overview(ask, stored, names, now=now, count=count)
-        return msgspec.structs.replace(overview, can_fence=bool(self._node.config.fencing.command))
+        can_fence, is_full = bool(self._node.config.fencing.command), term.leadership.is_store_full
+        return msgspec.structs.replace(overview, can_fence=can_fence, is_store_full=is_full)
 
     # --- renewals -----------------------------------------------------------------------------
 

@@ -429,11 +429,13 @@ def apply(
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The end of an effectful action. `error` is None if it succeeded."""
+    """The end of an effectful action. `error` is None if it succeeded. `lost_change`: for people,
+    if it has changed its copy of the state."""
 
     result: Any
     error: Exception | None
     attempts: int
+    lost_change: str = ""
 
 
 async def attempt(
@@ -450,8 +452,8 @@ async def attempt(
         try:
             with clock.move_on_after(declared.timeout_s):
                 result = await begin(state, params, context)
-                _warn_of_lost_change(declared, state, before, result)
-                return Outcome(result, None, number + 1)
+                lost_change = _warn_of_lost_change(declared, state, before, result)
+                return Outcome(result, None, number + 1, lost_change)
             raise ActionTimedOut(f"action {declared.name}: took longer than {declared.timeout_s} s")
         except Exception as raised:  # noqa: BLE001 (`_declared_error` raises bugs again)
             error = _declared_error(raised, declared)
@@ -462,14 +464,17 @@ async def attempt(
     raise AssertionError("the loop returns or raises")
 
 
-def _warn_of_lost_change(declared: Action, state: Any, before: bytes, result: Any) -> None:
-    """An effectful action gets a copy of the state. Tell an author who tries to change it."""
+def _warn_of_lost_change(declared: Action, state: Any, before: bytes, result: Any) -> str:
+    """An effectful action gets a copy of the state. Warn an author who tries to change it. Returns
+    the warning, or ""."""
     kind = type(state) if isinstance(state, msgspec.Struct) else ()
     is_pair = isinstance(result, tuple) and isinstance(next(iter(result), None), kind)
-    if is_pair or encode(state) != before:
-        how = "return the result, and let the action that `outcomes` names change the state"
-        text = f"action {declared.name} is async, so its change of the state is lost: {how}"
-        warnings.warn(text, stacklevel=1)
+    if not is_pair and encode(state) == before:
+        return ""
+    how = "return the result, and let the action that `outcomes` names change the state"
+    text = f"action {declared.name} is async, so its change of the state is lost: {how}"
+    warnings.warn(text, stacklevel=1)
+    return text
 
 
 def _declared_error(raised: Exception, declared: Action) -> Exception:

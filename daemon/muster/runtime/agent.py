@@ -272,6 +272,14 @@ class Agent(Acting):
             Tick: self._on_tick,
         }
 
+    @functools.cached_property
+    def _wiring(self) -> _Wiring:
+        """`__init__` sets this, so it is computed only if an override has skipped that."""
+        kind = type(self).__name__
+        raise UsageError(
+            f"{kind}.__init__ must take **options, and call super().__init__(**options)"
+        )
+
     # --- what subclasses override -----------------------------------------------------------------
 
     @property

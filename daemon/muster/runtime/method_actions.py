@@ -21,6 +21,7 @@ from __future__ import annotations
 import copy
 import functools
 import inspect
+import logging
 import typing
 from collections.abc import Callable, Mapping, MutableMapping
 from dataclasses import replace
@@ -159,7 +160,9 @@ def _completed(action: Action, method: Any, place: str, names: Mapping[str, Any]
     """The action of a method, with all that its signature says."""
     given = [*inspect.signature(method).parameters.values()] if inspect.isfunction(method) else []
     yields = inspect.isgeneratorfunction(method) or inspect.isasyncgenfunction(method)
-    if yields or not given or given.pop(0).name != "self":
+    if yields:
+        raise UsageError(f"{place}: an action cannot yield: return its whole answer")
+    if not given or given.pop(0).name != "self":
         raise UsageError(f"{place}: an action is a method with `self`, and returns its answer")
     types, fields = _types(method, place, names), list[Any]()
     for each in given:
@@ -222,10 +225,20 @@ def _deciding(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _acting(method: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.cache
+    def warn_once(attribute: str) -> None:
+        how = "keep a model or a pool in a function with @functools.cache, and a count in the state"
+        what = f"action {method.__name__} is async, so its change of self.{attribute} is lost"
+        logging.getLogger("muster").warning("%s: %s", what, how)
+
     async def act(state: Any, params: Any, context: ActionContext) -> Any:
         agent = copy.copy(context.instance)
         _begin(agent, state, context, None)
+        before = {**vars(agent)}
         answer = await method(agent, **msgspec.structs.asdict(params))
+        for name, value in vars(agent).items():
+            if name != "state" and (name not in before or before[name] is not value):
+                warn_once(name)
         for name, value in msgspec.structs.asdict(agent.state).items():
             msgspec.structs.force_setattr(state, name, value)  # `attempt` warns of lost changes
         return answer

@@ -25,7 +25,7 @@ from muster_protocol.ground.wire.framing import Decoder, encode
 from muster_protocol.ground.wire.hello import Purpose
 from muster_protocol.shared import exchange as x
 from muster_protocol.shared.entries import LIFE_BYTES, Place
-from muster_protocol.shared.values import VALUE, VARIABLES, Writer
+from muster_protocol.shared.values import ENTRIES_MAX, TOTAL_BYTES_MAX, VALUE, VARIABLES, Writer
 from muster_protocol.types import Address, NodeId
 
 if TYPE_CHECKING:
@@ -235,6 +235,14 @@ class SharedData(Agent):
     def lags(self) -> dict[NodeId, float]:
         """For each member that lacks changes of this host, since how many seconds."""
         return self._exchange.lags(self._clock.now()) if self._exchange is not None else {}
+
+    def capacities(self) -> dict[str, tuple[float, float]]:
+        """For each limit of the shared data, how much is used, and how much fits."""
+        copy = self._exchange.copy if self._exchange is not None else None
+        return {
+            "the capacity for shared entries": (len(copy.entries) if copy else 0, ENTRIES_MAX),
+            "the capacity for shared bytes": (copy.value_bytes if copy else 0, TOTAL_BYTES_MAX),
+        }
 
     def rivals_for(self, seconds: float) -> int:
         """The number of values that have had different rivals for so long."""

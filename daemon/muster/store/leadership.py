@@ -26,7 +26,7 @@ from muster_protocol.ground.wire.membership import MemberState
 from muster_protocol.ground.wire.raft import Configuration
 from muster_protocol.membership.member import MemberView
 from muster_protocol.programs.stored import items
-from muster_protocol.store import commands
+from muster_protocol.store import commands, reserve
 from muster_protocol.store.leases import LEASES, LeaseExpiry
 from muster_protocol.store.raft.events import Role
 from muster_protocol.store.versions import Speaker, hindrances, next_version, why_not_yet
@@ -171,6 +171,12 @@ class Leadership:
     def is_out_of_reach(self) -> bool:
         """Whether the majority cannot connect to this leader. It then hands over."""
         return self._voter.reach.is_out_of_reach
+
+    @property
+    def is_store_full(self) -> bool:
+        """See `reserve.is_full`."""
+        registry = self._voter.replica.registry
+        return reserve.is_full(registry.store_bytes, registry.store_bytes_max)
 
     def read(self, operation: commands.Operation) -> commands.StoreResult:
         """Read what this node has applied. After `confirm`, that includes every change which was

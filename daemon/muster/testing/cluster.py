@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 import traceback
 from collections.abc import AsyncIterator, Callable, Sequence
 from types import SimpleNamespace
@@ -172,6 +173,8 @@ class Cluster(Scenario):
             running=SimpleNamespace(me=NODE, streams=streams, bus=self._bus, agents=agents),
             config=Config(),
             others=tuple,
+            members=tuple,
+            log=lambda _part, notice: print(notice.event, notice.fields, file=sys.stderr),  # noqa: T201 (output)
             verdict=lambda: QuorumVerdict(Standing.QUORATE, 1, 1, 1, ""),
             names=lambda: {NODE: NODE},
             cluster_version=lambda: NEWEST,

@@ -84,6 +84,12 @@ class _Threads(trio.abc.Instrument):
             self._clock.autojump_threshold = threshold
 
 
+ON_TRIO: Final = (
+    "a scenario runs on trio, although async actions run on asyncio: use a nursery of trio for "
+    "asyncio.gather, and `await cluster.advance(seconds)` for asyncio.sleep"
+)
+
+
 def simulate(scenario: Callable[[], Awaitable[T]]) -> T:
     """Run the `async` function `scenario` on a simulated clock, and return its result.
 
@@ -93,7 +99,12 @@ def simulate(scenario: Callable[[], Awaitable[T]]) -> T:
     The scenario itself runs on trio, so it cannot use `asyncio.gather` or `asyncio.sleep`. With
     pytest-trio, you can instead write it as a test with the fixture `autojump_clock`.
     """
-    return trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
+    try:
+        return trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
+    except (RuntimeError, TypeError, ExceptionGroup) as error:
+        if "event loop" in repr(error) or "unrecognized yield message" in repr(error):
+            error.add_note(f"hint: {ON_TRIO}")
+        raise
 
 
 class Scenario(abc.ABC):
@@ -109,7 +120,11 @@ class Scenario(abc.ABC):
         """Run the agents until the end of the block."""
 
     async def __aenter__(self) -> Self:
-        clock = trio.lowlevel.current_clock()
+        try:
+            clock = trio.lowlevel.current_clock()
+        except RuntimeError:
+            how = "start the scenario with muster.testing.simulate, not with asyncio.run"
+            raise UsageError(f"{type(self).__name__} runs on trio: {how}") from None
         if not isinstance(clock, trio.testing.MockClock) or clock.autojump_threshold > 1.0:
             raise UsageError(
                 f"{type(self).__name__} needs a virtual clock: use muster.testing.simulate, or "

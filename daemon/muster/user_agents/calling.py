@@ -129,7 +129,7 @@ class AgentCaller(Agent):
                 self.call_seconds.observe(self._clock.now() - begun_at)
             answer(outcome or functools.partial(self._repeat, attempts, deadline, begun_at))
 
-        number = line.begin(attempts.begin(target.agent), ended, deadline=deadline)
+        number = line.begin(attempts.begin(target.agent, target.node), ended, deadline=deadline)
         self._timer.at(deadline)
         return functools.partial(line.leave, number)
 
@@ -166,9 +166,14 @@ class AgentCaller(Agent):
         self, attempts: CallAttempts, deadline: float, begun_at: float
     ) -> link.CallOutcome:
         """Make attempts until the outcome is certain. Errors: as `call`."""
-        pause_s = PAUSE_S
+        pause_s, is_offered = PAUSE_S, False
         with self._clock.move_on_at(deadline):
             while self._clock.now() < deadline:
+                if not is_offered and self.finder.has_lost_host(attempts):
+                    is_offered = True
+                    elsewhere = await self._offer_to_another(attempts, deadline, begun_at)
+                    if elsewhere != link.NEW:
+                        return elsewhere
                 try:
                     target = await self.finder.find(attempts, deadline=deadline)
                 except Refused:
@@ -178,7 +183,7 @@ class AgentCaller(Agent):
                 line = self._line(target) if target is not None else None
                 if target is not None and line is not None:
                     with target.load:
-                        ending = await line.ask(attempts.begin(target.agent))
+                        ending = await line.ask(attempts.begin(target.agent, target.node))
                     outcome = attempts.ended(ending)
                     if outcome is not None:
                         self.call_seconds.observe(self._clock.now() - begun_at)
@@ -189,6 +194,19 @@ class AgentCaller(Agent):
         if isinstance(error, Refused) and not verdict.may_act:
             raise Refused("not-quorate", f"not quorate: {verdict.reason}")
         raise error
+
+    async def _offer_to_another(
+        self, attempts: CallAttempts, deadline: float, begun_at: float
+    ) -> link.CallOutcome:
+        """Let another instance do the call of a dead one. `NEW` if none has taken it. Errors:
+        OutcomeUnknown."""
+        try:
+            if not await self.finder.has_other_instances(attempts, deadline=deadline):
+                return link.NEW
+            outcome = await self._repeat(attempts.for_another(), deadline, begun_at)
+        except Refused:  # that says nothing of the first instance
+            return link.NEW
+        return link.NEW if outcome.is_forgotten else outcome
 
     def _line(self, target: Target) -> Line | None:
         """The way to an agent; None if it takes no calls now."""

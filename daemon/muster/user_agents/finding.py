@@ -6,6 +6,9 @@ So after an attempt with an unclear end, only the same copy knows whether the ca
 copy that starts or stops takes no calls, so the next attempt goes to another one.
 
 **An agent that no host can load** will not come by waiting, so its calls are refused.
+
+**A dead instance** usually starts on another host, and then knows what it did. If the leader finds
+no host for it, a call that it may have done ends with an unknown outcome.
 """
 
 from __future__ import annotations
@@ -17,7 +20,8 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from muster_protocol.errors import Refused, UsageError
+from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
+from muster_protocol.ground.wire.membership import MemberState
 from muster_protocol.programs.agent_names import copy_of, full_name, held_name, slots_of
 from muster_protocol.programs.program_records import DECODERS, PLACES, PROGRAMS, Program, place_key
 from muster_protocol.store.commands import Done, Get, KeyValue
@@ -73,6 +77,8 @@ class AgentFinder:
         self._asked = -math.inf
         self._unloadable: dict[tuple[str, int], str] = {}
         """Why no host can load an agent, by its program's name and version."""
+        self._expected: set[tuple[str, str]] | None = None
+        """The instances that run or may start, by name and slot. None if no leader has answered."""
 
     def find_here(self, call: CallAttempts) -> Target | None:
         """The agent for the next attempt. None if it takes no calls now, or if this node does not
@@ -82,7 +88,8 @@ class AgentFinder:
 
     async def find(self, call: CallAttempts, *, deadline: float) -> Target | None:
         """As `find_here`, but if this node does not know the agent, ask the leader. Errors: also
-        Refused("not-loaded") if no host can load the agent."""
+        Refused("not-loaded") if no host can load the agent; OutcomeUnknown if the instance that may
+        have done the call is dead, and starts nowhere."""
         name = call.agent.partition("/")[0]
         program, node_of = await self._known(name, deadline)
         target = self._target(call, program, node_of)
@@ -90,17 +97,37 @@ class AgentFinder:
             await self._ask_leader()
             if why := self._unloadable.get((name, program.version)):
                 raise Refused("not-loaded", f"{name} does not run: {why}")
+        if target is None and self.has_lost_host(call):
+            await self._ask_leader()
+            if self._expected is not None and copy_of(call.copy) not in self._expected:
+                host = self._names().get(NodeId(call.node), call.node[:8])
+                why = f"{host} has failed while {call.agent} did this, and no host takes it over"
+                raise OutcomeUnknown(f"{why}: muster explain {name}")
         return target
 
+    def has_lost_host(self, call: CallAttempts) -> bool:
+        """Whether the host of an attempt with an unclear end has failed since."""
+        members = self._caller.node.members() if call.node else ()
+        return any(each.id == call.node and each.state is MemberState.FAILED for each in members)
+
+    async def has_other_instances(self, call: CallAttempts, *, deadline: float) -> bool:
+        """Whether any instance may answer this call. Errors: Refused."""
+        name, names_one, _ = call.agent.partition("/")
+        program, node_of = await self._known(name, deadline)
+        if names_one or program.keyed or not program.has_many_agents:
+            return False
+        return self._free_copy(call.for_another(), program, node_of) is not None
+
     async def _ask_leader(self) -> None:
-        """Find out which agents no host can load, unless that is known from a moment ago."""
+        """Find out which agents cannot start, unless that is known from a moment ago."""
         node = self._caller.node
         hosting, now = node.running.agents.hosting, node.world.clock.now()
         if hosting is None or now < self._asked + ASK_LEADER_S:
             return
-        self._asked, self._unloadable = now, {}
+        self._asked, self._unloadable, self._expected = now, {}, None
         with contextlib.suppress(Refused):  # no leader answers now, so the calls go on waiting
             overview = await hosting.overview(deadline=now + ASK_LEADER_S)
+            self._expected = {(c.name, c.slot) for c in overview.copies if not c.is_refused}
             coming = {c.name for c in overview.copies if not (c.epoch or c.is_unloadable)}
             self._unloadable = {
                 (copy.name, overview.programs[copy.name].version): copy.note
@@ -139,8 +166,8 @@ class AgentFinder:
     def _free_copy(self, call: CallAttempts, program: Program, node_of: NodeOf) -> Target | None:
         copies = []
         for slot, _ in slots_of(program, self._names()):
-            if (node := node_of(slot)) is not None:
-                full = held_name(program, call.agent, slot)
+            full = held_name(program, call.agent, slot)
+            if (node := node_of(slot)) is not None and full not in call.avoided:
                 copies.append(Target(full, node, self._loads.setdefault(full, Load())))
         if not copies:
             return None

@@ -19,14 +19,15 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 import trio
 
+from muster.ground.notices import RateLimitedNotices
 from muster.runtime.bus import Attachment
 from muster.runtime.lines import Line
 from muster.runtime.turns import TurnSender
 from muster_protocol.control.shared import SHARED_METHODS
-from muster_protocol.effects import Emit
+from muster_protocol.effects import Emit, Notify
 from muster_protocol.errors import MusterError, OutcomeUnknown, Refused, RemoteError, UsageError
 from muster_protocol.ground.wire.framing import encode
-from muster_protocol.programs.agent_names import copy_of, is_key, key_of, share_of
+from muster_protocol.programs.agent_names import copy_of, key_in, key_of, share_of
 from muster_protocol.programs.program_records import (
     BEFORE,
     CODE,
@@ -45,7 +46,7 @@ from muster_protocol.store.commands import (
     Rejected,
     StoreResult,
 )
-from muster_protocol.types import Scope
+from muster_protocol.types import Scope, Severity
 from muster_protocol.user_agents import link
 from muster_protocol.user_agents.recent_calls import RecentCalls
 from muster_protocol.user_agents.state import (
@@ -114,6 +115,7 @@ class AgentProcessLink:
         self._nursery = nursery
         self._clock, self._bus = self._node.world.clock, self._node.running.bus
         self._agents = caller.here
+        self._notices = RateLimitedNotices(self._clock, lambda it: self._node.log(caller.name, it))
         self._newest: dict[int, int] = {}
         """The newest revision at which an agent of a share can have saved its state, by the epoch
         of the share, as far as that is known."""
@@ -220,9 +222,14 @@ class AgentProcessLink:
 
     def _hear(self, opened: link.OpenAgent | link.OpenShare, signal: signals.Signal) -> bool:
         """Pass a signal on. A share gets those that name one of its agents."""
-        key, slot = signal.data.get("key"), copy_of(opened.agent)[1]
-        if isinstance(opened, link.OpenShare) and not (is_key(key) and share_of(key) == slot):
-            return True
+        if isinstance(opened, link.OpenShare):
+            (program, slot), key = copy_of(opened.agent), key_in(signal.data)
+            if not key and slot == "0":  # one shard reports it for all
+                fields = {"program": program, "signal": signal.type}
+                notice = Notify("signals.without.key", Severity.WARNING, fields)
+                self._notices.tell(program, notice)
+            if not key or share_of(key) != slot:
+                return True
         if self._sender.is_full:
             return False
         self._sender.add(link.SignalForAgent(opened.agent, opened.epoch, signals.encode(signal)))

@@ -451,12 +451,13 @@ class HostRow(Result, frozen=True, kw_only=True):
 
 class ProgramsResult(Result, frozen=True, kw_only=True):
     """`is_held`: the programs come from a backup or a recovered cluster, and none starts before
-    `programs.resume`."""
+    `programs.resume`. `is_store_full`: agents may be unable to start, or to save their states."""
 
     schema: str = "muster.programs/1"
     is_held: bool
     programs: list[ProgramRow]
     hosts: list[HostRow]
+    is_store_full: bool = False
 
 
 class ChoiceRow(Result, frozen=True, kw_only=True):

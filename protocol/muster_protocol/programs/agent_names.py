@@ -50,6 +50,13 @@ def is_key(key: object) -> TypeGuard[str]:
     return isinstance(key, str) and is_printable(key) and 0 < len(key.encode()) <= KEY_BYTES_MAX
 
 
+def key_in(data: Mapping[str, object]) -> str:
+    """The key in a signal's data; "" if there is none. A whole number counts as its text."""
+    key = data.get("key")
+    text = str(key) if type(key) is int else key
+    return text if is_key(text) else ""
+
+
 def check_key(key: str) -> None:
     """Errors: UsageError if no agent can have this key."""
     if not is_key(key):

@@ -47,6 +47,12 @@ ENGINE: Final = re.compile(r"(.*/)?(docker|podman)(-compose)?")
 ENGINE_FLAGS: Final = ("-D", "--debug", "--tls", "--tlsverify", "-r", "--remote", "--verbose")
 """Their usual options without a value. After any other option, a word may be its value."""
 
+PLAIN_CONTAINER: Final = re.compile(
+    r"(\S*/)?(docker|podman)(-compose)?(\s+(-\S+|container|compose))*\s+(run|start|up)\b"
+)
+"""The commands of `starts_container` that are refused. Earlier releases took those with an option's
+value before the verb, so these get only a warning."""
+
 LEAVES_CONTAINER: Final = (
     "docker and podman leave a container behind: name its `image` or `unit` instead"
 )
@@ -353,7 +359,7 @@ def _why_no_task(task: Task) -> str:
             task.container and re.fullmatch(IMAGE, task.container.image) is None,
             "an image has a name such as registry.example.org/shop:7",
         ),
-        (starts_container(command), LEAVES_CONTAINER),
+        (PLAIN_CONTAINER.match(" ".join(command)), LEAVES_CONTAINER),
         (
             BY_SYSTEMD.match(" ".join(command)),
             "systemd would start it apart from muster: name the command itself, and its `user`",

@@ -108,6 +108,7 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """The newest attempt to cut off each host."""
     can_fence: bool = True
     """The leader's host has a command for that."""
+    is_store_full: bool = False
 
 
 OVERVIEWS: Final[Decoder[Overview]] = Decoder(Overview)

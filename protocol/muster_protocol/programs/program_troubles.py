@@ -44,6 +44,8 @@ REBOOT_S: Final = 840.0
 """The same if its hosts were stopped. People hear of a stopped host after 15 minutes, and of its
 programs in the same message."""
 
+LOST_CHANGE: Final = "is async, so its change of the state is lost"
+
 
 def troubles_of_programs(
     overview: Overview,
@@ -95,7 +97,12 @@ def troubles_of_programs(
         if last is not None and last.why and last.session == copies[0].place.unfenced:
             found |= {copy.name: [] for copy in copies}  # all wait for the same
             found[f"fence:{node}"] = [_of_fence(copies, name, last)]
-    return [min(troubles, key=gravest_first) for troubles in found.values() if troubles]
+    return [min(troubles, key=_most_urgent) for troubles in found.values() if troubles]
+
+
+def _most_urgent(trouble: Trouble) -> tuple[object, ...]:
+    """A lost change is reported as long as the code runs, so it must hide no other problem."""
+    return LOST_CHANGE in trouble.text, gravest_first(trouble)
 
 
 def _of_fence(copies: list[CopyView], name: str, last: Fence) -> Trouble:

@@ -25,7 +25,8 @@ Additions of each version:
   2  `Transaction`, `Renew`, `EndLease`
   3  fields of `Program`: see `programs.program_records.NEEDED`; entries of agents
   4  the Raft frame `Awaiting`, which a node sends to each peer whose hello names this version
-  5  `Task.more_data`: several directories in a volume; `Task.start_within_s`;
+  5  `store.reserve`; the report of an unreachable leader; `Purpose.MESH`;
+     `Task.more_data`: several directories in a volume; `Task.start_within_s`;
      `Task.like_cron`
 
 etcd and CockroachDB also use the minimum of all versions, but etcd cannot hold it back.

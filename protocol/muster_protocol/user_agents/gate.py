@@ -278,6 +278,7 @@ class Gate:
             self._forgotten = self._revision
         room = ANSWERS_BYTES_MAX
         for session, answer in reversed(self._answers.items()):
-            room -= len(answer.result or b"")
-            if room < 0:
+            if (size := len(answer.result or b"")) <= room:
+                room -= size
+            else:  # older, smaller answers may still fit
                 self._answers[session] = msgspec.structs.replace(answer, result=None)

@@ -24,7 +24,8 @@ A call that ends its agent would do so again, with all agents in the same proces
 up after `LOST_MAX` attempts without an answer.
 
 Only the copy that did a call remembers it. So after an attempt with an unclear end, all others go
-to the same copy.
+to the same copy. If its host dies, and the call named no instance, another one is offered the call
+(`CallAttempts.for_another`). It takes only an action that may run twice.
 """
 
 from __future__ import annotations
@@ -83,7 +84,8 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     line. `session`, `request`, `since`: as in `gate.CallId`. `within_s`: how long the calling
     agent waits for the answer; 0 for `CALL_S`. `above`: digests of the calls between agents that
     have led to this one, and wait for it. `is_question`: if it has not come before, answer with
-    `NEW`, and do nothing."""
+    `NEW`, and do nothing. `if_repeatable`: such a question is a call after all, if its action has
+    `retries` and changes no state. An earlier release drops this field, and answers `NEW`."""
 
     number: UInt
     agent: CalledName
@@ -96,6 +98,7 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     within_s: Seconds = 0.0
     above: tuple[bytes, ...] = ()
     is_question: bool = False
+    if_repeatable: bool = False
 
 
 SHARED: Final = "shared"
@@ -326,14 +329,21 @@ class CallAttempts:
         """As people call it."""
         self.copy = ""
         """The full name of the copy that may have done this."""
+        self.node = ""
+        """The host on which that instance ran then."""
+        self.avoided: tuple[str, ...] = ()
+        """The instances whose hosts have died during this call."""
         self.misses: dict[str, int] = {}
         """How often each copy has answered `NotHere`, by its full name."""
         self._call = self._sent = call
         self._revision = revision
         self._lost = 0
+        self._sent_to = ""
 
-    def begin(self, agent: str = "") -> AgentCall:
-        """The call as the next attempt sends it. `agent`: the full name, if it is known."""
+    def begin(self, agent: str = "", node: str = "") -> AgentCall:
+        """The call as the next attempt sends it. `agent`, `node`: the full name and the host, if
+        they are known."""
+        self._sent_to = node
         if agent not in ("", self._call.agent):
             self._call = replace(self._call, agent=agent)
         self._sent = self._call
@@ -353,11 +363,19 @@ class CallAttempts:
             self.misses[self._sent.agent] = self.misses.get(self._sent.agent, 0) + 1
             return None
         self._lost += 1  # the agent has ended, and may have done it
-        self.copy = self._sent.agent
+        self.copy, self.node = self._sent.agent, self._sent_to
         if self._lost < LOST_MAX:
             return None
         why = f"{self.agent} has ended twice while it did this"
         return CallOutcome(refusal="unknown-outcome", why=why)
+
+    def for_another(self) -> CallAttempts:
+        """This call for any other instance, to which it is new."""
+        offer = replace(self._call, agent=self.agent, since=None)
+        offer = replace(offer, is_question=True, if_repeatable=True)
+        attempts = CallAttempts(offer, revision=self._revision)
+        attempts.avoided = (*self.avoided, self.copy)
+        return attempts
 
     @property
     def may_be_done(self) -> bool:

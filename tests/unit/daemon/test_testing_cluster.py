@@ -2,8 +2,10 @@
 
 # ruff: noqa: RUF012 (what an agent declares is only read)
 
+import asyncio
 import contextlib
 import doctest
+import functools
 
 import msgspec
 import pytest
@@ -317,3 +319,49 @@ def test_a_worker_gets_the_jobs_of_a_queue_also_after_the_death_of_its_host():
             assert (await mails.view()).counts["done"] == 2
 
     simulate(scenario)
+
+
+def test_a_scenario_that_uses_asyncio_is_told_that_it_runs_on_trio():
+    async def gathers():
+        async with Cluster(Orders):
+            await asyncio.sleep(1)
+
+    with pytest.raises(RuntimeError) as raised:
+        simulate(gathers)
+    assert "a scenario runs on trio" in raised.value.__notes__[0]
+    with pytest.raises(UsageError, match=r"Cluster runs on trio: start .* with muster.testing"):
+        asyncio.run(gathers())
+
+
+def test_a_constructor_without_super_and_an_action_that_yields_name_their_fix():
+    class Model(muster.Agent):
+        def __init__(self, **_options):
+            self.model = "large"
+
+    with pytest.raises(UsageError, match=r"Model.__init__ must .* call super"):
+        Model().action("anything")
+    with pytest.raises(UsageError, match="an action cannot yield"):
+
+        class Chat(muster.Agent):
+            @muster.action
+            async def say(self):
+                yield "token"
+
+
+def test_an_async_action_that_loses_an_attribute_warns_once(caplog):
+    class Embedder(muster.Agent):
+        @functools.cached_property
+        def model(self):
+            return "large"
+
+        @muster.action
+        async def embed(self) -> str:
+            return self.model
+
+    async def scenario():
+        async with Cluster(Embedder) as cluster:
+            return [await cluster.agent("embedder").call("embed") for _ in range(3)]
+
+    assert simulate(scenario) == ["large"] * 3
+    (message,) = caplog.messages
+    assert message.startswith("action embed is async, so its change of self.model is lost")

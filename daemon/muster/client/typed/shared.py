@@ -10,7 +10,7 @@ import msgspec
 
 from muster.client.errors import Unreachable
 from muster.client.holding import now
-from muster.client.shared_values import Rival, Values, batches, change
+from muster.client.shared_values import Rival, Values, after_batches, batches, change
 from muster.client.typed.store import LOST, WAIT_S
 from muster_protocol.control.shared import (
     SharedItem,
@@ -126,16 +126,22 @@ class AsyncSharedKey(Generic[Whole]):
         return parts  # type: ignore[return-value]  # `Whole` is a mapping here
 
     async def _put(self, parts: Mapping[str, str], **fields: Any) -> None:
-        for batch in batches(parts):
-            await self._client.call(
-                "shared.put", key=self.key, type=self.type, parts=batch, **fields
-            )
+        await self._write("shared.put", parts, dict, fields)
 
     async def _remove(self, parts: Mapping[str, str], soon: bool) -> None:
+        await self._write("shared.remove", parts, list, {"soon": soon})
+
+    async def _write(
+        self, method: str, parts: Mapping[str, str], form: Any, fields: Mapping[str, Any]
+    ) -> None:
+        """`form` makes the request's `parts` from a batch."""
+        written = 0
         for batch in batches(parts):
-            await self._client.call(
-                "shared.remove", key=self.key, type=self.type, parts=[*batch], soon=soon
-            )
+            with after_batches(written, len(parts)):
+                await self._client.call(
+                    method, key=self.key, type=self.type, parts=form(batch), **fields
+                )
+            written += len(batch)
 
     async def _rivals(self, field: str = "", most: int | None = None) -> list[Rival[Any]]:
         result: SharedRivalsResult = await self._client.call(
@@ -155,7 +161,7 @@ class AsyncSharedSet(AsyncSharedKey[set[T]]):
     type = "set"
 
     async def add(self, *elements: T, soon: bool = False) -> None:
-        """Add elements. They are sent in batches of 1,000, so after an error some may be added."""
+        """Add elements, in batches of 1,000. An error says how many were added."""
         await self._put(self._texts(elements), soon=soon)
 
     async def remove(self, *elements: T, soon: bool = False) -> None:
@@ -240,7 +246,7 @@ class AsyncSharedMap(AsyncSharedKey[dict[str, T]]):
         await self._put({field: self._values.text(value)}, after=_ids(after), soon=soon)
 
     async def update(self, values: Mapping[str, T], *, soon: bool = False) -> None:
-        """Set many fields. They are sent in batches of 1,000, so after an error some may be set."""
+        """Set many fields, in batches of 1,000. An error says how many were set."""
         await self._put({name: self._values.text(each) for name, each in values.items()}, soon=soon)
 
     async def remove(self, *fields: str, soon: bool = False) -> None:

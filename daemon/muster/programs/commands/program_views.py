@@ -70,6 +70,8 @@ def programs(result: ProgramsResult) -> list[Block]:
     if result.is_held:
         why = "these programs come from a backup or a recovered cluster"
         held = [Styled(f"ON HOLD: {why}; start them with: muster resume", "warn")]
+    if result.is_store_full:
+        held.append(Styled("the store is full, so agents may stand still: muster status", "warn"))
     if not result.programs:
         return [*held, "no programs; run one with: muster run --name web -- COMMAND"]
     has_many = any(len({_slot(row, copy) for copy in row.copies}) > 1 for row in result.programs)

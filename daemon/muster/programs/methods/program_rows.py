@@ -83,6 +83,7 @@ class ProgramRows:
         names = {*self._overview.programs, *(copy.name for copy in self._overview.copies)}
         return ProgramsResult(
             is_held=self._overview.is_held,
+            is_store_full=self._overview.is_store_full,
             programs=[self.program(name, key) for name in sorted(names) if only in ("", name)],
             hosts=[
                 HostRow(

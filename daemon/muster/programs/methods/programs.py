@@ -7,6 +7,7 @@ The leader sees the change and does the rest. What runs where, the leader alone 
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from collections.abc import AsyncGenerator, Callable, Container, Mapping
 from functools import partial
@@ -222,10 +223,16 @@ class ProgramMethods(LeaderMethods):
         chosen = params.program.data.use if params.program.data is not None else ""
         if after.data is not None and chosen not in ("", after.data.use):
             return f"{params.name} keeps its data: muster data use {params.name} {chosen}"
+        if any(
+            declare.starts_container(task.command) for task in (after.task, *after.task.members)
+        ):
+            return f"{params.name} may run twice after a move: {declare.LEAVES_CONTAINER}"
         if after.is_paused:
             return f"the schedule of {params.name} is still held: muster resume {params.name}"
-        if after.fence and not (await self._overview()).can_fence:
-            return NO_FENCING
+        # The program is stored. If no leader answers now, only this note is missing.
+        with contextlib.suppress(Refused):
+            if after.fence and not (await self._overview()).can_fence:
+                return NO_FENCING
         volumes = after.task.container.volumes if after.task.container is not None else ()
         local = [volume.partition(":")[0] for volume in volumes if volume.startswith("/")]
         if local and may_move(after) and not (after.task.data or after.task.mounts):

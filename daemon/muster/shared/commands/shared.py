@@ -233,7 +233,7 @@ def _delete(args: argparse.Namespace, context: Context) -> None:
 
 def _elements(args: argparse.Namespace, context: Context) -> None:
     """Add or remove elements."""
-    from muster.client.shared_values import batches
+    from muster.client.shared_values import after_batches, batches
 
     elements = dict[str, str]()
     for word in args.elements:
@@ -241,13 +241,15 @@ def _elements(args: argparse.Namespace, context: Context) -> None:
         elements.update(dict.fromkeys(filter(None, lines), ""))
     if not elements:
         context.terminal.note("there are no elements, so nothing changes")
-    changes = 0
+    changes = written = 0
     for batch in batches(elements):
-        if args.verb == "add":
-            result = context.ask("shared.put", key=args.key, type="set", parts=batch)
-        else:
-            result = context.ask("shared.remove", key=args.key, type="set", parts=list(batch))
+        with after_batches(written, len(elements)):
+            if args.verb == "add":
+                result = context.ask("shared.put", key=args.key, type="set", parts=batch)
+            else:
+                result = context.ask("shared.remove", key=args.key, type="set", parts=list(batch))
         changes += result.changes
+        written += len(batch)
     if elements:
         _show(args, context, result)
         if not changes:

@@ -86,8 +86,11 @@ class SharedMethods(Methods):
         after = None if params.after is None else [_dot(each) for each in params.after]
 
         def write(writer: values.Writer, wall: float) -> None:
-            for part, value in params.parts.items():
-                writer.put(Place(params.type, params.key, part), value, wall, after=after)
+            for written, (part, value) in enumerate(params.parts.items()):
+                try:
+                    writer.put(Place(params.type, params.key, part), value, wall, after=after)
+                except Refused as error:  # it is full
+                    raise Refused(error.reason, str(error), {"written": written}) from error
 
         self._audit.change(caller, "shared put", _told(params))
         return await self._write(params, write)

@@ -8,7 +8,13 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from muster_protocol.errors import OutcomeForgotten, Refused, RemoteError, UsageError
+from muster_protocol.errors import (
+    OutcomeForgotten,
+    OutcomeUnknown,
+    Refused,
+    RemoteError,
+    UsageError,
+)
 from muster_protocol.store import commands
 from muster_protocol.store.history import Compacted, Page, WatchKeys
 from muster_protocol.store.leases import LOCKS, Queues
@@ -28,6 +34,8 @@ CHECK_VERSION_S: Final = 0.1
 NEW: Final = 0
 """The revision of a key that does not exist."""
 
+_WRITTEN: Final = (commands.Done, commands.Deleted, commands.Transacted)
+
 
 def consistency_of(node: Node) -> ConsistencyManager:
     """The port of the agent that has the store. Errors: Refused where it is switched off."""
@@ -40,7 +48,8 @@ def consistency_of(node: Node) -> ConsistencyManager:
 class StoredRecords:
     """The store as one control request uses it. All its reads and writes share one deadline.
 
-    Errors of all methods: as `ConsistencyManager.submit`.
+    Errors of all methods: as `ConsistencyManager.submit`. After a write, OutcomeUnknown takes the
+    place of the refusals that promise that nothing has changed.
     """
 
     def __init__(self, node: Node, *, within_s: float = REQUEST_S) -> None:
@@ -49,6 +58,7 @@ class StoredRecords:
         self._deadline = self._clock.now() + within_s
         self.revision = 0
         """The store's revision at the newest answer."""
+        self._has_written = False
 
     async def read(self, key: str) -> commands.KeyValue | None:
         """The entry of a key."""
@@ -101,7 +111,14 @@ class StoredRecords:
             wall=self._clock.wall(),
             operation=operation,
         )
-        result = await consistency.submit(command, is_first=True, deadline=self._deadline)
+        try:
+            result = await consistency.submit(command, is_first=True, deadline=self._deadline)
+        except Refused as error:
+            if self._has_written and error.reason in ("timed-out", "not-quorate"):
+                why = "the cluster stopped answering halfway, so only a part of this may be done"
+                raise OutcomeUnknown(why) from error
+            raise
+        self._has_written |= isinstance(result, _WRITTEN) and not commands.is_read(operation)
         self.revision = result.revision
         return result
 

@@ -45,6 +45,7 @@ def cluster_troubles(node: Node, why: Trouble | None) -> Iterator[Trouble]:
     """The cluster's troubles, as this node sees them. `why`: see `why_no_quorum`."""
     missing = _missing_voters(node)
     yield from _rivals(node)
+    yield from _shared_capacity(node)
     yield from _of_members(node, {} if why is None else missing)
     if node.verdict().standing is Standing.QUORATE:
         yield from _of_voters(node, missing)
@@ -66,6 +67,16 @@ def _rivals(node: Node) -> Iterator[Trouble]:
         text += " rivals: two hosts wrote without knowing of each other, and the newest is shown"
         then, severity = "muster shared rivals", Severity.INFO
         yield trouble(node, "shared-rivals", text, then, host="", severity=severity)
+
+
+def _shared_capacity(node: Node) -> Iterator[Trouble]:
+    shared = node.running.agents.shared
+    capacities = shared.capacities() if shared is not None else {}
+    if capacities and (text := nearly_full(capacities)):
+        is_full = any(used >= 0.99 * fits for used, fits in capacities.values())
+        then = "delete what nobody needs: muster shared list; muster shared del KEY"
+        severity = Severity.ERROR if is_full else Severity.WARNING
+        yield trouble(node, "shared-full", text, then, host="", severity=severity)
 
 
 # --- the quorum -----------------------------------------------------------------------------------

@@ -267,7 +267,7 @@ class DurableMailbox(PlanningMailbox):
             self._requests[number].tells.append(called.tell)
             self._requests[number].is_over = False
             return ()
-        if call.is_question and self._gate.known(id_) is None:
+        if call.is_question and self._gate.known(id_) is None and not self._stands_in(call):
             called.tell(CallAnswer(0, encode(NEW)))
             return ()
         if len(self._requests) >= CALLS_MAX:
@@ -284,6 +284,18 @@ class DurableMailbox(PlanningMailbox):
             return self._call(call, number, now)
         # A repeated answer also waits in the gate: what it reveals may not be saved yet.
         return self._gated((SendAnswer(number, _repeated_answer(known)),))
+
+    def _stands_in(self, call: AgentCall) -> bool:
+        """Whether this instance takes a call that a dead one may have done. Each instance has its
+        own state, so the action must not lead to a change of it."""
+        if not call.if_repeatable:
+            return False
+        try:
+            declared = self.agent.action(call.action)
+        except UsageError:  # this instance has another version of the code
+            return False
+        has_sequel = self.agent.outcome_of(call.action) or self.agent.is_step(call.action)
+        return declared.is_effectful and declared.may_repeat and not has_sequel
 
     def _has_joined(self, call: AgentCall, number: int) -> bool:
         """Let this repeated call wait for its step, if that has gone on without it, perhaps after

@@ -24,9 +24,10 @@ import msgspec
 import trio
 
 from muster.ground.world import Clock, SystemEntropy, TrioClock
-from muster.runtime.actions import Action, ActionContext
+from muster.runtime.actions import Action, ActionContext, Outcome
 from muster.runtime.agent import Agent
 from muster.runtime.bus import Bus
+from muster.runtime.directives import Cause, RunAction
 from muster.runtime.executor import Services
 from muster.runtime.host import AgentHost
 from muster.user_agents.process.durable_mailbox import (
@@ -102,7 +103,8 @@ NAME: Final[contextvars.ContextVar[str]] = contextvars.ContextVar("NAME", defaul
 class Ports(msgspec.Struct):
     """The functions of a process for the agents in it. `send`: to the daemon. It never waits, and
     the message may get lost. `ask` calls another agent. `note`: as `PlanningMailbox.note`. `over`:
-    as `DurableMailbox.over`."""
+    as `DurableMailbox.over`. `lost_changes`: by program, the warning of an `async` action that has
+    changed its state. That is a fault of the code, so it lasts as long as the process."""
 
     send: Callable[[Message], None]
     ask: SendCall
@@ -110,6 +112,7 @@ class Ports(msgspec.Struct):
     node: str = ""
     note: Callable[[str, str], object] = lambda *_: None
     over: dict[tuple[str, int], bool] = {}
+    lost_changes: dict[str, str] = {}
 
 
 class TakenOver(LocalError):
@@ -142,6 +145,12 @@ class UserAgentHost(AgentHost):
         in_a_row = declared.may_repeat and not self.agent.is_step(declared.name)
         retries = declared.retries if in_a_row else 0
         return replace(declared, retries=retries, errors=(Exception,))
+
+    async def _outcome(self, declared: Action, effect: RunAction, cause: Cause | None) -> Outcome:
+        outcome = await super()._outcome(declared, effect, cause)
+        if outcome.lost_change:
+            self.ports.lost_changes[self.agent.name.partition("/")[0]] = outcome.lost_change
+        return outcome
 
     def _surrounded(self, context: ActionContext) -> ActionContext:
         ACTION.set(context.call_id if context.request is None else "")

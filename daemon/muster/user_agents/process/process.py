@@ -106,7 +106,7 @@ class Process:
         """Tell the worker what people should hear about these agents."""
         while True:
             await trio.sleep(TROUBLES_S)
-            troubles = {epoch: life.trouble for epoch, life in self._agents.lives.items()}
+            troubles = self._agents.troubles()
             for epoch, trouble in troubles.items():
                 if trouble != self._told.get(epoch, ""):
                     await self._say(control.AgentRunning(epoch, trouble))

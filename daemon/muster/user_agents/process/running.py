@@ -75,6 +75,14 @@ class RunningAgents:
             if self._by_name[start.agent] is life:
                 del self._by_name[start.agent]
 
+    def troubles(self) -> dict[int, str]:
+        """The problem of each agent and share, by epoch; "" if it has none."""
+        lost = self.ports.lost_changes
+        return {
+            epoch: life.trouble or lost.get(life.start.agent.partition("/")[0], "")
+            for epoch, life in self.lives.items()
+        }
+
     def send(self, message: link.Message) -> None:
         """Tell the daemon. The message gets lost while there is no connection."""
         if self._line is not None:

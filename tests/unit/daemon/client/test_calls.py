@@ -20,6 +20,7 @@ from muster.client.calls import (
 from muster.client.errors import Conflict, NotFound, NotQuorate, TimedOut, Unknown, Unreachable
 from muster_protocol.control.connection import Code, Failure, Reply, Request, ServerSession
 from muster_protocol.control.methods import NoParams
+from muster_protocol.control.shared import SharedPutParams
 from muster_protocol.control.store import KvChangeParams, KvGetParams, KvListParams, KvPutParams
 from muster_protocol.errors import RemoteError, UsageError
 from testkit.as_sent import received
@@ -220,3 +221,14 @@ def test_a_daemon_that_has_too_many_clients_is_asked_less_and_less_often() -> No
     assert waits[0] == RETRY_MIN_S
     assert waits == sorted(waits)
     assert waits[-1] == RETRY_MAX_S
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_write_of_shared_data_times_out_only_if_it_was_never_sent(is_lost: bool) -> None:
+    call = Call("shared.put", SharedPutParams(key="bans", type="set", parts={"a": ""}))
+    assert isinstance(call.out_of_time(1.0), TimedOut)
+    call.sending(1, revision=12)
+    if is_lost:
+        assert call.lost() is None
+        assert call.away(Unreachable("no daemon")) is None
+    assert isinstance(call.out_of_time(1.0), Unknown)

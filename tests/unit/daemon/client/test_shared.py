@@ -9,7 +9,8 @@ import msgspec
 import pytest
 
 import muster
-from muster.client.shared_values import BATCH_CHARACTERS, Values, batches
+from muster.client.errors import Failed
+from muster.client.shared_values import BATCH_CHARACTERS, Values, after_batches, batches
 from muster.client.typed import shared
 from muster.client.typed.blocking import shared as blocking_shared
 from muster_protocol.control.connection import Code
@@ -199,3 +200,18 @@ def test_one_value_is_the_newest_of_its_rivals(daemon: FakeDaemon) -> None:
         assert cluster.shared.value("price", int).get() is None
     asked = [(params.key, params.field) for params in daemon.params("shared.rivals")]
     assert asked == [("prices", "milk"), ("price", "")]
+
+
+def test_an_error_in_a_later_batch_says_how_many_parts_were_written() -> None:
+    with (
+        pytest.raises(Failed, match="full; the first 2,500 of 9,000 were"),
+        after_batches(2000, 9000),
+    ):
+        raise Failed("full", details={"written": 500})
+    with (
+        pytest.raises(muster.OutcomeUnknown, match="the first 2,000 of"),
+        after_batches(2000, 9000),
+    ):
+        raise muster.TimedOut("no answer")
+    with pytest.raises(muster.TimedOut, match=r"^no answer$"), after_batches(0, 9000):
+        raise muster.TimedOut("no answer")

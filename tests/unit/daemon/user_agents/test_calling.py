@@ -83,6 +83,7 @@ def caller(store: Store, streams: Streams) -> AgentCaller:
         running=SimpleNamespace(me="n1", streams=streams, bus=Bus(), agents=agents),
         config=Config(),
         others=lambda: others,
+        members=tuple,
         verdict=lambda: SimpleNamespace(may_act=True),
         names=lambda: {"n1": "one", "n2": "two"},
     )

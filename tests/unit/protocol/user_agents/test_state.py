@@ -6,9 +6,16 @@ from muster_protocol.ground.wire.framing import encode
 from muster_protocol.programs.program_records import STATES
 from muster_protocol.store.commands import Command, KeyValue, Put
 from muster_protocol.store.registry import Registry
-from muster_protocol.user_agents.gate import Gate
+from muster_protocol.user_agents.gate import CallId, Gate, Output
 from muster_protocol.user_agents.link import SaveState, StateSaved
-from muster_protocol.user_agents.state import SavedState, SavedTimer, SaveSessions, due_times
+from muster_protocol.user_agents.state import (
+    ANSWERS_BYTES_MAX,
+    SAVED_STATES,
+    SavedState,
+    SavedTimer,
+    SaveSessions,
+    due_times,
+)
 
 
 def test_an_agent_can_save_after_the_store_has_forgotten_its_session():
@@ -44,3 +51,12 @@ def test_a_save_is_dated_by_the_clock_of_its_timers():
     assert (first.wall, second.wall) == (3_690.0, 3_691.0)
     assert saves.begin(SaveState("shop", 1, 1, b"two", wall=3_691.0), wall=92.0).wall == 3_691.0
     assert saves.begin(SaveState("shop", 1, 1, b"two"), wall=92.0).wall == 92.0, "from 80e3efab"
+
+
+def test_one_large_answer_does_not_erase_the_saved_answers_of_other_callers() -> None:
+    gate = Gate(SavedState(1, "a", b""), revision=0)
+    answers = {"anna": b"small", "bob": bytes(ANSWERS_BYTES_MAX + 1), "eva": b"tiny"}
+    outputs = [Output(None, CallId(name, 1), answer) for name, answer in answers.items()]
+    (save,) = gate.handled(b"changed", (), outputs, wall=0.0)
+    saved = SAVED_STATES.decode(save.value).answers
+    assert {name: each.result for name, each in saved.items()} == answers | {"bob": None}

@@ -11,7 +11,7 @@ import msgspec
 
 from muster.client.errors import Unreachable
 from muster.client.holding import now
-from muster.client.shared_values import Rival, Values, batches, change
+from muster.client.shared_values import Rival, Values, after_batches, batches, change
 from muster.client.typed.blocking.store import LOST, WAIT_S
 from muster_protocol.control.shared import (
     SharedItem,
@@ -127,16 +127,22 @@ class SharedKey(Generic[Whole]):
         return parts  # type: ignore[return-value]  # `Whole` is a mapping here
 
     def _put(self, parts: Mapping[str, str], **fields: Any) -> None:
-        for batch in batches(parts):
-            self._client.call(
-                "shared.put", key=self.key, type=self.type, parts=batch, **fields
-            )
+        self._write("shared.put", parts, dict, fields)
 
     def _remove(self, parts: Mapping[str, str], soon: bool) -> None:
+        self._write("shared.remove", parts, list, {"soon": soon})
+
+    def _write(
+        self, method: str, parts: Mapping[str, str], form: Any, fields: Mapping[str, Any]
+    ) -> None:
+        """`form` makes the request's `parts` from a batch."""
+        written = 0
         for batch in batches(parts):
-            self._client.call(
-                "shared.remove", key=self.key, type=self.type, parts=[*batch], soon=soon
-            )
+            with after_batches(written, len(parts)):
+                self._client.call(
+                    method, key=self.key, type=self.type, parts=form(batch), **fields
+                )
+            written += len(batch)
 
     def _rivals(self, field: str = "", most: int | None = None) -> list[Rival[Any]]:
         result: SharedRivalsResult = self._client.call(
@@ -156,7 +162,7 @@ class SharedSet(SharedKey[set[T]]):
     type = "set"
 
     def add(self, *elements: T, soon: bool = False) -> None:
-        """Add elements. They are sent in batches of 1,000, so after an error some may be added."""
+        """Add elements, in batches of 1,000. An error says how many were added."""
         self._put(self._texts(elements), soon=soon)
 
     def remove(self, *elements: T, soon: bool = False) -> None:
@@ -241,7 +247,7 @@ class SharedMap(SharedKey[dict[str, T]]):
         self._put({field: self._values.text(value)}, after=_ids(after), soon=soon)
 
     def update(self, values: Mapping[str, T], *, soon: bool = False) -> None:
-        """Set many fields. They are sent in batches of 1,000, so after an error some may be set."""
+        """Set many fields, in batches of 1,000. An error says how many were set."""
         self._put({name: self._values.text(each) for name, each in values.items()}, soon=soon)
 
     def remove(self, *fields: str, soon: bool = False) -> None:

@@ -329,7 +329,7 @@ async def test_a_signal_reaches_the_agent_that_it_names(autojump_clock):
         assert (keys(cluster), cluster.state("cart", "anna").items) == (["anna"], ["tea"])
 
 
-@pytest.mark.parametrize("key", [7, "", "anna\n", "a" * 257])
+@pytest.mark.parametrize("key", [7.5, True, "", "anna\n", "a" * 257])
 async def test_a_signal_for_an_impossible_key_disturbs_nobody(key, autojump_clock):
     async with Cluster(Cart) as cluster:
         await cluster.send(muster.Emit("item.price.changed", {"item": "tea", "key": key}))
