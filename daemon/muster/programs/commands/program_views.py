@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age, duration
-from muster_protocol.programs.loading import LOADING, is_loading
 
 if TYPE_CHECKING:
     from muster.control.cli.render import Terminal
@@ -134,6 +133,8 @@ def _slot(row: ProgramRow, copy: CopyRow) -> str:
 
 def _shown_state(state: str, note: str) -> str:
     """The state for people. In JSON, an agent that is loading stays `waiting` or `starting`."""
+    from muster_protocol.programs.loading import LOADING, is_loading
+
     is_on_its_way = state in ("waiting", "starting")
     return LOADING if is_on_its_way and any(map(is_loading, note.split("; "))) else state
 

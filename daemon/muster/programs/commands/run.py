@@ -11,7 +11,6 @@ from muster.control.cli.parser import Misused, values_of
 from muster.programs.commands import program_views as views
 from muster.programs.commands.declaring import add_options, declared, from_table
 from muster.user_agents.commands import packing
-from muster.user_agents.commands.stopping import stop_after_s
 from muster_protocol.errors import UsageError
 
 if TYPE_CHECKING:
@@ -159,6 +158,7 @@ def _rollback_arguments(parser: Parser) -> None:
 
 def _rollback(args: argparse.Namespace, context: Context) -> int:
     from muster.programs.commands.waiting import until_up
+    from muster.user_agents.commands.stopping import stop_after_s
 
     timeout_s = ROLLBACK_S + stop_after_s(context, args.name)
     result = context.client.call("programs.rollback", timeout_s=timeout_s, name=args.name)

@@ -292,7 +292,8 @@ def _waits(name: str, result: ProgramsResult) -> NotDone:
     """The error for a change that does not get on, with its reason."""
     if not result.programs:
         return NotDone(f"{name} was removed", "")
-    notes = [copy.note for _, copy in _copies(result) if copy.note]
+    homeless_first = sorted((copy for _, copy in _copies(result)), key=lambda copy: bool(copy.node))
+    notes = [copy.note for copy in homeless_first if copy.note]
     why = notes[0] if notes else "no host runs programs"
     if any(copy.node for _, copy in _copies(result)):
         hint = f"the new version takes over once a host can run it: muster explain {name}"

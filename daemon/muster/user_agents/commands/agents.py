@@ -12,7 +12,6 @@ from muster.control.cli import render
 from muster.control.cli.context import Command, Exit, parse_json
 from muster.control.cli.parser import Verbs, pair
 from muster.control.cli.render import Block, Table
-from muster.user_agents.commands.stopping import stop_after_s
 from muster_protocol.errors import LocalError, UsageError
 
 if TYPE_CHECKING:
@@ -159,6 +158,7 @@ def _state_arguments(parser: Parser) -> None:
 
 
 def _state(args: argparse.Namespace, context: Context) -> int:
+    from muster.user_agents.commands.stopping import stop_after_s
     from muster_protocol.user_agents.planned import FORGET, RETRY
 
     if args.verb == "show":
