@@ -14,7 +14,7 @@ from testkit.releases import environment
 PASS_ON = """
 import sys
 from muster_protocol.agents.link import FRAMES
-from muster_protocol.ground.wire.framing import encode
+from muster_protocol.wire.codec import encode
 sys.stdout.buffer.write(encode(FRAMES.decode(sys.stdin.buffer.read())))
 """
 """Code of that release: it reads messages, and sends them as it knows them."""
