@@ -17,7 +17,7 @@ from muster.runtime.queue import Queue
 from muster_protocol import limits
 from muster_protocol.membership.config import MembershipConfig
 from muster_protocol.programs.program_records import DIRECTORIES_MAX, DataRules, Health
-from muster_protocol.store import leases
+from muster_protocol.store import leases, reserve
 
 PAGE = (Path(__file__).parents[2] / "docs" / "limits.md").read_text(encoding="utf-8")
 UNITS = {
@@ -47,6 +47,12 @@ def daemon(name: str) -> Any:
     """A constant of the daemon, named `module:NAME`."""
     module, constant = name.split(":")
     return operator.attrgetter(constant)(importlib.import_module(f"muster.{module}"))
+
+
+def reserved(prefix):
+    """The capacity beyond the store's limit for records of this kind."""
+    limit = limits.STORE_BYTES_MAX
+    return reserve.limit_for(prefix, exists=True, growth=1, limit=limit) - limit
 
 
 def protocol(name: str) -> Any:
@@ -134,7 +140,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "nodes that `muster doctor` checks": [daemon("troubles.doctor.peer_check:CHECKS_MAX")],
     },
     "Store": {
-        "size of the store": [limits.STORE_BYTES_MAX, FULL_PERCENT],
+        "size of the store": [limits.STORE_BYTES_MAX, FULL_PERCENT, reserved("\0places/"),
+                              reserve.SINCE, reserved("\0states/")],
         "key": [limits.KEY_BYTES_MAX],
         "value": [limits.VALUE_BYTES_MAX],
         "transaction": [limits.TRANSACTION_MAX, limits.TRANSACTION_MAX,
@@ -260,7 +267,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
     },
     "Shared data": {
         "elements, fields and values of all keys": [protocol("shared.values:ENTRIES_MAX"),
-                                                    protocol("shared.values:TOTAL_BYTES_MAX")],
+                                                    protocol("shared.values:TOTAL_BYTES_MAX"),
+            FULL_PERCENT, 100 * daemon("troubles.health.cluster_troubles:SHARED_FULL")],
         "one element or value": [protocol("shared.values:VALUE_BYTES_MAX")],
         "key": [limits.KEY_BYTES_MAX],
         "write with `soon=True` reaches the disk": [daemon("shared.disk:LAZY_S")],

@@ -142,8 +142,7 @@ class Voter:
         world = ports.world
         self.me = superblock.node_id
         self.journal = journal
-        self._store = store
-        self._ports = ports
+        self._store, self._ports = store, ports
         self._why_not = why_not
         self._clock = world.clock
         offload = self._offload = world.offload

@@ -36,6 +36,8 @@ WAIT: Final = "wait: an election takes a few seconds; if it lasts: muster doctor
 WEEKEND_S: Final = 3 * 86_400.0
 """A host without a vote may be switched off for so long."""
 
+SHARED_FULL: Final = 0.99
+"""Shared data that uses so much of a limit may already refuse a large value or batch."""
 
 RIVALS_S: Final = 60.0
 """An agent may resolve rivals before people have to look."""
@@ -73,7 +75,7 @@ def _shared_capacity(node: Node) -> Iterator[Trouble]:
     shared = node.running.agents.shared
     capacities = shared.capacities() if shared is not None else {}
     if capacities and (text := nearly_full(capacities)):
-        is_full = any(used >= 0.99 * fits for used, fits in capacities.values())
+        is_full = any(used >= SHARED_FULL * fits for used, fits in capacities.values())
         then = "delete what nobody needs: muster shared list; muster shared del KEY"
         severity = Severity.ERROR if is_full else Severity.WARNING
         yield trouble(node, "shared-full", text, then, host="", severity=severity)

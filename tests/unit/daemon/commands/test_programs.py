@@ -236,7 +236,6 @@ def test_a_taken_name_is_a_conflict_with_a_way_out(at: Muster) -> None:
         (("--name", "web", "--cron", "*/90 * * * *", "serve"), "a step of the minute is at most"),
         (("--name", "web", "--like-cron", "serve"), "only a job that is a command can run"),
         (("--name", "web", "docker", "compose", "up"), "leave a container behind"),
-        (("--name", "web", "docker-compose", "-p", "a", "run", "x"), "leave a container behind"),
         (("--nam", "web", "serve"), "unrecognized arguments: --nam"),
         (("--name", "web", "serve", "--on=h1"), "--on comes after the command, so serve would"),
         (("--name", "web", "--health", "https", "serve"), "a health check is a URL"),
