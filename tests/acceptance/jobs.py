@@ -29,7 +29,13 @@ from typing import Final
 import psutil
 
 from muster.client.errors import NotQuorate, TimedOut
-from muster.node.commands.local_cluster import LocalCluster, LocalNode, die_with_parent, wait_for
+from muster.node.commands.local_cluster import (
+    LocalCluster,
+    LocalNode,
+    OutOfTime,
+    die_with_parent,
+    wait_for,
+)
 from muster_protocol.errors import MusterError, OutcomeUnknown
 from testkit.daemons import muster, with_workers
 from testkit.settled import is_whole
@@ -202,7 +208,11 @@ def run(cluster: LocalCluster, consumers: Consumers, arguments: argparse.Namespa
             counts = client.queue("jobs").view(limit=0).counts
             return not (counts["waiting"] or counts["planned"] or counts["running"])
 
-        wait_for(is_empty, WITHIN_S, "jobs are left")
+        try:
+            wait_for(is_empty, WITHIN_S, "the queue has not become empty")
+        except OutOfTime:
+            print(muster(first, "queue", "jobs"), file=sys.stderr)
+            raise
 
 
 def judge(ledger: str, jobs: int) -> tuple[collections.Counter[str], list[str]]:

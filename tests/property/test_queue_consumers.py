@@ -151,7 +151,17 @@ class Consumers(RuleBasedStateMachine):
             self.jobs.pop(id_).attempt = None
         self.put(id_)
 
-    @rule()
+    @precondition(lambda self: any(process.attempts for process in self.processes))
+    @rule(number=PROCESSES, is_new_queue=st.booleans(), end=st.sampled_from(sorted(ENDS)))
+    def end_after_the_id_is_reused(self, number: int, is_new_queue: bool, end: str) -> None:
+        """Single rules rarely bring two attempts with the same id and `tries` together."""
+        if is_new_queue:
+            self.make_a_new_queue()
+        else:
+            self.drop_and_put_again("a")
+        self.take(1 - number)
+        self.end(number, 1, end)
+
     def make_a_new_queue(self) -> None:
         for job in self.jobs.values():
             job.attempt = None
@@ -215,6 +225,12 @@ class Consumers(RuleBasedStateMachine):
         assert (handle.tries, self.rows()[handle.id].state) == (job.tries, "running")
         handle.done()
         self.ends(attempt, "done")
+
+    @rule(number=PROCESSES, end=st.sampled_from(sorted(ENDS)))
+    def hang_and_end_late(self, number: int, end: str) -> None:
+        self.take(number)
+        self.passes(LEASE_S + STEP_S, self.processes[number])
+        self.end(number, 1, end)
 
     @rule(number=PROCESSES, age=st.integers(1, 2), end=st.sampled_from(sorted(ENDS)))
     def end(self, number: int, age: int, end: str) -> None:
@@ -294,6 +310,7 @@ class Consumers(RuleBasedStateMachine):
         self.die(0)
         self.die(1)
         self.passes(LEASE_S + STEP_S, None)
+        self.host.advance(Mails.backoff.max_s)
         for _ in range(len(self.jobs) + 1):
             self.take(0)
         assert all(row.state in ("done", "failed") for row in self.rows().values())
@@ -301,5 +318,5 @@ class Consumers(RuleBasedStateMachine):
 
 @pytest.mark.parametrize("seed_", [1, pytest.param(2, marks=pytest.mark.thorough)])
 def test_each_attempt_ends_once_and_only_its_own_job(seed_: int) -> None:
-    options = settings(max_examples=60, stateful_step_count=30, database=None)
+    options = settings(max_examples=100, stateful_step_count=30, database=None)
     run_state_machine_as_test(seed(seed_)(Consumers), settings=options)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -98,7 +99,8 @@ class AsyncQueue:
         The loop waits while there is no job, and while the queue or the cluster is down. A job's
         lease is renewed while this process lives and is not stopped.
         """
-        return AsyncWork(self, [kinds] if isinstance(kinds, str) else [*kinds])
+        chosen = [kinds] if isinstance(kinds, str) else [*kinds]
+        return AsyncWork(_Consumer(self, chosen, SimpleNamespace(is_set=False)))
 
     async def result(self, job: str, *, timeout_s: float = CALL_S) -> Any:
         """Wait up to `timeout_s` seconds for the job with the id `job`, and return what its
@@ -224,40 +226,57 @@ class AsyncJob:
 class AsyncWork:
     """The iterator over jobs that `queue.work()` returns."""
 
-    def __init__(self, queue: AsyncQueue, kinds: list[str], root: AsyncWork | None = None) -> None:
-        """`root`: the iterator that `work` has returned, if this one serves a loop over it."""
-        self._queue = queue
-        self._kinds = kinds
-        self._root = root
-        self._kept: Kept | None = None
-        self._has_stopped = False
+    def __init__(self, consumer: _Consumer, *, is_loop: bool = False) -> None:
+        self._consumer = consumer
+        self._is_loop = is_loop
 
     def stop(self) -> None:
         """End the loop after the current job, or within 3 s if it is idle. This is safe to call
         from a signal handler or another thread."""
-        (self._root or self)._has_stopped = True
+        self._consumer.stopping.is_set = True
 
     def __aiter__(self) -> AsyncWork:
         # Each loop has an iterator of its own, which ends with it even if this one has a name.
-        loop = AsyncWork(self._queue, self._kinds, self._root or self)
-        loop._kept, self._kept = self._kept, None
-        return loop
+        return AsyncWork(self._consumer.successor(), is_loop=True)
 
     async def __anext__(self) -> AsyncJob:
-        is_held = self._root is None or is_explicit_call()
+        consumer, is_held = self._consumer, not self._is_loop or is_explicit_call()
         try:
-            kept = await self._next()
+            if (kept := await consumer.take()) is not None:
+                return AsyncJob(consumer.queue, kept, self if is_held else None)
         except BaseException:
-            self._leave()
+            consumer.leave()
             raise
-        if kept is None:
-            raise StopAsyncIteration
-        return AsyncJob(self._queue, kept, self if is_held else None)
+        finally:
+            # The traceback of an error, even of a handled one, may keep this frame for long. It
+            # must not delay `__del__`.
+            del self
+        raise StopAsyncIteration
 
-    async def _next(self) -> Kept | None:
+    def __del__(self) -> None:
+        self._consumer.leave()
+
+
+class _Consumer:
+    """Takes one job after the other for an iterator."""
+
+    def __init__(self, queue: AsyncQueue, kinds: list[str], stopping: SimpleNamespace) -> None:
+        """`stopping`: shared with its successors. An `Event` is not safe in a signal handler."""
+        self.queue = queue
+        self.stopping = stopping
+        self._kinds = kinds
+        self._kept: Kept | None = None
+
+    def successor(self) -> _Consumer:
+        """A consumer that takes over the current job."""
+        successor = _Consumer(self.queue, self._kinds, self.stopping)
+        successor._kept, self._kept = self._kept, None
+        return successor
+
+    async def take(self) -> Kept | None:
         """End the previous job, and take the next one. None if the loop has stopped."""
-        queue, keeper, ended = self._queue, self._queue._client._keeper, self._implicit_end()
-        while not (self._root or self)._has_stopped:
+        queue, keeper, ended = self.queue, self.queue._client._keeper, self._implicit_end()
+        while not self.stopping.is_set:
             asked_at = keeper.now()
             taken = await queue._insist(
                 "take", kinds=self._kinds, within_s=TAKE_S, worker=worker(), ended=ended
@@ -274,7 +293,7 @@ class AsyncWork:
             if ended:
                 await queue._insist("end", ended=ended)
         except MusterError:
-            self._leave()  # the thread tries once more, and then the lease ends by itself
+            self.leave()  # the thread tries once more, and then the lease ends by itself
         self._release()
         return None
 
@@ -289,14 +308,14 @@ class AsyncWork:
     async def _confirm(self, kept: Kept) -> bool:
         """Renew the lease of a job that has come late: it counts from the request, so another
         consumer may have the job by now. Returns whether it may begin."""
-        now, (current, earlier) = self._queue._client._keeper.now, renewals([kept.held])
+        now, (current, earlier) = self.queue._client._keeper.now, renewals([kept.held])
         left, kept.end = kept.end, kept.ending(is_back=True)  # it has not begun
         while True:
             asked_at = now()
             try:
-                is_lost = bool(await self._queue._insist("keep", **current))
+                is_lost = bool(await self.queue._insist("keep", **current))
             except UsageError:
-                is_lost = bool(await self._queue._insist("keep", **earlier))
+                is_lost = bool(await self.queue._insist("keep", **earlier))
             if is_lost or now() < asked_at + kept.job.lease_s:
                 kept.end, kept.renew_at = left, kept.next_renewal(asked_at)
                 return not is_lost
@@ -304,17 +323,14 @@ class AsyncWork:
     def _release(self) -> None:
         """Forget the job, because the queue knows that its attempt is over."""
         if self._kept is not None:
-            self._queue._client._keeper.ended(self._kept)
+            self.queue._client._keeper.ended(self._kept)
         self._kept = None
 
-    def _leave(self) -> None:
+    def leave(self) -> None:
         """Let the thread end the job."""
         if self._kept is not None:
-            self._queue._client._keeper.leave(self._kept)
+            self.queue._client._keeper.leave(self._kept)
         self._kept = None
-
-    def __del__(self) -> None:
-        self._leave()
 
 
 def _seconds(delay: float | timedelta) -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import math
 from collections.abc import Iterator
 from datetime import timedelta
@@ -68,6 +69,28 @@ def test_an_error_fails_the_job_although_it_and_its_iterator_have_names(
         next(work)  # this must not mark it as done
     client.turn()
     assert (row(host).state, row(host).why) == ("planned", keeping.LEFT)
+
+
+def test_a_loop_that_has_outlived_an_outage_fails_its_job_without_the_garbage_collector(
+    host: QueueHost,
+) -> None:
+    """The error that the loop has swallowed is in a cycle, with all frames of its call."""
+
+    def refuse_once(*_: Any) -> None:
+        del host.call
+        error = muster.TimedOut("the queue is away")
+        raise error
+
+    client = Consumer(host)
+    host.call, client._pause = refuse_once, lambda _seconds: None
+    gc.disable()
+    try:
+        for _job in client.queue("mails").work():
+            break
+        client.turn()
+        assert row(host).why == keeping.LEFT
+    finally:
+        gc.enable()
 
 
 def test_an_end_after_the_next_iteration_raises_unless_it_is_the_same(host: QueueHost) -> None:
