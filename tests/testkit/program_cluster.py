@@ -101,7 +101,7 @@ class ObedientCluster(ProgramCluster):
             check = effect.check
             checked = Fit(check.name, check.version, PULLING, asked=check.asked)
             self.heap.at(0.01, self._tell, host, machine, checked)
-        elif words[:1] == ("slow",):
+        elif words[:1] == ("slow",) and words[2:] in ((), (self.names[host.node],)):
             check = effect.check
             checked = Fit(check.name, check.version, "", asked=check.asked)
             self.heap.at(float(words[1]), self._tell, host, machine, checked)

@@ -274,6 +274,12 @@ class StatusResult(Result, frozen=True, kw_only=True):
         return [*shown, more] if len(self.problems) > SHOWN_MAX else shown
 
     @property
+    def failing(self) -> list[str]:
+        """The programs with an error."""
+        keys = (each.key for each in self.problems if each.severity is Severity.ERROR)
+        return [key.removeprefix("program:") for key in keys if key.startswith("program:")]
+
+    @property
     def word(self) -> str:
         """The verdict for people. Programs know an election by `standing`."""
         return "ELECTING" if self.standing == "electing" else self.verdict
@@ -286,6 +292,8 @@ class StatusResult(Result, frozen=True, kw_only=True):
                 return "Everything works. There is nothing to do."
             case "HEALTHY":
                 return "The cluster works. Look at this when you have time."
+            case "DEGRADED" if self.failing:
+                return f"Not all programs work: {', '.join(self.failing)}."
             case "DEGRADED" if (
                 self.voters_total // 2 + 1 == self.voters_reachable < self.voters_total
             ):

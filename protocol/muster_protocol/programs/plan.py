@@ -48,6 +48,9 @@ CHECK_S: Final = 1.0
 """How long a copy waits until all hosts have checked whether they can run it. Then the leader
 chooses among the hosts that have answered."""
 
+PREFERRED_S: Final = 5.0
+"""The same for a preferred host. Nothing moves back by itself, so a busy one is worth the wait."""
+
 TOLD_S: Final = 3_600.0
 """People hear of missed runs at most so often, while a program misses one after the other."""
 
@@ -556,7 +559,9 @@ class Plan:
         is_refused = all(is_refusal(choice.why_not) for choice in choices)
         if program.task.agent is not None and not (fitting or is_refused):
             self.checks[copy[0]] = self._now  # `LOAD_S` and `TAKE_BACK_S` count from a verdict
-        if is_early and any(is_awaited(choice.why_not) for choice in choices):
+        awaited = [choice.name for choice in choices if is_awaited(choice.why_not)]
+        is_early |= self._now - since < PREFERRED_S and not set(awaited).isdisjoint(program.prefer)
+        if is_early and awaited:
             self.notes[copy] = placement.progress(program, place, choices) or CHECKING
             return None
         if not fitting:

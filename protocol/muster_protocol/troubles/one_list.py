@@ -21,7 +21,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from muster_protocol.troubles.alarms import AWAY, Trouble
+from muster_protocol.troubles.alarms import AWAY, QUORUM, Trouble
 from muster_protocol.troubles.cluster_health import Alarms, gravest_first
 from muster_protocol.troubles.remedies import kind
 from muster_protocol.types import Severity
@@ -85,7 +85,12 @@ def merged(
     alone = [each for each in troubles if kind(each) not in CONNECTIONS]
     for what in CONNECTIONS:
         alone += _joined(what, [each for each in troubles if kind(each) == what])
-    return sorted(began_before(alone, before), key=gravest_first)
+    return sorted(began_before(alone, before), key=_most_urgent)
+
+
+def _most_urgent(trouble: Trouble) -> tuple[bool, ...]:
+    """A sort key. A program that is down matters more than the failed host that explains it."""
+    return *gravest_first(trouble), trouble.key != QUORUM, kind(trouble) != "program"
 
 
 def began_before(troubles: Iterable[Trouble], before: Alarms) -> Iterator[Trouble]:

@@ -17,7 +17,7 @@ from muster.troubles.page.live_view import LiveView, gauges
 from muster_protocol.control.bases import NoParams, Params
 from muster_protocol.control.health import HealthResult, HistoryParams
 from muster_protocol.control.methods import EventItem
-from muster_protocol.control.programs import ProgramsParams
+from muster_protocol.control.programs import DataParams, ProgramsParams
 from muster_protocol.errors import MusterError
 
 if TYPE_CHECKING:
@@ -67,6 +67,7 @@ class LivePage:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._ask_health, found, status.uptime_s)
             nursery.start_soon(self._ask, found, "programs", "programs.list", ProgramsParams())
+            nursery.start_soon(self._ask, found, "data", "programs.data", DataParams())
             nursery.start_soon(self._ask, found, "topology", "topology", NoParams())
         return LiveView(wall=self._clock.wall(), status=status, events=self._events(), **found)
 

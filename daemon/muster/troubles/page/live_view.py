@@ -10,12 +10,15 @@ import msgspec
 
 from muster_protocol.control.health import HealthResult, HistoryResult, HostHealth
 from muster_protocol.control.methods import EventItem, StatusResult, TopologyResult
-from muster_protocol.control.programs import CopyRow, ProgramsResult
+from muster_protocol.control.programs import CopyRow, DataResult, ProgramsResult
 from muster_protocol.troubles.sign_rules import rules_of
 from muster_protocol.troubles.signs import number, shown, span
 
 OLD_S: Final = 60.0
 """Vital signs of this age are shown as old. Hosts report them several times a minute."""
+
+BUSY: Final = 0.9
+"""A gauge without an alert, such as that of the CPU, is not green from here on."""
 
 
 class LiveView(msgspec.Struct, frozen=True, kw_only=True):
@@ -30,6 +33,7 @@ class LiveView(msgspec.Struct, frozen=True, kw_only=True):
     programs: ProgramsResult | None = None
     topology: TopologyResult | None = None
     events: Sequence[EventItem] = ()
+    data: DataResult | None = None
 
 
 class Gauge(msgspec.Struct, frozen=True):
@@ -49,11 +53,14 @@ class Gauge(msgspec.Struct, frozen=True):
     @property
     def tone(self) -> str:
         """Good, warn or bad."""
-        return ("good", "warn", "bad")[sum(self.value >= limit for limit in self.limits)]
+        limits = self.limits or [BUSY]
+        return ("good", "warn", "bad")[sum(self.value >= limit for limit in limits)]
 
 
 def tone_of(status: StatusResult) -> str:
     """The colour of the verdict: good, warn or bad."""
+    if status.failing:
+        return "bad"
     return {"HEALTHY": "good", "NOT QUORATE": "bad"}.get(status.word, "warn")
 
 

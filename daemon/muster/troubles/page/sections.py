@@ -37,6 +37,7 @@ STATES: Final = {
 """The tone of a member's state, and what it means."""
 
 PROGRAM_TONES: Final = {"running": "good", "done": "good", "scheduled": "good", "failed": "bad"}
+DOWN: Final = ("failed", "waiting")
 
 MATRIX_MAX: Final = 10
 """The most members in the table of connections. With more, it is too wide to read."""
@@ -168,22 +169,37 @@ def _plot(values: Sequence[float | None], gauge: Gauge, host: str) -> Html:
 
 
 def programs(view: LiveView) -> Html:
-    """Programs and agents, and where they run."""
+    """Programs and agents, and where they run. Those that do not work come first."""
     title, result = "Programs and agents", view.programs
     if result is None:
         return _section(title, tag("p", "Not known: no leader answers."))
     if not result.programs:
         return _section(title, tag("p", "None."))
     rows = []
-    for row in result.programs:
+    for row in sorted(result.programs, key=lambda row: row.state not in DOWN):
         alike: dict[tuple[str, str], list[str]] = {}
         for copy in row.copies:
             alike.setdefault((copy.state, _note(row, copy)), []).append(copy.node)
         for (state, note), nodes in alike.items():
             shown = _marked(PROGRAM_TONES.get(state, "warn"), state)
             where = ", ".join(filter(None, nodes)) or "-"
-            rows.append([row.name, _kind(row), join(shown, _dim(note) if note else ""), where])
-    return _section(title, _table(["Name", "Kind", "State", "Host"], rows, title))
+            told = join(shown, _dim(note) if note else "")
+            address = row.program.task.address if row.program is not None else ""
+            rows.append([row.name, _kind(row), told, where, address or "-", _replica(row, view)])
+    headings = ["Name", "Kind", "State", "Host", "Address", "Newest replica"]
+    return _section(title, _table(headings, rows, title))
+
+
+def _replica(row: ProgramRow, view: LiveView) -> str:
+    """Where the newest replica of a program's volume is, and how old."""
+    volumes = view.data.programs if view.data is not None else ()
+    volume = next((each for each in volumes if each.name == row.name), None)
+    if volume is None:
+        return "-"
+    replicas = [host for host in volume.hosts if host.wall and not host.is_original]
+    if not replicas:
+        return _marked("warn", "none")
+    return f"{replicas[0].node}, {span(max(0.0, view.wall - replicas[0].wall))} old"
 
 
 def speed(view: LiveView) -> Html:

@@ -941,3 +941,8 @@ def test_all_mistakes_of_a_file_are_named_at_once(at: Muster, tmp_path: Path) ->
     assert (outcome.code, re.findall(r"\[.\]", outcome.stderr)) == (2, ["[c]", "[d]"])
     file.write_text(daily + away)
     assert re.findall(r"\[.\]", at("apply", str(file), "--yes").stderr) == ["[a]", "[b]"]
+
+
+def test_a_program_waits_for_the_slow_check_of_its_preferred_host(at: Muster) -> None:
+    started = at("run", "--name", "web", "--prefer", "h2", "--", "slow", "3", "h2")
+    assert started.out == "web runs on h2\n"

@@ -12,8 +12,10 @@ from msgspec.structs import replace
 from muster.troubles.commands.live_top import everything
 from muster.troubles.page.document import document
 from muster.troubles.page.live_view import LiveView
-from muster_protocol.control.programs import HostRow
-from testkit.sights import degraded, healthy, split
+from muster_protocol.control.methods import Problem
+from muster_protocol.control.programs import DataResult, DataRow, HostDataRow, HostRow
+from muster_protocol.programs.program_records import DataRules, Program, Task
+from testkit.sights import a_host, degraded, healthy, split
 
 HOSTILE = "<script>alert(1)</script>\"'&"
 
@@ -91,3 +93,28 @@ def test_text_of_others_does_not_turn_the_words_around_it() -> None:
     page = document(msgspec.structs.replace(view, status=turning))
     assert "bad \ufffd gpj.exe" in page
     assert "\u202e" not in page
+
+
+def test_a_service_that_is_down_makes_the_page_red_and_leads_the_table() -> None:
+    view = degraded()
+    down = Problem(what="report: it waits for a host", key="program:report")
+    shown = text(replace(view, status=replace(view.status, problems=[down])))
+    assert "\u2717 DEGRADED Not all programs work: report." in shown
+    assert "Newest replica report program" in shown
+
+
+def test_the_page_shows_addresses_the_age_of_replicas_and_a_busy_cpu() -> None:
+    view = healthy()
+    shop = replace(view.programs.programs[0], program=Program(task=Task(address="192.0.2.9/24")))
+    hosts = [
+        HostDataRow(node="web2", wall=view.wall, is_original=True),
+        HostDataRow(node="web3", wall=view.wall - 300),
+    ]
+    volume = DataRow(
+        name="shop", directory="/srv", node="web2", pause_s=0, rules=DataRules(), hosts=hosts
+    )
+    busy = replace(view.health, hosts=[a_host(1, cpu=0.97)])
+    programs, data = replace(view.programs, programs=[shop]), DataResult(programs=[volume])
+    shown = text(replace(view, programs=programs, data=data, health=busy))
+    assert "web2 192.0.2.9/24 web3, 5 minutes old" in shown
+    assert "CPU ! 97 %" in shown

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from muster_protocol.troubles.alarms import Trouble
+from muster_protocol.troubles.alarms import QUORUM, Trouble
 from muster_protocol.troubles.one_list import broken, merged
 from muster_protocol.types import Severity
 
@@ -73,3 +73,8 @@ def test_a_member_that_answers_by_tcp_has_not_failed() -> None:
 def test_a_host_that_may_have_failed_explains_nothing_yet() -> None:
     found = keys(trouble("link:web2", "web1"), trouble("member", "web2", INFO))
     assert found == ["link:web2", "member"]
+
+
+def test_a_program_that_is_down_comes_before_the_failed_host_but_after_the_quorum() -> None:
+    found = keys(trouble("member", "web3"), trouble("program:shop"), trouble(QUORUM))
+    assert found == [QUORUM, "program:shop", "member"]
