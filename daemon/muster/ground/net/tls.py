@@ -316,6 +316,9 @@ _CAUSES: Final = {
 }
 """Our causes for OpenSSL's errors. All others count as "not-tls"."""
 
+_CUT: Final = "UNEXPECTED_EOF_WHILE_READING"
+"""OpenSSL 3 reports a closed connection like this, as when a dialler has given up."""
+
 _MESSAGES: Final = {
     "wrong-secret": "the other node refused this node's cluster secret",
     "certificate": "the other node showed no certificate",
@@ -328,7 +331,7 @@ def explain(error: BaseException) -> RemoteError:
     reason: BaseException | None = error
     while reason is not None and not isinstance(reason, ssl.SSLError):
         reason = reason.__cause__
-    if reason is None or isinstance(reason, ssl.SSLEOFError | ssl.SSLZeroReturnError):
+    if reason is None or isinstance(reason, ssl.SSLEOFError) or reason.reason == _CUT:
         return RemoteError("broken", "the connection broke during the TLS handshake")
     if isinstance(reason, ssl.SSLCertVerificationError):
         return RemoteError("wrong-secret", "the other node has another cluster secret")

@@ -353,3 +353,13 @@ async def test_hello_of_tls_peer_carries_what_it_says(nursery: trio.Nursery) -> 
     assert b.served[0].peer.cluster_id == "c" * 32
     assert b.served[0].peer.purpose == Purpose.RAFT
     nursery.cancel_scope.cancel()
+
+
+async def test_a_dialler_that_gives_up_is_not_blamed_for_its_tls(nursery: trio.Nursery) -> None:
+    b = await make_node("b", NETWORK, keyring=RING)
+    await nursery.start(b.serve)
+    stream = await NETWORK.dial(b.address)
+    await stream.aclose()
+    await until(lambda: b.refused)
+    assert b.refused == {"broken": 1}
+    nursery.cancel_scope.cancel()
