@@ -29,7 +29,7 @@ from muster_protocol.programs.exchange import (
     WorkerRenewal,
 )
 from muster_protocol.programs.overview import OverviewRequest
-from muster_protocol.programs.plan import PlannedChange, StoredPrograms
+from muster_protocol.programs.plan import PlannedChange
 from muster_protocol.programs.program_records import (
     DECODERS,
     PLACES,
@@ -39,6 +39,7 @@ from muster_protocol.programs.program_records import (
     Task,
     WorkerSession,
 )
+from muster_protocol.programs.stored import StoredPrograms
 from muster_protocol.store.commands import Put
 from muster_protocol.types import NodeId
 

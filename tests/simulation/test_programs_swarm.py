@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from muster_protocol.programs import copies, rebalancing, spread
 from muster_protocol.programs.director import Director
-from muster_protocol.programs.plan import Plan, PlannedChange, StoredPrograms
+from muster_protocol.programs.plan import Plan, PlannedChange
 from muster_protocol.programs.program_records import FENCES, MOVES, AgentCode, Program, Task
-from muster_protocol.programs.stored import PendingPrograms
+from muster_protocol.programs.stored import PendingPrograms, StoredPrograms
 from muster_protocol.types import NodeId
 from muster_simulator.checkers.violated import Violated
 from muster_simulator.machines.programs import HostProcess, ProgramCluster

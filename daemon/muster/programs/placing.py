@@ -48,10 +48,10 @@ from muster_protocol.programs.exchange import (
 )
 from muster_protocol.programs.fencing import SilentHost, to_try
 from muster_protocol.programs.overview import Overview, OverviewRequest
-from muster_protocol.programs.plan import NOTHING, ClusterSignal, PlannedChange, StoredPrograms
+from muster_protocol.programs.plan import NOTHING, ClusterSignal, PlannedChange
 from muster_protocol.programs.program_records import FENCES, PREFIX, Fence, record_bytes
 from muster_protocol.programs.secret_files import NONCE_BYTES, contents, resealed
-from muster_protocol.programs.stored import StoredReader
+from muster_protocol.programs.stored import StoredPrograms, StoredReader
 from muster_protocol.store.commands import Done, NotFound, Put
 from muster_protocol.types import NodeId, Scope, Severity
 

@@ -23,13 +23,7 @@ from muster_protocol.programs.hand_over import HandOver, best_target, hand_over,
 from muster_protocol.programs.hosts import Hosts
 from muster_protocol.programs.overview import DataView
 from muster_protocol.programs.placement import CHECKING, NO_WORKER, UNCHECKED, Choice, reasons
-from muster_protocol.programs.plan import (
-    NOTHING,
-    ClusterSignal,
-    Copy,
-    PlannedChange,
-    StoredPrograms,
-)
+from muster_protocol.programs.plan import NOTHING, ClusterSignal, PlannedChange
 from muster_protocol.programs.program_data import SEEN_S, DataChoice, KnownData, choose
 from muster_protocol.programs.program_records import (
     DATA,
@@ -41,6 +35,7 @@ from muster_protocol.programs.program_records import (
     StoredRecord,
     record_bytes,
 )
+from muster_protocol.programs.stored import Copy, StoredPrograms
 from muster_protocol.programs.worker_sessions import WorkerSessions
 from muster_protocol.store.commands import Put
 from muster_protocol.troubles.signs import shown

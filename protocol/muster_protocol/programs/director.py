@@ -47,13 +47,7 @@ from muster_protocol.programs.placement import (
     explained,
     is_awaited,
 )
-from muster_protocol.programs.plan import (
-    ClusterSignal,
-    Copy,
-    Plan,
-    PlannedChange,
-    StoredPrograms,
-)
+from muster_protocol.programs.plan import ClusterSignal, Plan, PlannedChange
 from muster_protocol.programs.program_data import BOOT_S
 from muster_protocol.programs.program_records import (
     CLUSTER,
@@ -71,7 +65,7 @@ from muster_protocol.programs.room import MemoryHistory, Shortage
 from muster_protocol.programs.schedule import ToldMissed
 from muster_protocol.programs.spread import ShareSignals
 from muster_protocol.programs.standby import Standby
-from muster_protocol.programs.stored import PendingPrograms
+from muster_protocol.programs.stored import Copy, PendingPrograms, StoredPrograms
 from muster_protocol.programs.worker_sessions import ReportedWorker, WorkerSessions
 from muster_protocol.store.commands import Delete, Put
 from muster_protocol.types import NodeId

@@ -23,8 +23,9 @@ from muster_protocol.programs.data_copies import DATA_FIRST
 from muster_protocol.programs.exchange import SILENT_S, CopyState, Phase
 from muster_protocol.programs.hosts import Hosts
 from muster_protocol.programs.loading import is_loading
-from muster_protocol.programs.plan import ClusterSignal, Copy, PlannedChange, StoredPrograms
+from muster_protocol.programs.plan import ClusterSignal, PlannedChange
 from muster_protocol.programs.program_records import MOVES, Place, Program, StoredRecord
+from muster_protocol.programs.stored import Copy, StoredPrograms
 from muster_protocol.store.commands import Delete
 from muster_protocol.types import NodeId
 

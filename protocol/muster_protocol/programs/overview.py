@@ -15,7 +15,6 @@ from muster_protocol.programs.balance import Move
 from muster_protocol.programs.exchange import CopyState, HostData
 from muster_protocol.programs.names import NamedProgram
 from muster_protocol.programs.placement import Choice
-from muster_protocol.programs.plan import StoredPrograms
 from muster_protocol.programs.program_records import (
     Fence,
     NewestCopy,
@@ -24,6 +23,7 @@ from muster_protocol.programs.program_records import (
     ProgramName,
 )
 from muster_protocol.programs.room import Shortage
+from muster_protocol.programs.stored import StoredPrograms
 from muster_protocol.types import NodeId, UInt
 
 

@@ -27,18 +27,15 @@ from muster_protocol.programs.program_records import (
     PROGRAMS,
     SAVED_BY_AGENTS,
     CopyEnd,
-    Drain,
-    Fence,
-    NewestCopy,
     Place,
     Program,
     StoredRecord,
-    WorkerSession,
     place_key,
     record_bytes,
 )
 from muster_protocol.programs.schedule import Due, ToldMissed
 from muster_protocol.programs.spread import surplus
+from muster_protocol.programs.stored import Copy, StoredPrograms
 from muster_protocol.store.commands import Delete, DeletePrefix, Operation, Put
 
 if TYPE_CHECKING:
@@ -72,39 +69,6 @@ NOTHING: Final = Delete(PREFIX)
 KEEPS_EARLIER: Final = (
     "it keeps the earlier version until {} works; muster run --replace goes back to that"
 )
-
-Copy = tuple[str, str]
-"""A copy of a program: the program's name, and its slot."""
-
-
-class StoredPrograms(msgspec.Struct, frozen=True):
-    """The store's records about programs, at one revision."""
-
-    revision: int = 0
-    cluster: str = ""
-    """The id of this cluster."""
-    home: str = ""
-    """The id of the cluster in which the programs run; "" if there was no program yet."""
-    may_resume: bool = False
-    """An operator lets the programs run in this cluster."""
-    programs: Mapping[str, StoredRecord[Program]] = {}
-    places: Mapping[Copy, StoredRecord[Place]] = {}
-    sessions: Mapping[str, StoredRecord[WorkerSession]] = {}
-    drains: Mapping[str, StoredRecord[Drain]] = {}
-    moves: Mapping[Copy, StoredRecord[str]] = {}
-    """The name of the node to which an operator moves a copy."""
-    earlier: Mapping[str, StoredRecord[Program]] = {}
-    """The newest version of each agent that ran before its code was changed."""
-    data: Mapping[str, StoredRecord[NewestCopy]] = {}
-    """The newest copy of each program's directory."""
-    fences: Mapping[str, StoredRecord[Fence]] = {}
-    """By node."""
-
-    @property
-    def is_held(self) -> bool:
-        """Whether these programs come from a backup or a recovered cluster, and may not start
-        yet."""
-        return self.home not in ("", self.cluster)
 
 
 class ClusterSignal(msgspec.Struct, frozen=True):
@@ -175,6 +139,9 @@ class Plan:
         self._wall = wall
         self._misplaced: dict[str, frozenset[str]] = {}
         """By class: see `_find_misplaced`."""
+        self._awaiting: dict[tuple[str, bool, int], str] = {}
+        """The note of a shard that waits for checks. Judging all hosts for its 63 siblings, too,
+        would take most of the leader's time while the hosts import the class."""
         self._nodes = dict.fromkeys(entry.record.node for entry in stored.sessions.values())
         """The nodes with a worker, also those that have not reported to this leader yet."""
         self.fencing = Fencing(stored.fences, present=self._nodes, left=left, name=hosts.name)
@@ -538,7 +505,10 @@ class Plan:
 
     def _find(self, copy: Copy, program: Program, place: Place) -> Choice | None:
         """The host for this copy. None if there is none yet; `notes` then has the reason."""
-        since = self._check(copy[0])
+        since, alike = self._check(copy[0]), (copy[0], place.session != "", place.version)
+        if alike in self._awaiting:
+            self.notes[copy] = self._awaiting[alike]
+            return None
         # Any host may run its unit already, or have its data. So it waits for the answers of all.
         # That ends: the session of a silent host is closed after 10 s.
         patience_s = LOAD_S if program.task.agent is not None else CHECK_S
@@ -563,6 +533,8 @@ class Plan:
         is_early |= self._now - since < PREFERRED_S and not set(awaited).isdisjoint(program.prefer)
         if is_early and awaited:
             self.notes[copy] = placement.progress(program, place, choices) or CHECKING
+            if program.keyed:
+                self._awaiting[alike] = self.notes[copy]
             return None
         if not fitting:
             waits = self._data.waits.get(copy[0])

@@ -31,8 +31,8 @@ from muster_protocol.programs.copies import may_move
 from muster_protocol.programs.exchange import HostLoad
 from muster_protocol.programs.hosts import Hosts
 from muster_protocol.programs.placement import HostRanking
-from muster_protocol.programs.plan import StoredPrograms
 from muster_protocol.programs.program_records import Place, Program, StoredRecord
+from muster_protocol.programs.stored import StoredPrograms
 from muster_protocol.types import NodeId
 
 SAMPLE_S: Final = 5.0

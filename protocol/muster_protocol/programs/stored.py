@@ -21,7 +21,6 @@ import msgspec
 from msgspec.structs import replace
 
 from muster_protocol.errors import Refused, RemoteError
-from muster_protocol.programs.plan import Plan, StoredPrograms
 from muster_protocol.programs.program_records import (
     CLUSTER,
     DATA,
@@ -34,9 +33,48 @@ from muster_protocol.programs.program_records import (
     RESUME,
     SESSIONS,
     UNDO,
+    Drain,
+    Fence,
+    NewestCopy,
+    Place,
+    Program,
     StoredRecord,
+    WorkerSession,
 )
 from muster_protocol.store.commands import Done, Get, KeyValue, List, Operation, StoreResult
+
+Copy = tuple[str, str]
+"""A copy of a program: the program's name, and its slot."""
+
+
+class StoredPrograms(msgspec.Struct, frozen=True):
+    """The store's records about programs, at one revision."""
+
+    revision: int = 0
+    cluster: str = ""
+    """The id of this cluster."""
+    home: str = ""
+    """The id of the cluster in which the programs run; "" if there was no program yet."""
+    may_resume: bool = False
+    """An operator lets the programs run in this cluster."""
+    programs: Mapping[str, StoredRecord[Program]] = {}
+    places: Mapping[Copy, StoredRecord[Place]] = {}
+    sessions: Mapping[str, StoredRecord[WorkerSession]] = {}
+    drains: Mapping[str, StoredRecord[Drain]] = {}
+    moves: Mapping[Copy, StoredRecord[str]] = {}
+    """The name of the node to which an operator moves a copy."""
+    earlier: Mapping[str, StoredRecord[Program]] = {}
+    """The newest version of each agent that ran before its code was changed."""
+    data: Mapping[str, StoredRecord[NewestCopy]] = {}
+    """The newest copy of each program's directory."""
+    fences: Mapping[str, StoredRecord[Fence]] = {}
+    """By node."""
+
+    @property
+    def is_held(self) -> bool:
+        """Whether these programs come from a backup or a recovered cluster, and may not start
+        yet."""
+        return self.home not in ("", self.cluster)
 
 
 class _Listing(msgspec.Struct, frozen=True):

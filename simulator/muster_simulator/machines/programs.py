@@ -27,7 +27,7 @@ from muster_protocol.effects import DeadlineReached, Effect
 from muster_protocol.programs import copies, exchange
 from muster_protocol.programs.director import Director
 from muster_protocol.programs.fencing import SilentHost, to_try
-from muster_protocol.programs.plan import Copy, PlannedChange, StoredPrograms
+from muster_protocol.programs.plan import PlannedChange
 from muster_protocol.programs.program_records import (
     FENCES,
     RESUME,
@@ -37,7 +37,7 @@ from muster_protocol.programs.program_records import (
     Program,
     record_bytes,
 )
-from muster_protocol.programs.stored import StoredReader
+from muster_protocol.programs.stored import Copy, StoredPrograms, StoredReader
 from muster_protocol.programs.worker_machine import WorkerMachine
 from muster_protocol.store.commands import Command, Delete, Operation, Put, StoreResult
 from muster_protocol.store.registry import Registry

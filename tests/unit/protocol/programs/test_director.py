@@ -17,7 +17,6 @@ from muster_protocol.programs.exchange import (
 )
 from muster_protocol.programs.overview import OverviewRequest
 from muster_protocol.programs.placement import UNCHECKED
-from muster_protocol.programs.plan import StoredPrograms
 from muster_protocol.programs.program_records import (
     PLACES,
     SESSIONS,
@@ -27,6 +26,7 @@ from muster_protocol.programs.program_records import (
     Task,
     WorkerSession,
 )
+from muster_protocol.programs.stored import StoredPrograms
 from muster_protocol.programs.worker_sessions import LATE_S
 from muster_protocol.store.commands import Delete
 from muster_protocol.types import NodeId

@@ -31,7 +31,7 @@ from muster_protocol.programs.exchange import (
 )
 from muster_protocol.programs.loading import BLOCKED, TOO_SLOW, loading
 from muster_protocol.programs.overview import OverviewRequest
-from muster_protocol.programs.plan import NOTHING, ClusterSignal, PlannedChange, StoredPrograms
+from muster_protocol.programs.plan import NOTHING, ClusterSignal, PlannedChange
 from muster_protocol.programs.program_records import (
     CLUSTER,
     DATA,
@@ -53,7 +53,7 @@ from muster_protocol.programs.program_records import (
     Task,
     record_bytes,
 )
-from muster_protocol.programs.stored import StoredReader
+from muster_protocol.programs.stored import StoredPrograms, StoredReader
 from muster_protocol.store.commands import Command, Delete, DeletePrefix, Operation, Put
 from muster_protocol.store.registry import Registry
 from muster_protocol.types import NodeId

@@ -20,8 +20,8 @@ from muster_protocol.programs.names import (
     targets_of,
 )
 from muster_protocol.programs.overview import CopyView, OverviewRequest
-from muster_protocol.programs.plan import StoredPrograms
 from muster_protocol.programs.program_records import Place, Program, StoredRecord, Task
+from muster_protocol.programs.stored import StoredPrograms
 from muster_protocol.types import Address, NodeId
 
 N1, N2, N3 = (NodeId(f"{number}" * 32) for number in (1, 2, 3))

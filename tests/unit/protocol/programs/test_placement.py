@@ -10,7 +10,6 @@ from muster_protocol.programs.director import Director
 from muster_protocol.programs.exchange import Fit, HostFacts, HostLoad, WorkerRenewal
 from muster_protocol.programs.hosts import Hosts
 from muster_protocol.programs.placement import CandidateHost, Strategy, judge
-from muster_protocol.programs.plan import StoredPrograms
 from muster_protocol.programs.program_records import (
     PLACES,
     AgentCode,
@@ -20,6 +19,7 @@ from muster_protocol.programs.program_records import (
     Task,
     WorkerSession,
 )
+from muster_protocol.programs.stored import StoredPrograms
 from muster_protocol.programs.worker_sessions import ReportedWorker
 from muster_protocol.types import NodeId
 

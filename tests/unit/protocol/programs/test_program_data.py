@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from muster_protocol.programs.data_copies import UNVERIFIED, DataCopies, Receivers
 from muster_protocol.programs.exchange import NOT_RENEWED, HostData, SentCopy
 from muster_protocol.programs.placement import UNCHECKED, Choice
-from muster_protocol.programs.plan import StoredPrograms
 from muster_protocol.programs.program_data import (
     LOST_MAX,
     DataChoice,
@@ -32,6 +31,7 @@ from muster_protocol.programs.program_records import (
     Program,
     Task,
 )
+from muster_protocol.programs.stored import StoredPrograms
 from muster_protocol.types import NodeId
 
 A, B, C = (NodeId(letter * 32) for letter in "abc")

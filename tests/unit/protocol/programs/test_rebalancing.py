@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from muster_protocol.programs.exchange import HostFacts, HostLoad, WorkerRenewal
 from muster_protocol.programs.hosts import Hosts
-from muster_protocol.programs.plan import StoredPrograms
 from muster_protocol.programs.program_records import (
     AgentCode,
     CopyEnd,
@@ -21,6 +20,7 @@ from muster_protocol.programs.program_records import (
 )
 from muster_protocol.programs.rebalancing import PAUSE_S, PLAN_S, REST_S, Rebalancing
 from muster_protocol.programs.room import Memory
+from muster_protocol.programs.stored import StoredPrograms
 from muster_protocol.programs.worker_sessions import ReportedWorker
 from muster_protocol.types import NodeId
 

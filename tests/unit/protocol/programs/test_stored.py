@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from muster_protocol.limits import LIST_KEYS_MAX
-from muster_protocol.programs.plan import StoredPrograms
 from muster_protocol.programs.program_records import (
     CLUSTER,
     DRAINS,
@@ -22,7 +21,7 @@ from muster_protocol.programs.program_records import (
     place_key,
     record_bytes,
 )
-from muster_protocol.programs.stored import StoredReader
+from muster_protocol.programs.stored import StoredPrograms, StoredReader
 from muster_protocol.store.commands import Command, List, Operation, Put, StoreResult
 from muster_protocol.store.registry import Registry
 
