@@ -15,7 +15,7 @@ through the number of copies on each host, and that matters only to a copy that 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import replace
@@ -42,6 +42,9 @@ from muster_protocol.programs.program_records import (
     WorkerSession,
 )
 from muster_protocol.store.commands import Done, Get, KeyValue, List, Operation, StoreResult
+
+if TYPE_CHECKING:
+    from muster_protocol.programs.plan import Plan
 
 Copy = tuple[str, str]
 """A copy of a program: the program's name, and its slot."""

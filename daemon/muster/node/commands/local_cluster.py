@@ -42,6 +42,8 @@ ANSWER_S: Final = 20.0
 JOINED_MAX: Final = 9
 """The nodes of a larger cluster join these first ones."""
 
+VOTERS_NICE: Final = -10
+
 DAEMON: Final = "muster"
 WORKER: Final = "muster.programs.worker"
 HTTP_PORT: Final = 7412
@@ -69,6 +71,15 @@ def die_with_parent() -> None:
     """Ask the kernel to kill this process when its parent ends. Runs in the child before it becomes
     the daemon."""
     _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+def _favour(pid: int) -> None:
+    """Give a voter of a large cluster more of this machine's processors. With an equal share, the
+    leader could not renew the leases while thirty hosts import an agent. Linux shares the time
+    among sessions or among processes, depending on its settings."""
+    with contextlib.suppress(OSError):  # only root may; the cluster then recovers after the burst
+        os.setpriority(os.PRIO_PROCESS, pid, VOTERS_NICE)
+        Path(f"/proc/{pid}/autogroup").write_text(str(VOTERS_NICE), encoding="ascii")
 
 
 def launch(
@@ -118,6 +129,7 @@ class LocalNode:
         """Runs programs on this node; it goes on when the daemon ends."""
         self.prefix: tuple[str, ...] = ()
         """A command that runs the daemon, such as `ip netns exec NAME`."""
+        self._is_favoured = cluster.size > JOINED_MAX and number <= cluster.founders
         self.directory.mkdir(parents=True, exist_ok=True)
         config = self._config(number, settings or {})
         if settings or not self._is_configured(config):
@@ -181,6 +193,8 @@ class LocalNode:
         reason, so no daemon outlives an interrupted test run."""
         assert not self.is_running, f"{self.name} is already running"
         self.process = launch(DAEMON, self.config_path, environ=environ, prefix=self.prefix)
+        if self._is_favoured:
+            _favour(self.process.pid)
 
     def start_worker(self) -> None:
         """Start the node's worker, which ends like the daemon."""
