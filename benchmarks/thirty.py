@@ -31,16 +31,20 @@ MARK = "86400"
 """The first argument of the programs' `sleep`. The second one is their number."""
 
 COUNTER = """
+import msgspec
 import muster
+
+class State(msgspec.Struct):
+    total: int = 0
 
 class Counter(muster.Agent):
     keyed = True
-    state = 0
+    state: State
 
     @muster.action
     def add(self) -> int:
-        self.state += 1
-        return self.state
+        self.state.total += 1
+        return self.state.total
 """
 
 
