@@ -164,6 +164,7 @@ def split(cluster: Cluster) -> None:
     ]
     subprocess.run(["nft", ";".join(rules)], check=True)
     time.sleep(SPLIT_S)
+    assert not any(cluster.status(name).standing == "quorate" for name in names), "no split"
     subprocess.run(["nft", "delete table ip split"], check=True)
 
 

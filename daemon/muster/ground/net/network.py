@@ -21,11 +21,16 @@ class RealNetwork:
     def __init__(self, clock: Clock, *, connections_max: int = tcp.CONNECTIONS_MAX) -> None:
         self._clock = clock
         self._connections_max = connections_max
+        self._loopback = ""
+        """The address of a node on loopback, as in `muster dev`. It dials from there. Otherwise all
+        nodes would come from 127.0.0.1, and share the limits and the firewall rules of one host."""
 
     async def open_packets(self, bind: Address) -> UdpEndpoint:
         return UdpEndpoint(bind)
 
     async def listen(self, bind: Address) -> tcp.TcpListener:
+        if bind.host.startswith("127."):
+            self._loopback = bind.host
         return await tcp.listen_tcp(bind, clock=self._clock, connections_max=self._connections_max)
 
     def own_hosts(self, family: str) -> tuple[OwnHost, ...]:
@@ -38,7 +43,7 @@ class RealNetwork:
         return is_own_host(host)
 
     async def dial(self, to: Address) -> tcp.TcpStream:
-        return await tcp.dial_tcp(to)
+        return await tcp.dial_tcp(to, source=self._loopback if to.host.startswith("127.") else "")
 
     async def dial_here(self, path: str) -> tcp.SocketStream:
         os.stat(path)  # noqa: PTH116 (a host without a worker fails here, which costs no socket)

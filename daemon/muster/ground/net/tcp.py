@@ -222,11 +222,14 @@ async def listen_tcp(
     return TcpListener(listening, clock=clock, connections_max=connections_max)
 
 
-async def dial_tcp(to: Address) -> TcpStream:
-    """Connect to `to`. Errors: OSError. The caller must limit the time."""
+async def dial_tcp(to: Address, *, source: str = "") -> TcpStream:
+    """Connect to `to`, from the host `source` if given. Errors: OSError. The caller must limit
+    the time."""
     connecting = trio.socket.socket(ip_family(to), socket.SOCK_STREAM)
     try:
         prefer_lasting(connecting)
+        if source:
+            await connecting.bind((source, 0))
         await connecting.connect((to.host, to.port))
         return TcpStream(connecting, None)
     except BaseException as error:

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import trio
 
+from muster.ground.net.network import RealNetwork
 from muster.ground.net.tcp import TcpStream, dial_tcp, dial_unix, listen_tcp
 from muster.ground.world import TrioClock
 from muster.store.replica import FRAME_TIMEOUT_S
@@ -132,3 +133,19 @@ async def test_a_refused_connection_gives_its_reason_in_words() -> None:
     with pytest.raises(ConnectionRefusedError) as refused:
         await dial_tcp(listener.address)
     assert refused.value.strerror == "Connection refused"
+
+
+async def test_a_node_on_loopback_dials_from_its_own_address() -> None:
+    """So a firewall rule can cut off one node of a test cluster."""
+    one, other = RealNetwork(TrioClock()), RealNetwork(TrioClock())
+    listeners = [
+        await one.listen(Address("127.0.0.7", 0)),
+        await other.listen(Address("127.0.0.8", 0)),
+    ]
+    dialled = await one.dial(listeners[1].address)
+    accepted = await listeners[1].accept()
+    assert accepted.remote.host == "127.0.0.7"
+    for stream in (dialled, accepted):
+        await stream.aclose()
+    for listener in listeners:
+        listener.close()
