@@ -1,4 +1,4 @@
-"""Thirty real nodes with workers: the start, a split that heals, and the death of the leader.
+"""Thirty real nodes: the start, a split, and the death of the leader.
 
 Run by `make bench NAME=thirty`, as root with nftables. `muster dev` runs in a network namespace of
 its own, with 100 programs and a keyed class. After each event, the benchmark waits until every node

@@ -52,6 +52,8 @@ NAMES = {N1: "n1", N2: "n2"}
 class Term:
     """A `Leadership` over a store in memory."""
 
+    is_store_full = is_out_of_reach = False
+
     def __init__(self, registry: Registry) -> None:
         self.registry = registry
         self.count = registry.count

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -14,7 +15,7 @@ import trio.testing
 from msgspec.structs import replace
 
 from muster.ground.config.schema import Config, WorkerSection
-from muster.ground.world import TrioClock
+from muster.ground.world import SeededEntropy, TrioClock
 from muster.programs.worker_link import LAST_S, MISSED_S, REDIAL_S, SILENCE_S, Carrier, WorkerLink
 from muster_protocol.errors import Refused, RemoteError
 from muster_protocol.ground.wire.framing import encode
@@ -100,6 +101,7 @@ async def carrying(site: Site) -> AsyncIterator[None]:
     worker: Any = site.worker
     link: Any = SimpleNamespace(
         clock=TrioClock(),
+        rng=random.Random(1),
         streams=site,
         voters=lambda: {A: ADDRESS, B: ADDRESS},
         figures=SimpleNamespace(complete=lambda renew: replace(renew, load=HostLoad(nearness=0.8))),
@@ -234,7 +236,9 @@ async def test_a_worker_that_sends_something_else_is_refused(autojump_clock: obj
 def _link(state_dir: str = "", dial: Any = None, verdict: Any = None, here: Any = None) -> Any:
     """An agent whose node has only this."""
     node: Any = SimpleNamespace(
-        world=SimpleNamespace(clock=TrioClock(), network=SimpleNamespace(dial_here=dial)),
+        world=SimpleNamespace(
+            clock=TrioClock(), entropy=SeededEntropy("1"), network=SimpleNamespace(dial_here=dial)
+        ),
         running=SimpleNamespace(
             me=A,
             streams=SimpleNamespace(handlers={}),
@@ -275,3 +279,15 @@ async def test_questions_wait_while_a_daemon_starts(autojump_clock: object) -> N
     assert (await starting(2.0).overview(deadline=60.0)).is_leader
     with pytest.raises(Refused, match="it starts"):
         await starting(30.0).overview(deadline=60.0)
+
+
+async def test_dials_back_off_once_the_lease_is_over(autojump_clock: object) -> None:
+    site, dials = Site(), []
+    site.unreachable = [A, B]
+    async with carrying(site):
+        for _ in range(60):
+            await site.renew()
+            dials.append(len(site.dialled[A]))
+            await trio.sleep(1.0)
+    assert dials[8] >= 4, "every 2 s while the lease lasts"
+    assert 4 <= dials[59] - dials[29] <= 7, "then every 4 to 6 s"

@@ -50,7 +50,7 @@ def make_fits(tmp_path: Path, processes: Processes, clock: Clock) -> Fits:
     worker: Any = SimpleNamespace(
         data=SimpleNamespace(is_reading=lambda _: False, look=no_directory),
         ask_running=lambda check: ask if check.alike_since > 0 else None,
-        agents=SimpleNamespace(check=no_module),
+        agent_checks=SimpleNamespace(check=no_module),
         containers=SimpleNamespace(why_not=no_image),
         commands=commands,
         processes=processes,
