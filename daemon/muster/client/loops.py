@@ -9,12 +9,21 @@ from __future__ import annotations
 
 import sys
 from opcode import opname
+from types import CodeType
 from typing import Final
+
+Position = tuple[CodeType, int] | None
 
 _PASSED: Final = ("SEND", "LOAD_CONST", "EXTENDED_ARG", "CACHE")
 """The instructions between a suspended `await`, `async for` or `yield from` and its start."""
 
 _CALLS: Final = ("CALL", "PRECALL", "GET_AWAITABLE")
+
+
+def position() -> Position:
+    """The instruction that has caused the call of the calling method."""
+    caller = sys._getframe(1).f_back
+    return None if caller is None else (caller.f_code, caller.f_lasti)
 
 
 def is_explicit_call() -> bool:

@@ -20,6 +20,15 @@ from muster_protocol.ground.wire.framing import encode, frame
 from muster_protocol.limits import CONTROL_FRAME_BYTES_MAX
 
 
+def _file_in_memory() -> FileIO:
+    """A new file without a name. Errors: OSError."""
+    if hasattr(os, "memfd_create"):  # conda's Python lacks it
+        return FileIO(os.memfd_create("muster-jobs"), "r+")
+    if not hasattr(os, "O_TMPFILE"):
+        raise OSError("this is not Linux")
+    return FileIO(os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600), "r+")  # noqa: S108 (no name)
+
+
 class Vouching:
     """The list of jobs that the daemon reads, and the connection for as long as it should. The
     caller serialises all calls."""
@@ -38,7 +47,7 @@ class Vouching:
             return
         try:
             if self._jobs is None:
-                self._jobs = FileIO(os.memfd_create("muster-jobs"), "r+")
+                self._jobs = _file_in_memory()
             os.pwrite(self._jobs.fileno(), frame(listed, bytes_max=CONTROL_FRAME_BYTES_MAX), 0)
             if jobs and not self._is_connected():
                 self._connect(self._jobs)

@@ -91,7 +91,9 @@ def _job(text: str, environment: Mapping[str, str], *, has_users: bool) -> Job:
     if len(fields) < times + has_users or not rest:
         raise ValueError("this is neither a job nor a variable")
     user = fields.pop() if has_users else ""
-    if _TIME.fullmatch(user or rest.partition(" ")[0].partition("\t")[0]):
+    sixth, *after = re.split(f"[{_BLANK}]+", f"{user} {rest}".strip(_BLANK), maxsplit=1)
+    is_command = sixth.isalpha() and (not after or after[0].startswith("-"))  # such as `mon -d`
+    if _TIME.fullmatch(sixth) and not is_command:
         raise ValueError("its time has too many fields: cron has five, without seconds or years")
     if has_users and _USER.fullmatch(user) is None:
         raise ValueError(f"{user} is no user: if the lines name none, add --user")

@@ -28,7 +28,7 @@ STILL_HANGS: Final = "the last check still hangs"
 
 _CONTENDED: Final = re.compile(
     r"out ?of ?memory|MemoryError|ResourceExhausted|(failed to|cannot|unable to) allocate"
-    r"|already in use|BlockingIOError|temporarily unavailable|resource busy|is locked",
+    r"|already in use|BlockingIOError|resource (temporarily unavailable|busy)|is locked",
     re.IGNORECASE,
 )
 

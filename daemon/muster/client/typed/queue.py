@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -12,7 +11,7 @@ import msgspec
 from muster.client.agents import CallRefused
 from muster.client.errors import LeaseLost, TimedOut, Unreachable
 from muster.client.keeping import Kept, worker
-from muster.client.loops import is_explicit_call
+from muster.client.loops import Position, is_explicit_call, position
 from muster.client.typed.store import LOST, WAIT_S
 from muster_protocol.control.queues import renewals
 from muster_protocol.errors import MusterError, OutcomeUnknown, UsageError
@@ -100,7 +99,7 @@ class AsyncQueue:
         lease is renewed while this process lives and is not stopped.
         """
         chosen = [kinds] if isinstance(kinds, str) else [*kinds]
-        return AsyncWork(_Consumer(self, chosen, SimpleNamespace(is_set=False)))
+        return AsyncWork(_Consumer(self, chosen))
 
     async def result(self, job: str, *, timeout_s: float = CALL_S) -> Any:
         """Wait up to `timeout_s` seconds for the job with the id `job`, and return what its
@@ -226,23 +225,27 @@ class AsyncJob:
 class AsyncWork:
     """The iterator over jobs that `queue.work()` returns."""
 
-    def __init__(self, consumer: _Consumer, *, is_loop: bool = False) -> None:
+    def __init__(self, consumer: _Consumer, parent: AsyncWork | None = None) -> None:
         self._consumer = consumer
-        self._is_loop = is_loop
+        self._parent = parent
+        self._in_loop: tuple[Kept, Position] | None = None
+        """The job that a loop has taken last, and where that loop asks for its jobs."""
 
     def stop(self) -> None:
         """End the loop after the current job, or within 3 s if it is idle. This is safe to call
         from a signal handler or another thread."""
-        self._consumer.stopping.is_set = True
+        self._consumer.is_stopping = True
 
     def __aiter__(self) -> AsyncWork:
         # Each loop has an iterator of its own, which ends with it even if this one has a name.
-        return AsyncWork(self._consumer.successor(), is_loop=True)
+        return AsyncWork(self._consumer, self)
 
     async def __anext__(self) -> AsyncJob:
-        consumer, is_held = self._consumer, not self._is_loop or is_explicit_call()
+        consumer, asked_at = self._consumer, position()
+        is_held = self._parent is None or is_explicit_call()
         try:
             if (kept := await consumer.take()) is not None:
+                self._in_loop = None if is_held else (kept, asked_at)
                 return AsyncJob(consumer.queue, kept, self if is_held else None)
         except BaseException:
             consumer.leave()
@@ -254,37 +257,44 @@ class AsyncWork:
         raise StopAsyncIteration
 
     def __del__(self) -> None:
-        self._consumer.leave()
+        if self._parent is None:
+            self._consumer.leave()
+        elif self._in_loop is not None:
+            # A loop that ends where it asks for a job, as over `islice`, was not left by `break` or
+            # an error. Its last job stays with the parent, whose next turn ends it.
+            kept, asked_at = self._in_loop
+            if kept is self._consumer.kept and position() != asked_at:
+                self._consumer.leave()
 
 
 class _Consumer:
     """Takes one job after the other for an iterator."""
 
-    def __init__(self, queue: AsyncQueue, kinds: list[str], stopping: SimpleNamespace) -> None:
-        """`stopping`: shared with its successors. An `Event` is not safe in a signal handler."""
+    def __init__(self, queue: AsyncQueue, kinds: list[str]) -> None:
         self.queue = queue
-        self.stopping = stopping
+        self.is_stopping = False
+        """A flag, because an `Event` is not safe in a signal handler."""
+        self.kept: Kept | None = None
         self._kinds = kinds
-        self._kept: Kept | None = None
-
-    def successor(self) -> _Consumer:
-        """A consumer that takes over the current job."""
-        successor = _Consumer(self.queue, self._kinds, self.stopping)
-        successor._kept, self._kept = self._kept, None
-        return successor
 
     async def take(self) -> Kept | None:
         """End the previous job, and take the next one. None if the loop has stopped."""
         queue, keeper, ended = self.queue, self.queue._client._keeper, self._implicit_end()
-        while not self.stopping.is_set:
+        while not self.is_stopping:
             asked_at = keeper.now()
-            taken = await queue._insist(
-                "take", kinds=self._kinds, within_s=TAKE_S, worker=worker(), ended=ended
-            )
+            try:
+                taken = await queue._insist(
+                    "take", kinds=self._kinds, within_s=TAKE_S, worker=worker(), ended=ended
+                )
+            except CallRefused as error:
+                if error.reason != "not-saved":
+                    raise
+                await queue._client._pause(TAKE_S)  # the store is full, which the status reports
+                continue
             ended = []
             self._release()
             if taken:
-                self._kept = kept = Kept(queue.name, msgspec.convert(taken[0], TakenJob), asked_at)
+                self.kept = kept = Kept(queue.name, msgspec.convert(taken[0], TakenJob), asked_at)
                 keeper.keep(kept)
                 if keeper.now() < kept.renew_at or await self._confirm(kept):
                     return kept
@@ -299,7 +309,7 @@ class _Consumer:
 
     def _implicit_end(self) -> list[EndedJob]:
         """The end of the previous job, unless it has one."""
-        kept = self._kept
+        kept = self.kept
         if kept is None or kept.ended_by or kept.is_lost:
             return []
         kept.end, kept.ended_by = kept.ending(), NEXT_TURN
@@ -322,15 +332,15 @@ class _Consumer:
 
     def _release(self) -> None:
         """Forget the job, because the queue knows that its attempt is over."""
-        if self._kept is not None:
-            self.queue._client._keeper.ended(self._kept)
-        self._kept = None
+        if self.kept is not None:
+            self.queue._client._keeper.ended(self.kept)
+        self.kept = None
 
     def leave(self) -> None:
         """Let the thread end the job."""
-        if self._kept is not None:
-            self.queue._client._keeper.leave(self._kept)
-        self._kept = None
+        if self.kept is not None:
+            self.queue._client._keeper.leave(self.kept)
+        self.kept = None
 
 
 def _seconds(delay: float | timedelta) -> float:

@@ -185,7 +185,7 @@ class AgentProcess:
         self.send(control.CheckAgent(name, version))
         while (name, version) not in self._checks:
             if self.has_ended.is_set():
-                last_words = f"its process has ended: {self._last_line.decode()}"
+                last_words = f"its process has ended: {self._last_line.decode(errors='replace')}"
                 return self.why_killed or (TOO_OLD if self._is_puzzled else last_words)
             await self._has_checked.wait()
         return self._checks.pop((name, version))

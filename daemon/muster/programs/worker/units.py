@@ -377,12 +377,16 @@ class _Unit:
         return _verdict(self._name, shown)
 
 
+CLEAN_SIGNALS: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGPIPE)
+"""For systemd, a service that these have killed has succeeded. But a job is not done then."""
+
+
 def _verdict(unit: str, shown: Mapping[str, str]) -> ExitStatus:
     """How a unit's run has ended. `Result` decides: the main process is only one of its commands,
     and the unit may accept other codes than 0."""
     status, result = int(shown["ExecMainStatus"] or 0), shown["Result"]
     code = {EXITED: status, KILLED: -status, DUMPED: -status}.get(shown["ExecMainCode"])
-    if result == "success" and code != -signal.SIGTERM:  # a job that was stopped is not done
+    if result == "success" and -(code or 0) not in CLEAN_SIGNALS:
         return ExitStatus(0)  # with a reason, it would count as failed
     if code:
         return ExitStatus(code, "" if result in SAID_BY_CODE else f"systemd reports: {result}")

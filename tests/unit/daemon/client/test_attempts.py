@@ -7,6 +7,7 @@ import gc
 import math
 from collections.abc import Iterator
 from datetime import timedelta
+from itertools import islice
 from typing import Any
 
 import pytest
@@ -192,3 +193,29 @@ def test_a_delay_is_a_finite_number_or_a_timedelta(host: QueueHost) -> None:
         with pytest.raises(muster.UsageError, match="again_in_s must be a finite number"):
             job.failed("no", again_in_s=delay)
     job.done()
+
+
+@pytest.mark.parametrize("batch", [lambda work: islice(work, 1), lambda work: [next(iter(work))]])
+def test_a_named_iterator_keeps_the_last_job_of_a_batch_until_its_next_turn(
+    host: QueueHost, batch: Any
+) -> None:
+    client = Consumer(host)
+    work = client.queue("mails").work()
+    for job in batch(work):
+        assert job.tries == 1
+    del job
+    client.turn()
+    assert row(host).state == "running"
+    with pytest.raises(Idle):
+        next(iter(work))
+    assert row(host).state == "done"
+
+
+def test_a_loop_waits_while_the_store_is_full(host: QueueHost) -> None:
+    def refuse_once(*_: Any) -> None:
+        del host.call
+        raise muster.client.agents.CallRefused("not-saved", "the store is full")
+
+    client = Consumer(host)
+    host.call, client._pause = refuse_once, lambda _seconds: None
+    assert next(client.queue("mails").work()).tries == 1

@@ -185,3 +185,7 @@ def test_jobs_run_when_debians_cron_would_run_them() -> None:
             minutes.append(int(time - YEAR) // 60)
         found[when] = (len(minutes), sum(minutes))
     assert found == OF_CRON
+
+
+def test_a_command_with_the_name_of_a_weekday_is_no_sixth_field() -> None:
+    assert imported("1 1 * * * mon --check\n").code == 0

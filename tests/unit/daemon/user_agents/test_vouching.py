@@ -85,7 +85,12 @@ def test_a_consumer_without_files_is_refused() -> None:
         Consumer(())
 
 
-def test_a_list_of_jobs_that_is_being_rewritten_counts_as_empty(consumer: Consumer) -> None:
+@pytest.mark.parametrize("has_memfd", [True, False])
+def test_a_list_of_jobs_that_is_being_rewritten_counts_as_empty(
+    consumer: Consumer, has_memfd: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not has_memfd:  # as in conda's Python
+        monkeypatch.delattr(os, "memfd_create")
     client = Vouching("no socket")
     client._is_connected = lambda: True
     with contextlib.closing(client):

@@ -25,7 +25,7 @@ from muster.programs.worker.copies import CannotStart, ExitStatus
 from muster.programs.worker.processes import Processes
 from muster.user_agents.process.output import MarkedOutput
 from muster_protocol.programs.exchange import CheckProgram, RunCopy
-from muster_protocol.programs.loading import BLOCKED, is_loading
+from muster_protocol.programs.loading import BLOCKED, is_contended, is_loading
 from muster_protocol.programs.program_records import AgentCode, Task
 
 ME = pwd.getpwuid(os.geteuid()).pw_name
@@ -350,3 +350,16 @@ def test_an_agent_can_give_its_output_to_another_program() -> None:
     assert os.read(reading, 100) == b"hello\n"
     os.close(reading)
     os.close(writing)
+
+
+async def test_last_words_that_are_no_utf8_do_not_end_the_worker(
+    checks: AgentChecks, run: Callable[[str], RunCopy]
+) -> None:
+    order = run(r"import os; os.write(2, b'caf\xe9\n'); os._exit(1)")
+    with trio.fail_after(20):
+        assert await verdict(checks, order) == "its process has ended: caf\ufffd"
+
+
+def test_only_a_local_resource_stops_the_running_version() -> None:
+    assert is_contended("OSError: [Errno 11] Resource temporarily unavailable")
+    assert not is_contended("HTTPError: 503: Service Temporarily Unavailable")
