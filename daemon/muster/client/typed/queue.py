@@ -33,6 +33,8 @@ RESULT_S: Final = 20.0
 
 NEXT_TURN: Final = "the next iteration of its loop has marked it as done"
 
+_DONE: Final = "it is done already"
+
 
 class AsyncQueue:
     """A handle to a deployed `muster.Queue`, as `cluster.queue(name)` returns it."""
@@ -180,7 +182,8 @@ class AsyncJob:
 
         Errors: LeaseLost if the job is lost, or this attempt has already ended in another way.
         """
-        await self._end(self._kept.ending(result=result), "it is done already")
+        if result is not None or self._kept.ended_by != _DONE:  # `finally: job.done()` is harmless
+            await self._end(self._kept.ending(result=result), _DONE)
 
     async def failed(self, why: object, *, again_in_s: float | timedelta | None = None) -> None:
         """Mark this attempt as failed. `why` is a string or an exception, which `muster queue`

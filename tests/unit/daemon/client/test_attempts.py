@@ -212,10 +212,18 @@ def test_a_named_iterator_keeps_the_last_job_of_a_batch_until_its_next_turn(
 
 
 def test_a_loop_waits_while_the_store_is_full(host: QueueHost) -> None:
-    def refuse_once(*_: Any) -> None:
+    def refuse_once(*_: Any) -> tuple[str, str]:
         del host.call
-        raise muster.client.agents.CallRefused("not-saved", "the store is full")
+        return "not-saved", "the store is full"
 
     client = Consumer(host)
     host.call, client._pause = refuse_once, lambda _seconds: None
     assert next(client.queue("mails").work()).tries == 1
+
+
+def test_done_without_a_result_repeats_done_with_one(host: QueueHost) -> None:
+    job = next(Consumer(host).queue("mails").work())
+    job.done("sent")
+    job.done()
+    with pytest.raises(muster.LeaseLost, match="it is done already"):
+        job.done("another result")
