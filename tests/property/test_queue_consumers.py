@@ -237,7 +237,8 @@ class Consumers(RuleBasedStateMachine):
         for attempt in self.processes[number].attempts[-age:][:1]:
             if attempt.meant in ("", end):
                 self.ends(attempt, end)
-            if attempt.end == end and self.is_known(attempt):
+            is_same = attempt.end == end or (attempt.end, end) == ("result", "done")
+            if is_same and self.is_known(attempt):
                 ENDS[end](attempt.handle)
                 attempt.meant = ""
             else:

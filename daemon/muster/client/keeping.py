@@ -30,7 +30,7 @@ LOOK_S: Final = 0.5
 ANSWER_S: Final = 5.0
 """How long the thread waits for an answer at most."""
 
-LEFT: Final = "its worker has left it before it was done, and its log says why"
+LEFT: Final = "its consumer has left it before it was done, by an error or a break"
 
 
 class Kept:
@@ -46,6 +46,8 @@ class Kept:
         """The end that the attempt has, or that it gets if the program leaves it now."""
         self.ended_by = ""
         """What has decided the end, for an error message; "" while it is open."""
+        self.failure = ""
+        """Why the program has tried to fail it. The next turn must not mark it as done then."""
         self.has_ended = False
         """The queue has confirmed the end."""
         self.is_lost = False

@@ -22,6 +22,7 @@ the time of both. The next host adds what has passed by its own clock since.
 from __future__ import annotations
 
 import heapq
+import logging
 import math
 from collections.abc import Callable, Container, Iterator
 from typing import Any, ClassVar, Final
@@ -52,6 +53,9 @@ BYTES_MAX: Final = ENTRIES_BYTES_MAX * 3 // 4
 
 Group = str | tuple[str, ...]
 """Those who wait for the end of this job, or for a job of these kinds."""
+
+MISSPELT: Final = {"retries": "tries", "lease": "lease_s", "time_limit": "time_limit_s"}
+"""Attributes that look like settings, and the settings' names."""
 
 
 class QueueState(msgspec.Struct):
@@ -124,6 +128,11 @@ class Queue(Agent):
             if not (seconds is None or (isinstance(seconds, int | float) and seconds > 0)):
                 rule = f"{setting} is a number of seconds above 0, or None"
                 raise UsageError(f"queue {self.name}: {rule}, but not {seconds!r}")
+        if not isinstance(self.backoff, Backoff):
+            raise UsageError(f"queue {self.name}: backoff is a muster.Backoff(first_s=, max_s=)")
+        for wrong in filter(lambda name: hasattr(self, name), MISSPELT):
+            text = f"queue {self.name}: {wrong} has no effect; did you mean {MISSPELT[wrong]}?"
+            logging.getLogger("muster").warning(text)
         self._series, self._newest = "", 0
         """How ids begin, and the number of the newest job. Both are of this run."""
         self._waits: dict[int, _Wait] = {}

@@ -167,6 +167,7 @@ class AgentCaller(Agent):
     ) -> link.CallOutcome:
         """Make attempts until the outcome is certain. Errors: as `call`."""
         pause_s, is_offered = PAUSE_S, False
+        target = line = None
         with self._clock.move_on_at(deadline):
             while self._clock.now() < deadline:
                 if not is_offered and self.finder.has_lost_host(attempts):
@@ -193,7 +194,17 @@ class AgentCaller(Agent):
         error, verdict = attempts.given_up(), self.node.verdict()
         if isinstance(error, Refused) and not verdict.may_act:
             raise Refused("not-quorate", f"not quorate: {verdict.reason}")
+        if isinstance(error, Refused) and target is not None:
+            raise self._not_taken(attempts.agent, target.node, is_reached=line is not None)
         raise error
+
+    def _not_taken(self, agent: str, node: NodeId, *, is_reached: bool) -> Refused:
+        """The timeout of a call to an agent that has a host."""
+        host, program = self.node.names().get(node, node[:8]), agent.partition("/")[0]
+        why = f"{agent} takes no calls on {host}, as while it starts or stops: muster ps {program}"
+        if not is_reached and node != self._me:
+            why = f"{agent} is on {host}, to which this host gets no connection: muster status"
+        return Refused("timed-out", why)
 
     async def _offer_to_another(
         self, attempts: CallAttempts, deadline: float, begun_at: float

@@ -12,7 +12,7 @@ import msgspec
 
 from muster_protocol.ground.wire.framing import Decoder
 from muster_protocol.programs.balance import Move
-from muster_protocol.programs.exchange import CopyState, HostData
+from muster_protocol.programs.exchange import CopyState, HostData, Phase
 from muster_protocol.programs.names import NamedProgram
 from muster_protocol.programs.placement import Choice
 from muster_protocol.programs.program_records import (
@@ -25,6 +25,9 @@ from muster_protocol.programs.program_records import (
 from muster_protocol.programs.room import Shortage
 from muster_protocol.programs.stored import StoredPrograms
 from muster_protocol.types import NodeId, UInt
+
+SLOW_STOP_S: Final = 10.0
+"""A stop that may take longer than a failover gets a note."""
 
 
 class OverviewRequest(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -130,6 +133,18 @@ def unfenced(overview: Overview) -> dict[NodeId, list[CopyView]]:
     return found
 
 
+def _slow_stop(stored: StoredPrograms, name: str, state: CopyState | None) -> str:
+    """The note of an instance that is stopping, if that may take long; else ""."""
+    entry = stored.programs.get(name)
+    if entry is None or state is None or state.phase is not Phase.STOPPING:
+        return ""
+    task = entry.record.task
+    if task.stop_within_s <= SLOW_STOP_S:
+        return ""
+    what = "it takes no calls while its running actions finish" if task.agent else "it is stopping"
+    return f"{what}, for up to {task.stop_within_s:.0f} s (--stop-after)"
+
+
 def copies_of(
     stored: StoredPrograms,
     states: Mapping[tuple[str, int], CopyState],
@@ -153,7 +168,7 @@ def copies_of(
                 epoch=revision if place.session else 0,
                 place=place,
                 state=state,
-                note=notes.get((name, slot), ""),
+                note=notes.get((name, slot)) or _slow_stop(stored, name, state),
                 is_refused=(name, slot) in refused,
                 is_double=(name, slot) in doubles,
                 is_unloadable=(name, slot) in refused and (name, slot) in unloadable,

@@ -76,7 +76,7 @@ def _shared_capacity(node: Node) -> Iterator[Trouble]:
     capacities = shared.capacities() if shared is not None else {}
     if capacities and (text := nearly_full(capacities)):
         is_full = any(used >= SHARED_FULL * fits for used, fits in capacities.values())
-        then = "delete what nobody needs: muster shared list; muster shared del KEY"
+        then = "delete what nobody needs: muster shared ls; muster shared del KEY"
         severity = Severity.ERROR if is_full else Severity.WARNING
         yield trouble(node, "shared-full", text, then, host="", severity=severity)
 

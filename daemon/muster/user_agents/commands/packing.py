@@ -129,8 +129,8 @@ def _check_size(path: str, size: int, files: dict[str, str]) -> None:
         largest = max(files, key=lambda name: os.path.getsize(files[name]))
         raise UsageError(
             f"{path}: its code has more than the {VALUE_BYTES_MAX} packed bytes that fit, and "
-            f"{largest} is its largest file: install large packages on the hosts, and name their "
-            "interpreter with --python"
+            f"{largest} is its largest file: leave data out with .musterignore, or install large "
+            "packages on the hosts and name their interpreter with --python"
         )
 
 

@@ -227,3 +227,17 @@ def test_done_without_a_result_repeats_done_with_one(host: QueueHost) -> None:
     job.done()
     with pytest.raises(muster.LeaseLost, match="it is done already"):
         job.done("another result")
+
+
+def test_an_error_with_a_file_name_that_is_no_utf8_fails_its_job(host: QueueHost) -> None:
+    next(Consumer(host).queue("mails").work()).failed(OSError("caf\udce9"))
+    assert row(host).why == "OSError: caf\\udce9"
+
+
+def test_a_job_whose_failure_was_refused_is_not_done_by_the_next_turn(host: QueueHost) -> None:
+    work = Consumer(host).queue("mails").work()
+    with pytest.raises(muster.UsageError):
+        next(work).failed("no server", again_in_s=math.inf)
+    with pytest.raises(Idle):
+        next(work)
+    assert (row(host).state, row(host).why) == ("planned", "no server")

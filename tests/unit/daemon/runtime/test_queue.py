@@ -217,3 +217,10 @@ def test_a_queue_works_without_a_runtime() -> None:
     assert queue.put("x") == "1"
     [job] = queue.take()
     assert (job.id, job.tries) == ("1", 1)
+
+
+def test_settings_that_have_no_effect_or_a_wrong_type_are_named(caplog) -> None:
+    type("Mails", (muster.Queue,), {"retries": 1})()
+    assert caplog.messages == ["queue Mails: retries has no effect; did you mean tries?"]
+    with pytest.raises(muster.UsageError, match="backoff is a muster"):
+        type("Mails", (muster.Queue,), {"backoff": 5})()

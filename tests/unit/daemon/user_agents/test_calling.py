@@ -210,3 +210,11 @@ def test_the_busiest_agent_of_a_host_is_told_once(caller: AgentCaller) -> None:
 
 async def _send_nowhere(_frame: bytes) -> None:
     """The process hangs."""
+
+
+async def test_a_call_that_times_out_names_the_host_that_it_cannot_connect_to(
+    caller: AgentCaller, store: Store, autojump_clock: trio.testing.MockClock
+) -> None:
+    store.place(Task(agent=AgentCode(module="counter")), "n2")
+    with pytest.raises(Refused, match="it is on two, to which this host gets no connection"):
+        await caller.call(CALL, deadline=trio.current_time() + 3)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from muster_protocol.programs.copies import FAILURES_MAX, NOT_DUE, TOO_LONG, freed
 from muster_protocol.programs.exchange import CopyState, HostData, Phase, SentCopy, SetAside
-from muster_protocol.programs.overview import CopyView, DataView, Overview
+from muster_protocol.programs.overview import CopyView, DataView, Overview, copies_of
 from muster_protocol.programs.program_records import (
     LIVE,
     NO_MARK,
@@ -23,9 +23,11 @@ from muster_protocol.programs.program_records import (
     Origin,
     Place,
     Program,
+    StoredRecord,
     Task,
 )
 from muster_protocol.programs.program_troubles import REBOOT_S, WAITING_S, troubles_of_programs
+from muster_protocol.programs.stored import StoredPrograms
 from muster_protocol.types import NodeId
 
 NOON: Final = 1_800_014_400.0
@@ -323,3 +325,19 @@ def test_lost_protection_is_a_problem_at_once(field: str, severity: str) -> None
     view = DataView(hosts={HOST: HostData("wiki", **{field: "the file, and the fix"})})
     ((found, text, _),) = of_data(runs(node=HOST, age_s=1.0), view)
     assert (found, text.rpartition(": ")[2]) == (severity, "the file, and the fix")
+
+
+@pytest.mark.parametrize("within_s", [5.0, 120.0])
+def test_an_agent_that_may_take_long_to_stop_is_listed(within_s: float) -> None:
+    agent = Program(task=Task(agent=AgentCode(module="wiki"), stop_within_s=within_s))
+    stored = StoredPrograms(
+        programs={"wiki": StoredRecord(revision=3, record=agent)},
+        places={("wiki", "0"): StoredRecord(revision=7, record=Place(session="a", version=1))},
+    )
+    states = {("a", 7): CopyState("wiki", "0", 7, Phase.STOPPING, 60.0)}
+    copies = copies_of(stored, states, {}, (), ())
+    found = troubles_of_programs(Overview(True, False, {"wiki": agent}, copies), wall=NOON)
+    text = (
+        "wiki: it takes no calls while its running actions finish, for up to 120 s (--stop-after)"
+    )
+    assert [each.text for each in found] == ([text] if within_s > 10 else [])

@@ -197,8 +197,10 @@ class Job:
         Errors: LeaseLost if the job is lost, or this attempt has already ended in another way.
         """
         text = f"{type(why).__name__}: {why}" if isinstance(why, Exception) else str(why)
+        # An error may quote a file name that is not UTF-8.
+        text = self._kept.failure = text.encode(errors="backslashreplace").decode() or "failed"
         pause_s = None if again_in_s is None else _seconds(again_in_s)
-        end = self._kept.ending(why=text or "failed", again_in_s=pause_s)
+        end = self._kept.ending(why=text, again_in_s=pause_s)
         self._end(end, f"it has failed already: {end.why}")
 
     def give_back(self) -> None:
@@ -316,7 +318,7 @@ class _Consumer:
         kept = self.kept
         if kept is None or kept.ended_by or kept.is_lost:
             return []
-        kept.end, kept.ended_by = kept.ending(), NEXT_TURN
+        kept.end, kept.ended_by = kept.ending(why=kept.failure), NEXT_TURN
         return [kept.end]
 
     def _confirm(self, kept: Kept) -> bool:
