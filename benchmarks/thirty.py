@@ -109,7 +109,7 @@ def slowly(condition: Callable[[], bool]) -> Callable[[], bool]:
     """The condition with a pause, so that polling takes little from the cluster."""
 
     def check() -> bool:
-        time.sleep(1.0)
+        time.sleep(1.0)  # the period of the poll
         return condition()
 
     return check
@@ -137,7 +137,7 @@ def settle(cluster: Cluster, event: str, since: float, then: Callable[[], None])
     time.sleep(QUIET_S)  # hosts that have come back get shards and connections
     processes, daemons, leader = cluster.processes(), cluster.daemons(), cluster.leader()
     before, opened = cpu_s(processes), tcp()["PassiveOpens"]
-    time.sleep(QUIET_S)
+    time.sleep(QUIET_S)  # the measured interval
     after, counters = cpu_s(processes), tcp()
     percent = {pid: 100 * (after[pid] - before[pid]) / QUIET_S for pid in before}
     others = statistics.median(percent[each.pid] for each in daemons.values())
@@ -163,7 +163,7 @@ def split(cluster: Cluster) -> None:
         f"add rule ip split in ip saddr != {side} ip daddr {side} drop",
     ]
     subprocess.run(["nft", ";".join(rules)], check=True)
-    time.sleep(SPLIT_S)
+    time.sleep(SPLIT_S)  # the length of the split
     assert not any(cluster.status(name).standing == "quorate" for name in names), "no split"
     subprocess.run(["nft", "delete table ip split"], check=True)
 

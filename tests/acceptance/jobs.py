@@ -67,7 +67,7 @@ while True:
                 raise ZeroDivisionError
             if job.data % 1000 == 50:
                 ctypes.PyDLL(None).sleep({LEASE_S + 2})  # with the GIL
-            time.sleep(job.data % 10 * 0.01)
+            time.sleep(job.data % 10 * 0.01)  # the job's work
             note("finished", job)
             if job.data % 2 == 0:  # the next iteration ends the others
                 job.done()
@@ -128,19 +128,19 @@ def resume(process: psutil.Process) -> None:
 def kill_host(node: LocalNode, consumers: Consumers, seconds: float) -> None:
     node.kill_host()
     consumers.kill(node)
-    time.sleep(seconds)  # the length of the fault, as in the others
+    time.sleep(seconds)  # the length of the fault
     node.start_host()
 
 
 def pause_host(node: LocalNode, consumers: Consumers, seconds: float) -> None:
     assert node.worker is not None
     with paused([node.pid, node.worker.pid, *(each.pid for each in consumers.of[node])]):
-        time.sleep(seconds)
+        time.sleep(seconds)  # the length of the fault
 
 
 def pause_daemon(node: LocalNode, _consumers: Consumers, seconds: float) -> None:
     with paused([node.pid]):
-        time.sleep(seconds)
+        time.sleep(seconds)  # the length of the fault
 
 
 def kill_consumers(node: LocalNode, consumers: Consumers, _seconds: float) -> None:
@@ -149,7 +149,7 @@ def kill_consumers(node: LocalNode, consumers: Consumers, _seconds: float) -> No
 
 def pause_consumers(node: LocalNode, consumers: Consumers, seconds: float) -> None:
     with paused([each.pid for each in consumers.of[node]]):
-        time.sleep(seconds)
+        time.sleep(seconds)  # the length of the fault
 
 
 FAULTS: Final[tuple[Callable[[LocalNode, Consumers, float], None], ...]] = (

@@ -45,7 +45,7 @@ class Kept:
         self.end = self.ending(why=f"{LEFT}: muster logs {program}" if program else LEFT)
         """The end that the attempt has, or that it gets if the program leaves it now."""
         self.ended_by = ""
-        """What has decided the end, for an error message; "" while it is open."""
+        """The cause of its end, for an error message; "" while it is open."""
         self.failure = ""
         """Why the program has tried to fail it. The next turn must not mark it as done then."""
         self.has_ended = False

@@ -142,7 +142,8 @@ class Voter:
         world = ports.world
         self.me = superblock.node_id
         self.journal = journal
-        self._store, self._ports = store, ports
+        self._store = store
+        self._ports = ports
         self._why_not = why_not
         self._clock = world.clock
         offload = self._offload = world.offload
@@ -168,12 +169,7 @@ class Voter:
         )
         self.core: RaftCore = self._tape.machine
         self.compaction = self._compaction()
-        # After a restart by its agent, a voter counts its batches from 1 again, and batches of the
-        # earlier one may still be applied. So `origin` names this voter, not only the boot.
-        origin = f"{ports.boot}-{world.entropy.token_bytes(8).hex()}"
-        self.proposals: Proposals = Proposals(
-            clock=world.clock, origin=origin, propose=self._propose_batch
-        )
+        self.proposals: Proposals = self._new_proposals()
         self._driver = Driver(self, name="raft", clock=world.clock, perform=self._perform)
         self.reads = Reads(
             clock=world.clock, want=lambda ticket: self._driver.complete(events.ReadWanted(ticket))
@@ -191,6 +187,12 @@ class Voter:
         self._refused: bytes | None = None
         self.divergence = Divergence(me=self.me, replicas=self.configuration.replicas)
         self.leasing = Leasing(voter=self, clock=world.clock, entropy=world.entropy)
+
+    def _new_proposals(self) -> Proposals:
+        # After a restart by its agent, a voter counts its batches from 1 again, and batches of the
+        # earlier one may still be applied. So `origin` names this voter, not only the boot.
+        origin = f"{self._ports.boot}-{self._ports.world.entropy.token_bytes(8).hex()}"
+        return Proposals(clock=self._clock, origin=origin, propose=self._propose_batch)
 
     def _new_links(self) -> VoterLinks:
         return VoterLinks(

@@ -120,7 +120,7 @@ class Plan:
         self.refused: dict[Copy, None] = {}
         """The copies that no host can run, as all hosts have said."""
         self.unloadable: dict[Copy, None] = {}
-        """Of these, the agents that do not run because their checks fail. Calls need not wait."""
+        """The refused agents that do not run because their checks fail. Calls need not wait."""
         self.doubles: dict[Copy, list[str]] = {}
         """The hosts where a unit runs, or which have an address, if there are too many."""
         self.missed: dict[Copy, ToldMissed] = {}

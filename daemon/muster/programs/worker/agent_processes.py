@@ -488,7 +488,7 @@ def too_slow(task: Task) -> str:
 def _usable(
     alike: list[AgentProcess], name: str, version: int, *, restarts: bool
 ) -> AgentProcess | None:
-    """Of the processes with one task, the one for this version of a program. None: start one."""
+    """Choose the process for this version of a program, among those of its task, or None."""
     alive = [process for process in alike if not process.why_killed]
     for process in alive:
         if process.versions.get(name) == version:

@@ -1,4 +1,4 @@
-"""What the host of a running program reports of its replicas."""
+"""The reports of a running program's host about its replicas."""
 
 from __future__ import annotations
 
