@@ -27,7 +27,7 @@ import muster
 HERE = pathlib.Path(os.environ["HERE"])
 (HERE / f"{os.environ['MUSTER_NODE']}.{os.getpid()}.pid").touch()
 while (HERE / "slow").exists():
-    time.sleep(0.05)
+    time.sleep(0.05)  # a slow import, until the test ends it
 MODEL = (HERE / "model").read_text()
 
 class Chat(muster.Agent):

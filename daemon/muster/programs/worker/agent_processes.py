@@ -364,7 +364,7 @@ class AgentProcesses:
         return copy
 
     def ended(self, copy: AgentCopy) -> None:
-        """Forget a copy that has ended. The last one ends its process."""
+        """Forget an instance that has ended. The last one ends its process."""
         del copy.process.copies[copy.run.epoch]
         copy.process.on_standby.pop(copy.run.name, None)
         self._end_if_unused(copy.process)

@@ -183,9 +183,9 @@ def programs(view: LiveView) -> Html:
         for (state, note), nodes in alike.items():
             shown = _marked(PROGRAM_TONES.get(state, "warn"), state)
             where = ", ".join(filter(None, nodes)) or "-"
-            told = join(shown, _dim(note) if note else "")
+            cell = join(shown, _dim(note) if note else "")
             address = row.program.task.address if row.program is not None else ""
-            rows.append([row.name, _kind(row), told, where, address or "-", _replica(row, view)])
+            rows.append([row.name, _kind(row), cell, where, address or "-", _replica(row, view)])
     headings = ["Name", "Kind", "State", "Host", "Address", "Newest replica"]
     return _section(title, _table(headings, rows, title))
 

@@ -76,7 +76,7 @@ class RunningAgents:
                 del self._by_name[start.agent]
 
     def troubles(self) -> dict[int, str]:
-        """The problem of each agent and share, by epoch; "" if it has none."""
+        """The problem of each agent and shard, by epoch; "" if it has none."""
         lost = self.ports.lost_changes
         return {
             epoch: life.trouble or lost.get(life.start.agent.partition("/")[0], "")
