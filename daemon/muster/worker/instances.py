@@ -108,6 +108,10 @@ class OrderedInstance:
         """Cancelled when its health check changes."""
         self.preparing = trio.CancelScope()
         """Cancelled when it has to stop. For what takes time before the start."""
+        self.may_serve = trio.Event()
+        """Set once it may have its address: at once, or after its trial (`DataOrder.is_trial`)."""
+        if run.data is None or not run.data.is_trial:
+            self.may_serve.set()
         self._must_stop = False
         self._must_die = False
 

@@ -11,7 +11,7 @@ import contextlib
 import itertools
 import os
 import socket
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -35,6 +35,7 @@ from muster.worker.archives import Archives
 from muster.worker.cgroups import Cgroups
 from muster.worker.containers import Containers, container_name
 from muster.worker.group import Group, Member
+from muster.worker.held_addresses import HeldAddresses
 from muster.worker.host_command import Accounts, Commands, ProcessSpec
 from muster.worker.instances import (
     NOT_STARTED,
@@ -57,6 +58,7 @@ from muster_protocol.programs.exchange import (
     IDLE_RENEW_INTERVAL_S,
     AskToStop,
     CheckProgram,
+    DataOrder,
     DataStreamWanted,
     Exited,
     Finished,
@@ -71,7 +73,6 @@ from muster_protocol.programs.exchange import (
     LeaseUntil,
     Measured,
     NewCheck,
-    RunInstance,
     SendRenewal,
     SendVolumes,
     StopRequested,
@@ -115,11 +116,8 @@ class Worker:
         self.logger = logger
         self._runtime = runtime
         self.lease = lease
-        self._leased_until = 0.0
         self._instances: dict[int, OrderedInstance] = {}
         """By the epoch of their start."""
-        self._with_address: list[RunInstance] = []
-        """The instances that hold an address now. One with a volume outlives its processes."""
         self._starting = trio.Lock()
         """One start per iteration of the event loop: after the death of a host, a thousand may be
         due, and meanwhile the lease must be renewed."""
@@ -127,6 +125,7 @@ class Worker:
         output = Path(section.state_dir) / "output"
         self.logs = Logs(output, clock=clock, offload=self._offload, logger=logger)
         self.addresses = Addresses()
+        self._held_addresses = HeldAddresses(self.addresses, clock=clock, logger=logger)
         self.processes = Processes(clock=clock, lock=sessions.lock, cgroups=cgroups)
         self.commands = Commands(
             Accounts(section.users),
@@ -253,7 +252,7 @@ class Worker:
         elif isinstance(effect, NewCheck):
             self._instances[effect.epoch].replace_check(effect)
         elif isinstance(effect, InstanceVolume):
-            self.volumes.follow(self._instances[effect.epoch].run.name, effect.order)
+            self._follow_volume(self._instances[effect.epoch], effect.order)
         elif isinstance(effect, SendVolumes):
             self.volumes.send(effect.checks, self._nursery)
         elif isinstance(effect, KeepAgents):
@@ -279,14 +278,13 @@ class Worker:
 
     def _set_lease(self, until: float | None) -> None:
         self.lease.set(until)
-        if until is None:
-            return
-        self._leased_until = until
-        for run in self._with_address:
-            try:
-                self._hold_address(run.task.address)
-            except CannotStart as error:  # the kernel deletes the address at the old time
-                self.logger.warning("address.not-renewed", name=run.name, why=str(error))
+        if until is not None:
+            self._held_addresses.renew(until)
+
+    def _follow_volume(self, instance: OrderedInstance, order: DataOrder | None) -> None:
+        self.volumes.follow(instance.run.name, order)
+        if order is not None and not order.is_trial:
+            instance.may_serve.set()
 
     async def _check_admission(self, check: CheckProgram) -> None:
         if fit := await self._admission.check(check):
@@ -315,7 +313,7 @@ class Worker:
 
     async def _run_to_end(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
         try:
-            with self._address(instance.run):
+            with self._held_addresses.of(instance, self._admission.section.addresses):
                 return await self._run(instance, log)
         except CannotStart as error:
             return ExitStatus(NOT_STARTED, str(error))
@@ -441,7 +439,7 @@ class Worker:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(check)
             if run.task.address:
-                nursery.start_soon(self._watch_conflicts, run, log, report_health)
+                nursery.start_soon(self._held_addresses.watch, instance, log, report_health)
             status = await running.wait()
             nursery.cancel_scope.cancel()
         return status
@@ -462,49 +460,6 @@ class Worker:
         else:
             command = self.commands.make(instance.run.name, instance.run.task, argv)
         return await self.processes.run_short(command, timeout_s=timeout_s)
-
-    async def _watch_conflicts(
-        self, run: RunInstance, log: InstanceLog, report_health: Callable[[str, bool], None]
-    ) -> None:
-        """Report an address conflict: another machine has the instance's address, too."""
-        address = run.task.address
-
-        def on_conflict(other: str) -> None:
-            why = f"another machine has its address {address}, too: {other}" if other else ""
-            log.note(why or f"no other machine has the address {address} any more")
-            if run.task.health is None:  # else the next check would replace this
-                report_health(why, True)
-
-        try:
-            await self.addresses.watch_conflicts(address, on_conflict, self.clock)
-        except OSError as error:
-            log.note(f"cannot ask for other owners of {address}: {error.strerror}")
-
-    @contextlib.contextmanager
-    def _address(self, run: RunInstance) -> Iterator[None]:
-        """Hold the address of an instance from before its start until its processes have ended.
-        Programs of an earlier release may share one. Errors: CannotStart."""
-        address = run.task.address
-        if not address:
-            yield
-            return
-        if why := self.addresses.why_not(address, self._admission.section.addresses):
-            raise CannotStart(why)
-        self._with_address.append(run)
-        try:
-            self._hold_address(address)
-            yield
-        finally:
-            self._with_address.remove(run)
-            if all(other.task.address != address for other in self._with_address):
-                self.addresses.drop(address)
-
-    def _hold_address(self, address: str) -> None:
-        """Errors: CannotStart."""
-        try:
-            self.addresses.hold(address, self._leased_until)
-        except OSError as error:
-            raise CannotStart(f"cannot get address {address}: {error.strerror}") from error
 
 
 def _container_name(instance: OrderedInstance) -> str:

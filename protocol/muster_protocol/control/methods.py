@@ -23,6 +23,7 @@ from muster_protocol.control.bases import Result as Result
 from muster_protocol.control.health import HEALTH_METHODS
 from muster_protocol.control.programs import PROGRAM_METHODS
 from muster_protocol.control.queues import QUEUE_METHODS
+from muster_protocol.control.rollouts import ROLLOUT_METHODS
 from muster_protocol.control.shared import SHARED_METHODS
 from muster_protocol.control.store import LOCK_METHODS, STORE_METHODS, TRANSACTION_METHODS
 from muster_protocol.limits import SECRETS_MAX
@@ -713,6 +714,7 @@ METHODS: Final[Mapping[str, Method]] = {
     **HEALTH_METHODS,
     **LOCK_METHODS,
     **PROGRAM_METHODS,
+    **ROLLOUT_METHODS,
     **QUEUE_METHODS,
     **SHARED_METHODS,
     **SIGNAL_METHODS,

@@ -211,7 +211,8 @@ class ConfirmParams(Params, frozen=True, kw_only=True):
 class PutResult(Result, frozen=True, kw_only=True):
     """`outcome`: created, changed, restarted or unchanged. `changes`: the changed fields.
     `restarts`: instances that run end, and start again. `note`: what the user should know; may be
-    ""."""
+    "". `number`: of this declaration in the history. `before`, `after`: the program as it was and
+    as it is stored; only for a dry run that changes it."""
 
     schema: str = "muster.program-put/1"
     name: str
@@ -219,6 +220,9 @@ class PutResult(Result, frozen=True, kw_only=True):
     changes: list[str] = []
     restarts: bool = False
     note: str = ""
+    number: int = 0
+    before: Program | None = None
+    after: Program | None = None
 
 
 class ApplyResult(Result, frozen=True, kw_only=True):
@@ -434,11 +438,37 @@ class InstanceRow(Result, frozen=True, kw_only=True):
     cores: float | None = None
 
 
+class RolloutRow(Result, frozen=True, kw_only=True):
+    """The newest rollout of a program. `number`: of its declaration in the history.
+
+    `state`: trial until each instance has become healthy; then healthy, failed, or rolled-back if
+    it has failed and the program has returned to declaration `good`. A failed one may still become
+    healthy. `good`: the last declaration that was healthy; 0 if none was. `is_new`: it replaces
+    another version; False for a program's first one, and for a restart. `is_gated`: it gets its
+    address and name only once it is healthy.
+
+    Of a failure: `why`; `copy`, `node` and `epoch` of the instance, if one ran; `note`: what has
+    become of the data, or why there was no rollback.
+    """
+
+    number: int
+    state: str
+    good: int = 0
+    is_new: bool = False
+    is_gated: bool = False
+    why: str = ""
+    copy: str = ""
+    node: str = ""
+    epoch: int = 0
+    note: str = ""
+
+
 class ProgramRow(Result, frozen=True, kw_only=True):
     """`copies`: the instances. `state`: that of the instance that needs attention most. `program`:
     None if it was removed and still has instances. `next_wall`: its next run, if it has a schedule.
     None while a run takes too long. `agents`: how many agents a class with keys has; None for all
-    others."""
+    others. `rollout`: None if the program has no trial: a job, a systemd unit, an address, or any
+    program before cluster version 5."""
 
     name: str
     state: str
@@ -446,6 +476,7 @@ class ProgramRow(Result, frozen=True, kw_only=True):
     agents: int | None = None
     program: Program | None = None
     next_wall: float | None = None
+    rollout: RolloutRow | None = None
 
 
 class HostRow(Result, frozen=True, kw_only=True):
@@ -626,7 +657,6 @@ PROGRAM_METHODS: Final[Mapping[str, Method]] = {
     "programs.state": Method("read", ProgramParams, StateResult),
     "programs.entries": Method("read", EntriesParams, EntriesResult),
     "programs.reset": Method("command", ProgramParams, DoneResult),
-    "programs.rollback": Method("command", ProgramParams, DoneResult),
     "programs.moves": Method("read", ProgramsParams, MovesResult),
     "programs.balance": Method("read", NoParams, BalanceResult),
     "programs.data": Method("read", DataParams, DataResult),

@@ -261,6 +261,8 @@ class DataOrder(msgspec.Struct, frozen=True, array_like=True):
     base: VolumeVersion = NO_MARK
     verify: UInt = 0
     """The value of `asked` with which somebody last wanted a scrub at once."""
+    is_trial: bool = False
+    """A rollback may still discard these data. So the instance does not get its address yet."""
 
 
 class RunInstance(msgspec.Struct, frozen=True, array_like=True, tag="run"):

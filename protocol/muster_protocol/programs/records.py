@@ -10,7 +10,9 @@ also one that does not know them.
     sessions/ID          `WorkerSession`: one lease of one worker, written by the leader alone
     drains/NODE          `Drain`: an operator wants this host to be empty
     moves/NAME/SLOT      the name of the node to which an operator moves an instance
-    secrets/NAME/FILE    a sealed file that the program gets
+    history/NAME/N       `Declaration`: one of its last declarations (`history`)
+    rollouts/NAME        `Rollout`: its last good version and its trial, written by the leader alone
+    secrets/NAME/FILE    a sealed file that the program gets; see `secret_key`
     code/DIGEST          a zip file with the code of agents
     states/AGENT         the saved state of an agent (`agents.state`), written by its process
     entries/AGENT\\0KEY one of its entries (`agents.entries`), from cluster version 3 on
@@ -40,7 +42,7 @@ can therefore assign nothing that its successor has already assigned.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any, Final, Generic, TypeVar
+from typing import Annotated, Any, Final, Generic, Literal, TypeVar
 
 import msgspec
 
@@ -55,6 +57,11 @@ LAST: Final = "\0\U0010ffff"
 
 PROGRAMS: Final = "\0programs/"
 PLACES: Final = "\0places/"
+HISTORY: Final = "\0history/"
+ROLLOUTS: Final = "\0rollouts/"
+ROLLOUTS_SINCE: Final = 5
+"""The cluster version from which on programs have a history, and new versions a trial."""
+
 SESSIONS: Final = "\0sessions/"
 DRAINS: Final = "\0drains/"
 MOVES: Final = "\0moves/"
@@ -100,8 +107,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 START_GRACE_S: Final = 60.0
-"""Before the first success of a health check, its failures count only after this time: a program
-may start slowly."""
+"""The default of `Health.start_period_s`."""
 
 
 IMPORT_TIMEOUT_S: Final = 600.0
@@ -117,6 +123,8 @@ class Health(Record, frozen=True, kw_only=True):
     within_s: Seconds = 5.0
     failures: Annotated[int, msgspec.Meta(ge=1)] = 3
     """The program is restarted after so many failures in a row."""
+    start_period_s: Seconds = START_GRACE_S
+    """Before the first success, failures count only after this time: a program may start slowly."""
 
 
 class AgentCode(Record, frozen=True, kw_only=True):
@@ -173,11 +181,48 @@ class Container(Record, frozen=True, kw_only=True):
 
     image: str
     publish: tuple[str, ...] = ()
-    """Ports of the host for those of the container, such as "8080:80"."""
+    """Ports of the host for those of the container, such as "8080:80" or "127.0.0.1:53:53/udp"."""
     volumes: tuple[str, ...] = ()
-    """As `podman run --volume` takes them."""
+    """As `podman run --volume` takes them. In a group with a volume, a source that is only a name
+    stands for that folder of the volume."""
     network: str = ""
-    """As `podman run --network` takes it. "": Podman's default."""
+    """As `podman run --network` takes it. "": Podman's default, or the network of its group."""
+    entrypoint: tuple[str, ...] | None = None
+    """An argument list in place of the image's. The image's command is dropped with it."""
+    hostname: str = ""
+    aliases: tuple[str, ...] = ()
+    """More names for this member in the network of its group."""
+    init: bool = False
+    """Process 1 is an init that forwards signals and reaps orphans."""
+    stop_signal: str = ""
+    """Such as "SIGINT". "": the image's."""
+    shm_bytes: UInt = 0
+    """The size of /dev/shm. 0: Podman's default."""
+    tmpfs: tuple[str, ...] = ()
+    """As `podman run --tmpfs` takes them."""
+    read_only: bool = False
+    """Its root file system is read-only."""
+    cap_add: tuple[str, ...] = ()
+    """Capabilities such as "NET_ADMIN". Each host has to allow them."""
+    cap_drop: tuple[str, ...] = ()
+    security_options: tuple[str, ...] = ()
+    """As `podman run --security-opt` takes them. Each host has to allow those that lift a limit."""
+    pids_max: UInt = 0
+    """0: Podman's default."""
+    ulimits: tuple[str, ...] = ()
+    """As `podman run --ulimit` takes them, such as "nofile=1024:2048"."""
+
+
+class ConfigFile(Record, frozen=True, kw_only=True):
+    """A configuration file that travels with a program. It is read-only, and no secret.
+
+    `path`: for a container, where it is mounted. For a command, a relative path below
+    $MUSTER_FILES.
+    """
+
+    path: str
+    content: bytes
+    is_executable: bool = False
 
 
 class Task(Record, frozen=True, kw_only=True):
@@ -212,7 +257,8 @@ class Task(Record, frozen=True, kw_only=True):
     stop_within_s: Seconds = 5.0
     """The time between SIGTERM and SIGKILL. A lapsing lease gives less."""
     once: bool = False
-    """It runs to its end, and is not started again when it succeeds or fails."""
+    """It runs to its end, and is not started again when it succeeds or fails. Such a member has to
+    succeed at each start of its group, before the next member starts."""
     may_overlap: bool = False
     """It goes on without a quorum, so two instances may run for a time."""
     data: str = ""
@@ -231,6 +277,16 @@ class Task(Record, frozen=True, kw_only=True):
     """How long the import of an agent may take on a host. 0: 10 minutes."""
     like_cron: bool = False
     """A job gets cron's PATH and SHELL, and runs until its background processes have ended."""
+    files: tuple[ConfigFile, ...] = ()
+    """The configuration files of a command or a container."""
+    has_network: bool = False
+    """The containers of this group have a network of their own, with their names in its DNS."""
+    name: str = ""
+    """Of a member. "": it is named after its unit, image or command."""
+    restarts_alone: bool = False
+    """If this member ends, it starts again while the others run on."""
+    awaits_health: bool = True
+    """False: the member after this one starts at once, before this one's health check succeeds."""
 
     @property
     def volume(self) -> tuple[str, ...]:
@@ -246,7 +302,8 @@ class Task(Record, frozen=True, kw_only=True):
     def member_names(self) -> tuple[str, ...]:
         """A name for each member, for users. Equal ones get a number."""
         plain = [
-            each.unit.removesuffix(".service")
+            each.name
+            or each.unit.removesuffix(".service")
             or (each.container or Container(image=each.command[0])).image.split("/")[-1]
             for each in self.members
         ]
@@ -265,6 +322,31 @@ class Task(Record, frozen=True, kw_only=True):
         """Whether it runs a keyed class of agents."""
         return self.agent is not None and self.agent.keyed
 
+    @property
+    def has_stack_options(self) -> bool:
+        """Whether it or a member uses what release 3abc00f7 does not know of containers, groups
+        and health checks."""
+        container = self.container
+        if container is not None and container != Container(
+            image=container.image,
+            publish=container.publish,
+            volumes=container.volumes,
+            network=container.network,
+        ):
+            return True
+        if self.health is not None and self.health.start_period_s != START_GRACE_S:
+            return True
+        if self.files or self.has_network or (self.members and self.data):
+            return True
+        return any(
+            each.name
+            or each.once
+            or each.restarts_alone
+            or not each.awaits_health
+            or each.has_stack_options
+            for each in self.members
+        )
+
 
 class Program(Record, frozen=True, kw_only=True):
     """The declaration of a program, as `muster run` makes it: its `task`, and where and when it
@@ -273,8 +355,8 @@ class Program(Record, frozen=True, kw_only=True):
         task = muster.Task(command=("/bin/sleep", "600"))
         await cluster.programs.put("sleeper", muster.Program(task=task, replicas=2), replace=True)
 
-    Most fields match an option of `muster run`. The daemon sets `version`, `is_wanted` and
-    `declared_wall`.
+    Most fields match an option of `muster run`. The daemon sets `version`, `is_wanted`,
+    `declared_wall`, `number` and `secrets_id`.
     """
 
     task: Task
@@ -322,6 +404,17 @@ class Program(Record, frozen=True, kw_only=True):
     alike_since: UInt = 0
     """The instances of this version and of later ones differ from the newest one only in their
     health check, so they need no restart. 0: there are none."""
+    on_failure: Literal["", "pause", "rollback"] = ""
+    """What happens if this version does not become healthy: the rollout pauses, or all instances
+    return to the last good version. "": the setting `cluster.on_failure` decides when the program
+    is declared. A stored program has "" in place of "pause"."""
+    healthy_within_s: Seconds = 0.0
+    """The deadline for each instance of a new version. 0: 5 minutes, or more for long start
+    periods."""
+    number: UInt = 1
+    """The number of this declaration in `muster history`."""
+    secrets_id: str = ""
+    """Names the contents of its secret files, which a rollback needs, too. See `secret_key`."""
 
     @property
     def has_schedule(self) -> bool:
@@ -355,6 +448,16 @@ class Program(Record, frozen=True, kw_only=True):
         return self.task.like_cron
 
     @property
+    def has_stack_options(self) -> bool:
+        """See `Task.has_stack_options`."""
+        return self.task.has_stack_options
+
+    @property
+    def has_rollout_options(self) -> bool:
+        """Its user has set what a failed rollout does, or its deadline."""
+        return self.on_failure == "rollback" or bool(self.healthy_within_s)
+
+    @property
     def needs_new_worker(self) -> bool:
         """The worker of release 0.3.0 would drop a part of its task, or mix the states of its
         agents."""
@@ -377,7 +480,16 @@ NEEDED: Final[Mapping[str, int]] = dict.fromkeys(
         "alike_since",
     ),
     3,
-) | {"has_more_data": 5, "has_start_limit": 5, "is_like_cron": 5}
+) | dict.fromkeys(
+    (
+        "has_more_data",
+        "has_start_limit",
+        "is_like_cron",
+        "has_stack_options",
+        "has_rollout_options",
+    ),
+    5,
+)
 """These wait for a cluster version: an older release would drop them."""
 
 
@@ -416,6 +528,8 @@ class Origin(Record, frozen=True, kw_only=True):
     """An operator has chosen these data."""
     cluster: str = ""
     """The id of the cluster that decided this. After a restored backup, it is another one."""
+    is_trial: bool = False
+    """This start is provisional until its version is healthy: see `volumes.start_rules`."""
 
 
 class Place(Record, frozen=True, kw_only=True):
@@ -523,9 +637,10 @@ def place_key(name: str, slot: str = "0") -> str:
     return f"{PLACES}{name}/{slot}"
 
 
-def secret_key(name: str, file: str) -> str:
-    """The key of a program's secret file."""
-    return f"{SECRETS}{name}/{file}"
+def secret_key(name: str, file: str, secrets_id: str = "") -> str:
+    """The key of a program's secret file. Before `ROLLOUTS_SINCE`, there is no `secrets_id`, and a
+    new file replaces the old one."""
+    return f"{SECRETS}{name}/{secrets_id}/{file}" if secrets_id else f"{SECRETS}{name}/{file}"
 
 
 def record_bytes(record: Record | str) -> bytes:

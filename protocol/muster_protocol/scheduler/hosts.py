@@ -36,6 +36,16 @@ def is_drained(worker: ReportedWorker, drains: Mapping[str, StoredRecord[Drain]]
     return renew.is_leaving or (drain is not None and drain.record.boot in ("", renew.facts.boot))
 
 
+def _has_new_fields(program: Program) -> bool:
+    """Whether a worker from before `VOLUMES_SINCE` would drop a part of this program. It would also
+    give a version on trial its address at once."""
+    task = program.task
+    withholds_address = program.on_failure == "rollback" and task.data and task.address
+    return bool(
+        task.more_data or task.start_within_s or withholds_address or task.has_stack_options
+    )
+
+
 class Hosts:
     """All hosts, as one decision of the leader sees them. An instance that it assigns to a host
     counts there at once."""
@@ -330,8 +340,7 @@ class Hosts:
         if fit is not None and asked not in (None, fit.asked):
             fit = None
         is_older = program.needs_new_worker and renew.data is None
-        has_new_fields = program.has_more_data or program.has_start_limit
-        if fit is not None and (is_older or (has_new_fields and self.is_older(node))):
+        if fit is not None and (is_older or (self.is_older(node) and _has_new_fields(program))):
             fit = Fit(name, program.version, "its muster-worker is older: restart it")
         return CandidateHost(
             node=node,

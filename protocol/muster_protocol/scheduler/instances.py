@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 
 from muster_protocol.programs.agent_names import SHARDS
-from muster_protocol.programs.records import START_GRACE_S, InstanceEnd, Place, Program, Task
+from muster_protocol.programs.records import InstanceEnd, Place, Program, Task
 from muster_protocol.types import NodeId
 
 STABLE_S: Final = 60.0
@@ -132,7 +132,9 @@ def freed(program: Program, place: Place, ended: InstanceEnd, *, lived_s: float 
 def _check_grace_s(task: Task) -> float:
     """How long a service may run until its health check ends it, although it has never worked."""
     health = task.health
-    return START_GRACE_S + health.failures * (health.every_s + health.within_s) if health else 0.0
+    if health is None:
+        return 0.0
+    return health.start_period_s + health.failures * (health.every_s + health.within_s)
 
 
 def avoided(place: Place) -> str:

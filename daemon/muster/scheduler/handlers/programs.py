@@ -97,6 +97,8 @@ LOST_IN_A_DOWNGRADE: Final = {
     "is_like_cron": "--like-cron needs",
     "has_more_data": "several directories need",
     "has_start_limit": "--start-within needs",
+    "has_stack_options": "these options of containers and groups need",
+    "has_rollout_options": "--on-failure rollback and --healthy-within need",
 }
 
 _PROGRAM: Final[Decoder[Program]] = DECODERS[PROGRAMS]
