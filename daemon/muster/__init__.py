@@ -68,7 +68,14 @@ if TYPE_CHECKING:
         RemoteError,
         UsageError,
     )
-    from muster_protocol.programs.records import Program, Task
+    from muster_protocol.programs.records import (
+        ConfigFile,
+        Container,
+        DataRules,
+        Health,
+        Program,
+        Task,
+    )
     from muster_protocol.signals.signal import Signal
     from muster_protocol.store.commands import Condition, Delete, Put
 
@@ -94,6 +101,10 @@ _PLACES = {
     "Put": "muster_protocol.store.commands",
     "Program": "muster_protocol.programs.records",
     "Task": "muster_protocol.programs.records",
+    "ConfigFile": "muster_protocol.programs.records",
+    "Container": "muster_protocol.programs.records",
+    "DataRules": "muster_protocol.programs.records",
+    "Health": "muster_protocol.programs.records",
     "Action": "muster.runtime.actions",
     "ActionContext": "muster.runtime.actions",
     "Backoff": "muster.runtime.actions",
@@ -129,11 +140,15 @@ __all__ = [
     "ChangesForgotten",
     "Client",
     "Condition",
+    "ConfigFile",
     "Conflict",
     "ConflictingValue",
+    "Container",
+    "DataRules",
     "Delete",
     "Emit",
     "Every",
+    "Health",
     "Invoke",
     "KeyChange",
     "KeyRow",

@@ -25,6 +25,8 @@ from muster_protocol.programs.agent_names import CalledName
 from muster_protocol.programs.records import (
     NO_MARK,
     AgentCode,
+    ConfigFile,
+    Container,
     DataRules,
     Health,
     Program,
@@ -47,11 +49,22 @@ class DeclaredCode(AgentCode, frozen=True, kw_only=True, forbid_unknown_fields=T
     """An `AgentCode` in a request. The daemon fills in `digest`."""
 
 
+class DeclaredContainer(Container, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A `Container` in a request."""
+
+
+class DeclaredFile(ConfigFile, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A `ConfigFile` in a request."""
+
+
 class DeclaredTask(Task, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A `Task` in a request. The daemon fills in `secrets`."""
 
     health: DeclaredHealth | None = None
     agent: DeclaredCode | None = None
+    container: DeclaredContainer | None = None
+    members: tuple[DeclaredTask, ...] = ()
+    files: tuple[DeclaredFile, ...] = ()
 
 
 class DeclaredRules(DataRules, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -416,6 +429,9 @@ class InstanceRow(Result, frozen=True, kw_only=True):
     `restarts`: how often it was started again on its host after it had failed, since `musterd`
     started there. `calls`, `errors`, `median_s`, `p99_s`: of an agent, as in `CallStats`.
     `memory_bytes`, `cores`: as in `Usage`.
+
+    While it waits for its image, `pulling` has the hosts that pull it. While its volume is copied
+    for a move, `volume_bytes` is its size, and `missing_bytes` what is still to copy.
     """
 
     copy: str
@@ -436,6 +452,9 @@ class InstanceRow(Result, frozen=True, kw_only=True):
     p99_s: float = 0.0
     memory_bytes: int | None = None
     cores: float | None = None
+    pulling: list[str] = []
+    volume_bytes: int = 0
+    missing_bytes: int = 0
 
 
 class RolloutRow(Result, frozen=True, kw_only=True):

@@ -1,36 +1,42 @@
 """A user's declaration of a program, before it is stored.
 
-A program that can never work is refused here, with one line. Each host checks by itself whether it
-has the user, the executable and the mounts (`exchange.Fit`).
+A program that can never work is refused here, with one line (`rules`). Each host checks by itself
+whether it has the user, the executable and the mounts (`exchange.Fit`).
 """
 
 from __future__ import annotations
 
 import posixpath
-import re
-import shlex
-from collections.abc import Mapping, Sequence
-from itertools import combinations, pairwise
+from collections.abc import Mapping
 from typing import Final
 
 from msgspec.structs import replace
 
-from muster_protocol.base.addresses import parse_endpoint
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.records import (
-    DIRECTORIES_MAX,
-    DataRules,
-    Health,
-    Program,
-    Task,
-    record_bytes,
-)
-from muster_protocol.programs.schedule import delay_of, next_run, why_no_step
-from muster_protocol.types import parse_interface
+from muster_protocol.programs.records import START_GRACE_S, DataRules, Program, Task, record_bytes
+from muster_protocol.programs.rules.containers import normalized
+from muster_protocol.programs.rules.paths import CONTROL_CHARACTER, mounts_of, overlap
+from muster_protocol.programs.rules.programs import DECLARATION_BYTES_MAX, why_never
+from muster_protocol.programs.rules.tasks import ENGINE, LEAVES_CONTAINER, starts_container
+from muster_protocol.programs.schedule import delay_of, next_run
 
-DECLARATION_BYTES_MAX: Final = 64 * 1024
-"""The size of a declaration with its secret files. A host gets those of all its instances in one
-frame, which holds 4 MiB."""
+__all__ = [
+    "DECLARATION_BYTES_MAX",
+    "ENGINE",
+    "LEAVES_CONTAINER",
+    "NICKNAMES",
+    "changed",
+    "changes",
+    "check_no_overlap",
+    "completed",
+    "created",
+    "held",
+    "mounts_of",
+    "overlap",
+    "started",
+    "starts_container",
+    "with_choice",
+]
 
 NICKNAMES: Final = {
     "@hourly": "0 * * * *",
@@ -43,48 +49,11 @@ NICKNAMES: Final = {
 }
 """As crontab(5) has them."""
 
-ENGINE: Final = re.compile(r"(.*/)?(docker|podman)(-compose)?")
-ENGINE_FLAGS: Final = ("-D", "--debug", "--tls", "--tlsverify", "-r", "--remote", "--verbose")
-"""Their usual options without a value. After any other option, a word may be its value."""
-
-PLAIN_CONTAINER: Final = re.compile(
-    r"(\S*/)?(docker|podman)(-compose)?(\s+(-\S+|container|compose))*\s+(run|start|up)\b"
+INTERNAL_FIELDS: Final = (
+    *("task", "version", "is_wanted", "declared_wall", "asked_wall", "alike_since"),
+    *("number", "secrets_id"),
 )
-"""The commands of `starts_container` that are refused. Earlier releases took those with an option's
-value before the verb, so these get only a warning."""
-
-LEAVES_CONTAINER: Final = (
-    "docker and podman leave a container behind: name its `image` or `unit` instead"
-)
-
-IMAGE: Final = r"[A-Za-z0-9][A-Za-z0-9._:/@-]*"
-
-BY_SYSTEMD: Final = re.compile(r"(\S*/)?(systemd-run\b(?!.* --scope\b)|machinectl\b.* shell\b)")
-"""A command that lets systemd start another one, which goes on when this one is killed."""
-
-SHELL_OPERATORS: Final = frozenset(("|", "||", "&&", "&", "<", ">", ">>"))
-"""Words that mean something to a shell only. `;` is missing, because `find -exec` needs it."""
-
-HOST_DIRECTORY: Final = re.compile(
-    r"/*((bin|boot|dev|etc|lib(32|64)?|proc|run|s?bin|sys|usr)(/.*)?"
-    r"|home|media|mnt|opt|root|srv|tmp|var(/(cache|lib|log|spool|tmp))?)?"
-)
-"""Directories that belong to the host, or to many programs."""
-
-CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
-
-NONCHARACTERS: Final = range(0xFDD0, 0xFDF0)
-"""Besides the last two of each plane. systemd ignores a file of variables that has one."""
-
-UNIT_FILE_FIELDS: Final = (
-    "user",
-    "directory",
-    "environment",
-    "memory_bytes_max",
-    "cpus_max",
-    "secrets",
-)
-"""Fields of a task that an existing unit has in its own file."""
+"""Fields of a program that are no change by its user. Those of its task count one by one."""
 
 
 def completed(program: Program, *, name: str, files: tuple[str, ...], size: int) -> Program:
@@ -93,9 +62,11 @@ def completed(program: Program, *, name: str, files: tuple[str, ...], size: int)
     Errors: UsageError if it can never work.
     """
     task = program.task
-    members = tuple(replace(each, unit=_full_name(each.unit)) for each in task.members)
+    members = task.members
     if members and task.health and not members[-1].health:  # the group works if its last one does
         members = (*members[:-1], replace(members[-1], health=task.health))
+    members = tuple(_completed_task(each, program) for each in members)
+    task = _completed_task(task, program)
     program = replace(
         program,
         is_wanted=True,
@@ -103,7 +74,6 @@ def completed(program: Program, *, name: str, files: tuple[str, ...], size: int)
         task=replace(
             task,
             secrets=files,
-            unit=_full_name(task.unit),
             members=members,
             health=None if members else task.health,
             once=task.once or bool(program.cron) or program.at_boot,
@@ -115,13 +85,28 @@ def completed(program: Program, *, name: str, files: tuple[str, ...], size: int)
         cron=NICKNAMES.get(program.cron, program.cron),
         zone=(program.zone or "UTC") if program.cron else "",
     )
-    if why := _why_never(program, size + len(record_bytes(program))):
-        raise UsageError(why)
+    if why := why_never(program, size + len(record_bytes(program))):
+        raise UsageError(_one_line(why))
     if program.delay_s:
         program = replace(program, delay_s=delay_of(name, program.delay_s))
     if program.cron:
         next_run(program.cron, program.zone, after=0.0)
     return program
+
+
+def _completed_task(task: Task, program: Program) -> Task:
+    """What the program's own task and its members have in common. A health check with the default
+    start period would end a slow start before the program's deadline."""
+    health = task.health
+    if health is not None and health.start_period_s == START_GRACE_S < program.healthy_within_s:
+        health = replace(health, start_period_s=program.healthy_within_s)
+    container = normalized(task.container) if task.container is not None else None
+    return replace(task, unit=_full_name(task.unit), container=container, health=health)
+
+
+def _one_line(why: str) -> str:
+    """A reason may quote what the user has written."""
+    return CONTROL_CHARACTER.sub(lambda found: repr(found[0])[1:-1], why)
 
 
 def _full_name(unit: str) -> str:
@@ -171,17 +156,6 @@ def check_no_overlap(name: str, programs: Mapping[str, Program], before: Program
         for directory in other_task.volume:
             if any(overlap(directory, each) for each in task.volume):
                 raise UsageError(f"{other} has its data in {directory}: name another directory")
-
-
-def overlap(one: str, other: str) -> bool:
-    """Whether two directories are the same, or one is inside the other."""
-    return _is_in(one, other) or _is_in(other, one)
-
-
-def _is_in(path: str, directory: str) -> bool:
-    """Whether an absolute path is this directory, or below it."""
-    inner, outer = (f"{posixpath.normpath(each).strip('/')}/" for each in (path, directory))
-    return path.startswith("/") and inner.startswith(outer)
 
 
 def _units(task: Task) -> set[str]:
@@ -255,228 +229,10 @@ def started(program: Program, *, is_running: bool, wall: float) -> Program:
 def changes(before: Program, after: Program) -> list[str]:
     """The names of the fields that a user has changed."""
     pairs = ((before, after), (before.task, after.task))
-    internal = ("task", "version", "is_wanted", "declared_wall", "asked_wall", "alike_since")
     fields = [
         "data" if name == "more_data" else name
         for old, new in pairs
         for name in old.__struct_fields__
-        if name not in internal and getattr(old, name) != getattr(new, name)
+        if name not in INTERNAL_FIELDS and getattr(old, name) != getattr(new, name)
     ]
     return list(dict.fromkeys(fields))  # a program and its task have `data`
-
-
-def _why_never(program: Program, size: int) -> str:
-    """Why this program can never run; "" if it may."""
-    task = program.task
-    command = task.container or task.command
-    has_many = program.replicas > 1 or program.everywhere or program.keyed
-    is_single = not (has_many or task.may_overlap)
-    return _first(
-        (
-            sum(map(bool, (command, task.unit, task.where, task.agent, task.members))) != 1,
-            "name one thing that it runs, also to change it: a command, unit, image or agent",
-        ),
-        (task.agent and task.once, "an agent runs all the time: plan its actions instead"),
-        (
-            program.keyed and (program.replicas > 1 or program.everywhere),
-            "a keyed class is on all hosts already: leave out `replicas` and `everywhere`",
-        ),
-        (
-            program.keyed and task.may_overlap,
-            "the agents of a keyed class cannot go on alone: leave out `--when-alone keep`",
-        ),
-        (
-            program.keyed and program.prefer,
-            "a keyed class is spread over its hosts: name them with `on`, not with `prefer`",
-        ),
-        (task.where and not task.address, "`where` says on which host an address is: name that"),
-        (task.where and task.once, "an address is no job"),
-        (program.everywhere and program.replicas > 1, "a program runs everywhere, or N times"),
-        (task.address and not is_single, "an address can be on one host only"),
-        (
-            program.balance
-            and (program.replicas > 1 or program.everywhere or task.once or program.prefer),
-            "only a single service without preferred hosts moves to one with less load",
-        ),
-        (program.data and not task.data, "these options need a volume: name it as `data`"),
-        (task.more_data and not task.data, "`more_data` follows a first directory: name `data`"),
-        (task.data and (task.agent or task.where), "only a command or a unit has `data`"),
-        (
-            task.data and not is_single,
-            "`data` is for a single instance, which ends without the quorum",
-        ),
-        (
-            program.fence and (program.everywhere or task.may_overlap),
-            "`fence` is for a program that may run once only: not everywhere, at boot or alone",
-        ),
-        _broken_if(_why_no_schedule(program)),
-        (task.start_within_s and not task.agent, "`start-within` limits the import of an agent"),
-        (task.limit_s and not task.once, "only a job has a time limit"),
-        (
-            task.like_cron and (not task.once or task.unit or task.container),
-            "only a job that is a command can run like one of cron",
-        ),
-        (program.retry and not task.once, "only a job can be repeated after its host died"),
-        (size > DECLARATION_BYTES_MAX, f"it has {size} bytes, and {DECLARATION_BYTES_MAX} fit"),
-    ) or (_why_no_group(program) if task.members else _why_no_task(task))
-
-
-def _why_no_schedule(program: Program) -> str:
-    return _first(
-        _broken_if(why_no_step(program.cron)),
-        (
-            program.cron and program.at_boot,
-            "a job runs at its times (cron), or at boot: declare two",
-        ),
-        (program.delay_s and not program.cron, "only the runs of a schedule (cron) have a delay"),
-        (
-            program.waits and not program.cron,
-            "only a run of a schedule (cron) can wait for the last",
-        ),
-    )
-
-
-def _why_no_group(program: Program) -> str:
-    task = program.task
-    misplaced = (name for name in UNIT_FILE_FIELDS if name != "secrets" and getattr(task, name))
-    member_field = next(misplaced, "")
-    return _first(
-        (task.once, "a group runs all the time: declare a job as a program of its own"),
-        (program.replicas > 1, "a group has one instance: leave out `replicas`"),
-        (task.data, "a group has no `data`: mount shared storage as its first member"),
-        (member_field, f"the whole group has no {member_field}: write that for each member"),
-        *(_broken_if(_why_no_member(each)) for each in task.members),
-    ) or _why_no_task(task)
-
-
-def _why_no_member(task: Task) -> str:
-    if bool(task.container or task.command) == bool(task.unit):
-        return "a member is one command, or one systemd unit, or one container"
-    return _why_no_task(task)
-
-
-def _why_no_task(task: Task) -> str:
-    command = task.command
-    environment = task.environment
-    texts = (*command, *task.where, task.user, *environment, *environment.values())
-    paths = (task.directory or "/", *task.volume, *task.mounts)
-    program = command[0] if command else ""
-    is_relative = "/" in program and not program.startswith("/") and task.container is None
-    return _first(
-        (any("\0" in text for text in (*texts, *paths)), "there is a zero byte in it"),
-        (any(not name or "=" in name for name in environment), "a variable's name is wrong"),
-        (command and not program.strip(), "the command is empty: give it a value"),
-        (not all(path.startswith("/") for path in paths), "a path must begin with /"),
-        _broken_if(_why_no_volume(task)),
-        (
-            is_relative and not task.directory,
-            f"{program}: give the whole path, because any host may run it",
-        ),
-        (
-            task.container and re.fullmatch(IMAGE, task.container.image) is None,
-            "an image has a name such as registry.example.org/shop:7",
-        ),
-        (PLAIN_CONTAINER.match(" ".join(command)), LEAVES_CONTAINER),
-        (
-            BY_SYSTEMD.match(" ".join(command)),
-            "systemd would start it apart from muster: name the command itself, and its `user`",
-        ),
-        (
-            (len(command) == 1 and len(program.split()) > 1)
-            or not SHELL_OPERATORS.isdisjoint(command),
-            f"no shell reads the command: use sh -c {shlex.quote(' '.join(command))}",
-        ),
-        (
-            task.unit and any(getattr(task, name) for name in UNIT_FILE_FIELDS),
-            "a unit has its own user, directory, environment, limits and secrets",
-        ),
-        (
-            task.health and not _is_check(task.health),
-            "a health check is a URL such as http://127.0.0.1:8000/, HOST:PORT, or a command",
-        ),
-    ) or (_why_no_address(task.address) if task.address else "")
-
-
-def starts_container(argv: Sequence[str]) -> bool:
-    """Whether this is a command of docker or podman that leaves a container behind when it is
-    killed."""
-    if not argv or ENGINE.fullmatch(argv[0]) is None:
-        return False
-    for before, word in pairwise(argv):
-        if word in ("run", "start", "up"):
-            return True
-        is_value = before.startswith("-") and "=" not in before and before not in ENGINE_FLAGS
-        if not (is_value or word.startswith("-") or word in ("container", "compose")):
-            break
-    return False
-
-
-def _why_no_volume(task: Task) -> str:
-    if len(task.volume) > DIRECTORIES_MAX:
-        return f"a program has at most {DIRECTORIES_MAX} directories as `data`"
-    for path in task.volume:
-        is_no_text = any(code in NONCHARACTERS or code % 2**16 >= 0xFFFE for code in map(ord, path))
-        if CONTROL_CHARACTER.search(path) or (task.unit and is_no_text):
-            return f"{path!r} has a control character: name another directory"
-        if HOST_DIRECTORY.fullmatch(path):
-            return f"{path} belongs to the whole host"
-        if task.container is not None and ":" in path:
-            return f"Podman cannot mount {path}: name a directory without a colon"
-    for outer, inner in combinations(sorted(task.volume, key=len), 2):
-        if outer == inner:
-            return f"{outer} is named twice as `data`"
-        if overlap(outer, inner):
-            return f"{inner} is inside {outer}, and moves with it: leave it out"
-    mounts = mounts_of(task)
-    volume_paths = [
-        at for at, source in mounts.items() if any(_is_in(source, d) for d in task.volume)
-    ]
-    volume_paths += task.volume  # also if another mount has the same path
-    for target, source in mounts.items():
-        if not source and any(_is_in(target, each) for each in volume_paths):
-            return f"the anonymous volume {target} would hide a part of its `data`: leave it out"
-    return ""
-
-
-def mounts_of(task: Task) -> dict[str, str]:
-    """The mounts of a task's container, by their paths inside. The value is a path of the host, the
-    name of a Podman volume, or "" for an anonymous one."""
-    if task.container is None:
-        return {}
-    mounts = {directory: directory for directory in task.volume}
-    for volume in task.container.volumes:
-        source, target, *_ = volume.split(":") if ":" in volume else ("", volume)
-        mounts[posixpath.normpath(target)] = source and posixpath.normpath(source)
-    return mounts
-
-
-def _broken_if(why: str) -> tuple[bool, str]:
-    """A rule for `_first` that is broken if there is a reason."""
-    return bool(why), why
-
-
-def _first(*rules: tuple[object, str]) -> str:
-    """The text of the first rule that is broken."""
-    return next((why for is_broken, why in rules if is_broken), "")
-
-
-def _why_no_address(text: str) -> str:
-    try:
-        address = parse_interface(text)
-    except UsageError as error:
-        return str(error)
-    is_special = address.is_loopback or address.is_multicast or address.is_unspecified
-    what = "it is a loopback, multicast or unspecified address"
-    return f"{address.ip} cannot move: {what}" if is_special else ""
-
-
-def _is_check(health: Health) -> bool:
-    if health.command or not health.target:
-        return bool(health.command) and not health.target
-    scheme, separator, rest = health.target.rpartition("://")
-    if separator:
-        return scheme in ("http", "https") and rest[:1] not in ("", "/")
-    try:
-        return parse_endpoint(rest, default_port=0).port > 0
-    except UsageError:
-        return False

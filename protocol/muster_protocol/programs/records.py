@@ -212,6 +212,11 @@ class Container(Record, frozen=True, kw_only=True):
     ulimits: tuple[str, ...] = ()
     """As `podman run --ulimit` takes them, such as "nofile=1024:2048"."""
 
+    @property
+    def has_own_ports(self) -> bool:
+        """Whether `publish` has an effect in its network."""
+        return self.network.partition(":")[0] not in ("host", "none", "container", "ns")
+
 
 class ConfigFile(Record, frozen=True, kw_only=True):
     """A configuration file that travels with a program. It is read-only, and no secret.
@@ -327,13 +332,16 @@ class Task(Record, frozen=True, kw_only=True):
         """Whether it or a member uses what release 3abc00f7 does not know of containers, groups
         and health checks."""
         container = self.container
-        if container is not None and container != Container(
-            image=container.image,
-            publish=container.publish,
-            volumes=container.volumes,
-            network=container.network,
-        ):
-            return True
+        if container is not None:
+            # A request has a subclass, which never equals a `Container`.
+            plain = type(container)(
+                image=container.image,
+                publish=container.publish,
+                volumes=container.volumes,
+                network=container.network,
+            )
+            if container != plain:
+                return True
         if self.health is not None and self.health.start_period_s != START_GRACE_S:
             return True
         if self.files or self.has_network or (self.members and self.data):
@@ -420,6 +428,14 @@ class Program(Record, frozen=True, kw_only=True):
     def has_schedule(self) -> bool:
         """It runs at its times, or at boot."""
         return bool(self.cron) or self.at_boot
+
+    @property
+    def has_trial(self) -> bool:
+        """A new version of it is on trial until it is healthy. Not so a job, an address without a
+        program, or what only systemd runs."""
+        task = self.task
+        is_of_systemd = all(each.unit for each in task.members or (task,))
+        return not (task.once or self.has_schedule or task.where or is_of_systemd)
 
     @property
     def keyed(self) -> bool:
@@ -528,8 +544,8 @@ class Origin(Record, frozen=True, kw_only=True):
     """An operator has chosen these data."""
     cluster: str = ""
     """The id of the cluster that decided this. After a restored backup, it is another one."""
-    is_trial: bool = False
-    """This start is provisional until its version is healthy: see `volumes.start_rules`."""
+    kept_on: tuple[str, ...] = ()
+    """For a gated start (`rollouts`): the other nodes that keep `base` until the verdict."""
 
 
 class Place(Record, frozen=True, kw_only=True):

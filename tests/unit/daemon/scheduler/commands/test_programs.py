@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from muster.client.errors import Unreachable
-from muster.scheduler.commands import declaring
+from muster.scheduler.commands import declaring, option_values
 from muster_protocol.control.programs import (
     ChoiceRow,
     ExplainResult,
@@ -288,7 +288,7 @@ def test_options_after_dashes_belong_to_the_command(at: Muster, daemon: FakeDaem
     ],
 )
 def test_a_health_check_is_a_place_or_a_command(text: str, target: str) -> None:
-    health = declaring.health(text)
+    health = option_values.health(text)
     assert health.target == target
     assert health.command == (() if target else ("/bin/sh", "-c", text))
 

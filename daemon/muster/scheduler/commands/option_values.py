@@ -1,0 +1,150 @@
+"""The values of the options that declare a program. Each function parses one kind, for argparse."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from muster.control.cli.parser import count, seconds
+from muster_protocol.programs.records import REPLICAS_MAX, Health
+from muster_protocol.types import MAIL_ADDRESS
+
+if TYPE_CHECKING:
+    from muster_protocol.programs.ports import Published
+
+UNITS: Final = {"K": 2**10, "M": 2**20, "G": 2**30, "T": 2**40}
+
+HEALTH_TARGET: Final = r"\S+:\S*|[0-9]+|https?|tcp"
+"""What is meant as a URL or a port, also if it is wrong."""
+
+PORT_NAME: Final = r"[a-z0-9](?:[a-z0-9-]{0,13}[a-z0-9])?"
+"""The name of a service in DNS (RFC 6335)."""
+
+
+def names(text: str) -> list[str]:
+    """`a,b`."""
+    if not (nodes := [name for name in text.split(",") if name]):
+        raise _invalid(f"{text!r} names no node")
+    return nodes
+
+
+def mail_address(text: str) -> str:
+    """`ops@example.org`."""
+    if re.fullmatch(MAIL_ADDRESS, text) is None:
+        raise _invalid(f"{text!r} is no e-mail address such as ops@example.org")
+    return text
+
+
+def size(text: str) -> int:
+    """Bytes: `512K`, `200M`, `1.5 GiB`. Without a unit, `200` would be 200 bytes. 0 would mean that
+    there is no limit."""
+    match = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?) ?([KMGT])(?:I?B)?", text.upper())
+    if match is None or not float(match[1]):
+        raise _invalid(f"{text!r} is no size such as 200M or 1.5G")
+    return int(float(match[1]) * UNITS[match[2]])
+
+
+def time_or_zero(text: str) -> float:
+    """A time, or 0."""
+    return 0.0 if text.rstrip("smhd") == "0" else seconds(text)
+
+
+def number(text: str) -> float:
+    """A number above 0."""
+    if re.fullmatch(r"[0-9]{1,6}(\.[0-9]+)?", text) is None or not float(text):
+        raise _invalid(f"expected a number above 0, not {text!r}")
+    return float(text)
+
+
+def instance_count(text: str) -> int:
+    """A whole number above 0."""
+    if not (instances := count(text)):
+        raise _invalid("a program has at least one instance; `muster stop` stops it")
+    if instances > REPLICAS_MAX:
+        raise _invalid(f"a program has at most {REPLICAS_MAX} instances")
+    return instances
+
+
+def positive(text: str) -> int:
+    """A whole number above 0."""
+    if not (value := count(text)):
+        raise _invalid("expected a whole number above 0")
+    return value
+
+
+def health(text: str) -> Health:
+    """A URL, `HOST:PORT`, `tcp:PORT`, a command for the shell, or an argument list in JSON. A
+    single word with a colon is no command."""
+    if (argv := _json_words(text)) is not None:
+        return Health(command=argv)
+    if re.fullmatch(HEALTH_TARGET, text) is None:
+        return Health(command=shell(text))
+    place = text.removeprefix("tcp:")
+    return Health(target=f"127.0.0.1:{place}" if place.isdecimal() else place)
+
+
+def entrypoint(text: str) -> tuple[str, ...]:
+    """An argument list in JSON, or words as in a shell."""
+    if (argv := _json_words(text)) is not None:
+        return argv
+    if text.startswith("["):
+        raise _invalid(f"""{text!r} is no list such as ["/bin/sh", "-c"]""")
+    try:
+        return tuple(split_words(text))
+    except ValueError as error:
+        raise _invalid(str(error)) from error
+
+
+def _json_words(text: str) -> tuple[str, ...] | None:
+    """None if this is no list of texts, as `[ -f /run/ready ]` is none."""
+    try:
+        return msgspec.json.decode(text, type=tuple[str, ...])
+    except (msgspec.DecodeError, UnicodeError):
+        return None
+
+
+def split_words(text: str) -> list[str]:
+    """Split a text as a shell does. Errors: ValueError."""
+    # A no-break space looks as if a word ended there, but `shlex` goes on with the same word.
+    if re.search(r"[^\S \t\r\n]", text):
+        raise ValueError("it contains a no-break space or the like: type usual spaces")
+    return shlex.split(text)
+
+
+class Port(msgspec.Struct, frozen=True):
+    """A port with its name. `text`: as `Container.publish` has it."""
+
+    name: str
+    text: str
+    published: Published
+
+
+def port(text: str) -> Port:
+    """`NAME=[ADDRESS:]HOST[:INSIDE][/udp]`. HOST and INSIDE may be ranges of one length."""
+    from muster_protocol.programs.ports import ADDRESS, PORTS, published
+
+    form = rf"({PORT_NAME})=((?:{ADDRESS}):)?({PORTS})(?::({PORTS}))?(?:(/udp)|/tcp)?"
+    if match := re.fullmatch(form, text):
+        name, address, outside, inside, protocol = match.groups("")
+        numbers = re.sub(r"\b0+(?=[0-9])", "", f"{outside}:{inside or outside}")
+        publish = f"{address}{numbers}{protocol}"
+        if (parsed := published(publish)) is not None and parsed.outside:
+            return Port(name, publish, parsed)
+    raise _invalid(
+        f"{text!r} is no port with a name, such as http=8000, http=8080:80 or "
+        "dns=127.0.0.1:53:53/udp"
+    )
+
+
+def shell(text: str) -> tuple[str, ...]:
+    """A command that a shell runs."""
+    return ("/bin/sh", "-c", text)
+
+
+def _invalid(why: str) -> Exception:
+    import argparse
+
+    return argparse.ArgumentTypeError(why)

@@ -1,0 +1,156 @@
+"""The rules for a group: its members, their names, its network and its volume."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from muster_protocol.programs.records import Program, Task
+from muster_protocol.programs.rules.broken import broken_if, first_broken, first_reason, repeated
+from muster_protocol.programs.rules.containers import why_no_name, why_ports_collide
+from muster_protocol.programs.rules.paths import VOLUME_NAME, why_no_volume
+from muster_protocol.programs.rules.tasks import UNIT_FILE_FIELDS, why_no_task
+
+NOT_OF_A_MEMBER: Final = {
+    "address": "address",
+    "where": "where",
+    "agent": "module",
+    "members": "members",
+    "data": "data",
+    "more_data": "data",
+    "has_network": "network",
+    "limit_s": "time-limit",
+    "start_within_s": "start-within",
+    "like_cron": "like-cron",
+}
+"""Fields that would have no effect there, each with its option."""
+
+
+def why_no_group(program: Program) -> str:
+    """Why a program with members can never run."""
+    task = program.task
+    fields = (*UNIT_FILE_FIELDS, "files")
+    member_field = next((name for name in fields if name != "secrets" and getattr(task, name)), "")
+    containers = [each.container for each in task.members if each.container is not None]
+    last = task.members[-1]
+    return (
+        first_broken(
+            (task.once, "a group runs all the time: declare a job as a program of its own"),
+            (program.replicas > 1, "a group has one instance: leave out `replicas`"),
+            (
+                task.data and task.units,
+                "a group with units has no `data`: mount shared storage as its first member",
+            ),
+            (member_field, f"the whole group has no {member_field}: write that for each member"),
+            (
+                all(each.once for each in task.members),
+                "a group needs a member without `once`: declare a job as a program of its own",
+            ),
+            (task.has_network and not containers, "only containers join a group's `network`"),
+            (
+                containers and any(set(":,") & set(path) for path in task.volume),
+                "Podman cannot mount its `data`: name a directory without a colon or a comma",
+            ),
+            broken_if(why_no_task(task)),
+        )
+        or first_reason(_numbered(task, number) for number in range(len(task.members)))
+        or first_broken(
+            (
+                not last.awaits_health,
+                "no member follows the last one: leave out its `await-health`",
+            ),
+            broken_if(_why_names_collide(task)),
+            broken_if(why_ports_collide(containers)),
+        )
+    )
+
+
+def why_member_only(task: Task) -> str:
+    """Why a program's own task cannot have what it has: that is for members."""
+    has_alias = task.container is not None and task.container.aliases
+    key = first_broken(
+        (task.name, "name"),
+        (task.restarts_alone, "restart"),
+        (not task.awaits_health, "await-health"),
+        (has_alias, "alias"),
+    )
+    return first_broken(
+        (key, f"only a member of a group has `{key}`"),
+        (task.has_network and not task.members, "only a group has a network of its own"),
+    )
+
+
+def _numbered(group: Task, index: int) -> str:
+    member = group.members[index]
+    why = _why_no_member(member) or _why_not_in(group, member)
+    return f"member {index + 1}: {why}" if why else ""
+
+
+def _why_no_member(task: Task) -> str:
+    misplaced = first_reason(key for name, key in NOT_OF_A_MEMBER.items() if getattr(task, name))
+    return first_broken(
+        (
+            bool(task.container or task.command) == bool(task.unit),
+            "a member is one command, or one systemd unit, or one container",
+        ),
+        (misplaced, f"a member cannot have `{misplaced}`"),
+        broken_if(task.name and why_no_name(task.name, "name for a member")),
+        (task.once and task.restarts_alone, "with `once`, it never restarts: leave out `restart`"),
+        (
+            task.once and task.health,
+            "with `once`, its exit code counts: give the `health` check to another member",
+        ),
+        (task.once and task.is_mount, "a mount does not end by itself: leave out `once`"),
+        (
+            not task.awaits_health and not task.health,
+            "`await-health` is about a health check: name that as `health`",
+        ),
+    ) or why_no_task(task)
+
+
+def _why_not_in(group: Task, member: Task) -> str:
+    """Why a member's container does not fit the network or the volume of its group."""
+    container = member.container
+    if container is None:
+        return ""
+    leaving = next(
+        (each for each in container.volumes if ".." in each.split(":")[0].split("/")), ""
+    )
+    return first_broken(
+        (
+            group.has_network and container.network,
+            "it is in the network of its group: leave out its own `network`",
+        ),
+        (
+            group.has_network and not member.name,
+            "the other members find it by its name: give it a `name`",
+        ),
+        (
+            container.aliases and not group.has_network,
+            'an `alias` needs a network: write network = "private" above the members',
+        ),
+        (group.data and leaving, f"write the volume {leaving} without .."),
+        broken_if(group.data and _why_hidden(group, member)),
+    )
+
+
+def _why_hidden(group: Task, member: Task) -> str:
+    """Apply the rules for a single container with this volume."""
+    assert member.container is not None
+    volumes = tuple(
+        f"{group.data}/{volume}" if VOLUME_NAME.fullmatch(volume.partition(":")[0]) else volume
+        for volume in member.container.volumes
+    )
+    container = replace(member.container, volumes=volumes)
+    return why_no_volume(Task(container=container, data=group.data, more_data=group.more_data))
+
+
+def _why_names_collide(group: Task) -> str:
+    """DNS ignores case. Members without a `name` may be alike: they get numbers."""
+    given = [each.name for each in group.members if each.name]
+    given += [alias for each in group.members if each.container for alias in each.container.aliases]
+    derived = {Task(members=(each,)).member_names[0] for each in group.members if not each.name}
+    names = [*sorted({name.lower() for name in derived}), *(name.lower() for name in given)]
+    twice = repeated(names)
+    return f"{twice} is twice among the names and aliases of the members" if twice else ""

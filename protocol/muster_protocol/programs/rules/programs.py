@@ -1,0 +1,112 @@
+"""The rules for a whole program: what it runs, where, and when."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from muster_protocol.programs.records import Program, Task
+from muster_protocol.programs.rules.broken import broken_if, first_broken
+from muster_protocol.programs.rules.groups import why_member_only, why_no_group
+from muster_protocol.programs.rules.tasks import why_no_task
+from muster_protocol.programs.schedule import why_no_step
+
+DECLARATION_BYTES_MAX: Final = 64 * 1024
+"""The size of a declaration with its secret files. A host gets those of all its instances in one
+frame, which holds 4 MiB."""
+
+LARGE_FILES: Final = "put large files into the image, into `data`, or on each host"
+
+
+def why_never(program: Program, size: int) -> str:
+    """Why this program can never run; "" if it may. `size`: its bytes with its secret files."""
+    task = program.task
+    command = task.container or task.command
+    has_many = program.replicas > 1 or program.everywhere or program.keyed
+    is_single = not (has_many or task.may_overlap)
+    return first_broken(
+        (
+            sum(map(bool, (command, task.unit, task.where, task.agent, task.members))) != 1,
+            "name one thing that it runs, also to change it: a command, unit, image or agent",
+        ),
+        (task.agent and task.once, "an agent runs all the time: plan its actions instead"),
+        (
+            program.keyed and (program.replicas > 1 or program.everywhere),
+            "a keyed class is on all hosts already: leave out `replicas` and `everywhere`",
+        ),
+        (
+            program.keyed and task.may_overlap,
+            "the agents of a keyed class cannot go on alone: leave out `--when-alone keep`",
+        ),
+        (
+            program.keyed and program.prefer,
+            "a keyed class is spread over its hosts: name them with `on`, not with `prefer`",
+        ),
+        (task.where and not task.address, "`where` says on which host an address is: name that"),
+        (task.where and task.once, "an address is no job"),
+        (program.everywhere and program.replicas > 1, "a program runs everywhere, or N times"),
+        (task.address and not is_single, "an address can be on one host only"),
+        (
+            program.balance
+            and (program.replicas > 1 or program.everywhere or task.once or program.prefer),
+            "only a single service without preferred hosts moves to one with less load",
+        ),
+        (program.data and not task.data, "these options need a volume: name it as `data`"),
+        (task.more_data and not task.data, "`more_data` follows a first directory: name `data`"),
+        (task.data and (task.agent or task.where), "only a command or a unit has `data`"),
+        (
+            task.data and not is_single,
+            "`data` is for a single instance, which ends without the quorum",
+        ),
+        (
+            program.fence and (program.everywhere or task.may_overlap),
+            "`fence` is for a program that may run once only: not everywhere, at boot or alone",
+        ),
+        broken_if(_why_no_schedule(program)),
+        (task.start_within_s and not task.agent, "`start-within` limits the import of an agent"),
+        (task.limit_s and not task.once, "only a job has a time limit"),
+        (
+            task.like_cron and (not task.once or task.unit or task.container),
+            "only a job that is a command can run like one of cron",
+        ),
+        (program.retry and not task.once, "only a job can be repeated after its host died"),
+        broken_if(_why_no_trial(program)),
+        broken_if(why_member_only(task)),
+        broken_if(_why_too_large(task, size)),
+    ) or (why_no_group(program) if task.members else why_no_task(task))
+
+
+def _why_no_schedule(program: Program) -> str:
+    return first_broken(
+        broken_if(why_no_step(program.cron)),
+        (
+            program.cron and program.at_boot,
+            "a job runs at its times (cron), or at boot: declare two",
+        ),
+        (program.delay_s and not program.cron, "only the runs of a schedule (cron) have a delay"),
+        (
+            program.waits and not program.cron,
+            "only a run of a schedule (cron) can wait for the last",
+        ),
+    )
+
+
+def _why_no_trial(program: Program) -> str:
+    key = first_broken(
+        (program.on_failure, "on-failure"), (program.healthy_within_s, "healthy-within")
+    )
+    if not key or program.has_trial:
+        return ""
+    task = program.task
+    kind = first_broken((task.once, "a job"), (task.where, "an address")) or "a systemd unit"
+    return f"{kind} has no rollout that could fail: leave out `{key}`"
+
+
+def _why_too_large(task: Task, size: int) -> str:
+    if size <= DECLARATION_BYTES_MAX:
+        return ""
+    why = f"it has {size} bytes, and {DECLARATION_BYTES_MAX} fit"
+    files = [file for each in (task, *task.members) for file in each.files]
+    if not files:
+        return why
+    largest = max(files, key=lambda file: len(file.content))
+    return f"{why}; its largest file is {largest.path!r}: {LARGE_FILES}"
