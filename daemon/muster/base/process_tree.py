@@ -6,16 +6,27 @@ import contextlib
 import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Final
 
 Source = Path | int
-"""A control group, or all processes below the one with this number."""
+"""A control group, a directory with `SUBREAPERS`, or all processes below the one with this
+number."""
+
+SUBREAPERS: Final = "subreapers"
+"""A folder with an empty file for each of several processes, named by its number. It stands for all
+processes below them."""
 
 
 def processes(source: Source) -> set[int]:
     """The processes of a source."""
     if isinstance(source, int):
         return set(descendants(source, children_by_parent()))
-    return set(processes_in(source))
+    try:
+        pids = [int(path.name) for path in (source / SUBREAPERS).iterdir()]
+    except FileNotFoundError:
+        return set(processes_in(source))
+    children = children_by_parent()
+    return {below for pid in pids for below in descendants(pid, children)}
 
 
 def processes_in(group: Path) -> Iterator[int]:

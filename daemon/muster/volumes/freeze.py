@@ -6,6 +6,7 @@ all processes are stopped, again and again until no new one appears.
 If the process that freezes a program died, the program would hang for ever. So before each freeze,
 a watchdog process starts. It thaws the program when its parent dies, or when the time is over.
 Both hold the lock, because a program with several replicas has several processes that freeze it.
+Both also lock the directory of a `Source`: the worker starts no member of a group meanwhile.
 """
 
 from __future__ import annotations
@@ -51,14 +52,13 @@ def frozen(source: Source, lock: Path) -> Iterator[float]:
 
     Errors: UsageError if it does not freeze, or resumed before the end of the block.
     """
-    with lock.open("w") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
+    with _locked(source, lock) as locks:
         group = _freeze_file(source)
         with subprocess.Popen(  # noqa: S603 (only the path of a control group)
             ["sh", "-c", _WATCHDOG, str(group or "")],  # noqa: S607 (each host has its own)
             stdin=subprocess.PIPE,
             stderr=subprocess.DEVNULL,  # some processes may have ended
-            pass_fds=[file.fileno()],
+            pass_fds=locks,
             start_new_session=True,  # no signal from a terminal ends it
             bufsize=0,
         ) as watchdog:
@@ -81,6 +81,20 @@ def frozen(source: Source, lock: Path) -> Iterator[float]:
                     raise UsageError("the program resumed while its volume was read")
             finally:
                 thaw(source)
+
+
+@contextlib.contextmanager
+def _locked(source: Source, lock: Path) -> Iterator[list[int]]:
+    """Take the locks of a freeze. Gives their descriptors."""
+    with lock.open("w") as file, contextlib.ExitStack() as opened:
+        locks = [file.fileno()]
+        if isinstance(source, Path):
+            with contextlib.suppress(FileNotFoundError):  # it has ended
+                locks.append(os.open(source, os.O_RDONLY | os.O_CLOEXEC))
+                opened.callback(os.close, locks[-1])
+        for descriptor in locks:
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield locks
 
 
 def _freeze_file(source: Source) -> Path | None:

@@ -71,9 +71,8 @@ class Begin(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class TakeSnapshot(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Send a snapshot with this number. `source`: the control group of the program, or the process
-    above all of its own (`process_tree.Source`). "": it has ended, so this is the final
-    snapshot."""
+    """Send a snapshot with this number. `source`: the processes of the program
+    (`process_tree.Source`). "": it has ended, so this is the final snapshot."""
 
     number: int
     source: str | int = ""

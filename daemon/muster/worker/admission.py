@@ -66,8 +66,8 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
     """Returns why this host takes no replica; "" if it does."""
     is_inspecting: Callable[[str], bool]
     """Whether `inspect_volume` still makes progress for this program."""
-    why_not_image: Callable[[str, Sequence[str]], Awaitable[str]]
-    """Takes an image, and the patterns of the allowed ones."""
+    why_not_podman: Callable[[Task, WorkerSection], Awaitable[str]]
+    """Takes a container, or a group with a network."""
     why_not_agent: Callable[[CheckProgram], Awaitable[str]]
     find_runner: Callable[[CheckProgram], RunCommand | None]
     """For the commands of a new health check, if an instance runs here that only needs that."""
@@ -136,11 +136,11 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
         return why, runs_unit
 
     async def _why_not_found(self, check: CheckProgram) -> str:
-        """Why this host lacks the image, the commands or the code of a task."""
+        """Why this host lacks the image, the network, the commands or the code of a task."""
         task = check.task
         why = ""
-        if task.container is not None:
-            return await self.why_not_image(task.container.image, self.section.images)
+        if task.container is not None or task.has_network:
+            return await self.why_not_podman(task, self.section)
         health = task.health.command if task.health is not None else ()
         for argv in (task.command, health):
             if argv and not why:

@@ -2,6 +2,8 @@
 
     muster-worker.service/guard      the worker itself: a group with subgroups may have no processes
     muster-worker.service/copy-web-7 all processes of one command
+    muster-worker.service/copy-shop-8/copy-shop-9
+                                     a member of a group with a volume, below their parent
 
 A write to `cgroup.kill` ends a group with all its processes, whatever they do (Linux 5.14). When
 the worker dies, systemd kills everything in its unit. `process_tags` finds what has left its group.
@@ -124,11 +126,11 @@ class Cgroups:
             await group.emptied(clock)
             group.remove()
 
-    def make(self, name: str, *, memory_bytes: int = 0, cpus: float = 0.0) -> Cgroup:
+    def make(
+        self, name: str, *, memory_bytes: int = 0, cpus: float = 0.0, parent: Path | None = None
+    ) -> Cgroup:
         """A new group. `name`: a part of its directory's name. Errors: OSError."""
-        name = f"copy-{name}-{next(self._numbers)}"
-        group = Cgroup(self.root / name, self.tags.new(name))
-        group.path.mkdir()
+        group = self._new(name, parent or self.root)
         try:
             if "memory" in self.limits:  # else the rest of a program might keep running
                 (group.path / "memory.oom.group").write_text("1")
@@ -137,6 +139,22 @@ class Cgroups:
             group.remove()
             raise
         return group
+
+    def make_parent(self, name: str) -> Cgroup:
+        """A new group for other groups, which have their own limits. Errors: OSError."""
+        group = self._new(name, self.root)
+        try:
+            for limit in self.limits:
+                (group.path / "cgroup.subtree_control").write_text(f"+{limit}")
+        except OSError:
+            group.remove()
+            raise
+        return group
+
+    def _new(self, name: str, parent: Path) -> Cgroup:
+        name = f"copy-{name}-{next(self._numbers)}"
+        (parent / name).mkdir()
+        return Cgroup(parent / name, self.tags.new(name))
 
 
 def own_cgroup() -> Path | None:

@@ -1,14 +1,7 @@
 """Containers, which Podman runs in the foreground as the commands of their instances.
 
 `--cgroups split` keeps Podman, its monitor and the container in groups below that of the instance.
-So the kernel limits, freezes and kills all of them together, and Podman is not needed for that. Its
-commands get no process tag: the first one starts `aardvark-dns`, which serves all containers of the
-host.
-
-Podman still knows a container that was killed, with its mounts and published ports. The worker
-removes it after the end has been reported, because a command of Podman takes 0.1 to 1 s, and may
-hang. The next container of the same name waits for that. `leftovers` removes what a dead worker has
-left.
+So the kernel limits, freezes and kills all of them together, and Podman is not needed for that.
 """
 
 from __future__ import annotations
@@ -16,10 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import shutil
-import signal
-from collections.abc import Iterator, Mapping, Sequence
-from fnmatch import fnmatchcase
+from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
@@ -27,23 +17,27 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from muster.worker.cgroups import CPU_PERIOD_US, CPU_QUOTA_US_MIN
-from muster.worker.container_mounts import Mounts, prepare_mounts
+from muster.base.config.schema import WorkerSection
+from muster.worker.container_mounts import Mounts, prepare_member_mounts, prepare_mounts
+from muster.worker.container_options import (
+    run_arguments,
+    split_variables,
+    stop_signal,
+    why_not_allowed,
+)
 from muster.worker.host_command import Accounts, Commands, ProcessSpec, volume_variables
-from muster.worker.instances import NOT_STARTED, CannotStart, not_allowed
-from muster.worker.leftovers import LABEL, PODMAN_TIMEOUT_S, REMOVE, REMOVE_ATTEMPTS
-from muster.worker.processes import Processes
+from muster.worker.instances import NOT_STARTED, CannotStart
+from muster.worker.leftovers import LABEL, REMOVE
+from muster.worker.networks import Networks
+from muster.worker.podman import Podman, last_line
 from muster_protocol.programs.exchange import PULLING, RunInstance
 from muster_protocol.programs.records import Task
 
 PULL_TIMEOUT_S: Final = 3_600.0
 
-CPUS_MIN: Final = CPU_QUOTA_US_MIN / CPU_PERIOD_US
-
 SECRETS: Final = "/run/secrets"
 """As Podman and Docker have them."""
 
-PODMAN: Final = "podman"
 RUN: Final = (
     "run",
     "--replace",
@@ -72,37 +66,28 @@ class Image(msgspec.Struct, frozen=True):
 class Containers:
     """The containers of this host, and their images."""
 
-    def __init__(
-        self, commands: Commands, processes: Processes, environ: Mapping[str, str]
-    ) -> None:
-        """`environ`: the worker's own, for Podman."""
+    def __init__(self, commands: Commands, podman: Podman) -> None:
+        self.podman = podman
+        self.networks = Networks(podman)
         self._commands = commands
-        self._processes = processes
-        self._environment = {**environ, "HOME": "/root"}  # logins to registries are there
         self._images: dict[str, Image] = {}
         """By name, for those that are here."""
         self._pulls: dict[str, str] = {}
         """Why the last attempt to pull an image has failed; "" at first."""
         self._pulling: set[str] = set()
-        self._removing: dict[str, trio.Event] = {}
-
-    async def run(self) -> None:
-        """Pull images and remove containers, until cancelled."""
-        async with trio.open_nursery() as self._nursery:
-            await trio.sleep_forever()
 
     # --- images -------------------------------------------------------------------------------
 
-    async def why_not(self, image: str, allowed: Sequence[str]) -> str:
-        """Why this host cannot run an image; "" if it can. If the image is missing, Podman pulls it
-        meanwhile."""
-        if not any(fnmatchcase(image, pattern) for pattern in allowed):
-            return not_allowed(image, "images", allowed)
-        if not self._processes.hold_containers:
-            return "containers need a worker under systemd, and control groups of version 2 alone"
-        if shutil.which(PODMAN, path=self._environment.get("PATH")) is None:
-            return "Podman is missing: apt install podman"
-        code, output = await self._podman("image", "inspect", "--format", INSPECT, image)
+    async def why_not(self, task: Task, section: WorkerSection) -> str:
+        """Why this host cannot run a container, or give a group its network; "" if it can. If an
+        image is missing, Podman pulls it meanwhile."""
+        if task.container is None:
+            return await self.networks.why_not()
+        why = why_not_allowed(task.container, section.images, section.privileges)
+        return why or self.podman.why_not() or await self._why_no_image(task.container.image)
+
+    async def _why_no_image(self, image: str) -> str:
+        code, output = await self.podman.ask("image", "inspect", "--format", INSPECT, image)
         if code == NOT_STARTED:
             return output
         if not code:
@@ -110,32 +95,36 @@ class Containers:
             return ""
         if image not in self._pulling:
             self._pulling.add(image)
-            self._nursery.start_soon(self._pull, image)
+            self.podman.nursery.start_soon(self._pull, image)
         return self._pulls.get(image) or PULLING
 
     async def _pull(self, image: str) -> None:
-        code, output = await self._podman("pull", "--quiet", image, timeout_s=PULL_TIMEOUT_S)
-        self._pulls[image] = f"cannot pull {image}: {_last_line(code, output)}" if code else ""
+        code, output = await self.podman.ask("pull", "--quiet", image, timeout_s=PULL_TIMEOUT_S)
+        self._pulls[image] = f"cannot pull {image}: {last_line(code, output)}" if code else ""
         self._pulling.discard(image)
 
     # --- containers ---------------------------------------------------------------------------
 
-    async def prepare(self, task: Task, name: str, allowed: Sequence[str]) -> Mounts:
-        """Wait until the container `name` can start. Errors: CannotStart."""
+    async def prepare(
+        self, task: Task, name: str, section: WorkerSection, *, group_volume: tuple[str, ...] = ()
+    ) -> Mounts:
+        """Wait until the container `name` can start. `group_volume`: for a member, the directories
+        of its group. Errors: CannotStart."""
         assert task.container is not None
-        if why := await self.why_not(task.container.image, allowed):
+        if why := await self.why_not(task, section):
             raise CannotStart(why)
-        while name in self._removing:
-            await self._removing[name].wait()
+        await self.podman.removed(name)
         image = self._images[task.container.image]
+        mount = partial(prepare_member_mounts, group_volume) if group_volume else prepare_mounts
         below = self._commands.data_below
-        prepare = partial(prepare_mounts, task, image.volumes, user=image.user, below=below)
+        prepare = partial(mount, task, image.volumes, user=image.user, below=below)
         return await trio.to_thread.run_sync(prepare, abandon_on_cancel=True)
 
     @contextlib.contextmanager
-    def of_instance(self, run: RunInstance, name: str, mounts: Mounts) -> Iterator[ProcessSpec]:
-        """The command that runs the container `name`. Errors: CannotStart."""
-        assert run.task.container is not None
+    def of_instance(self, run: RunInstance, name: str, *more: str) -> Iterator[ProcessSpec]:
+        """The command that runs the container `name`. `more`: options. Errors: CannotStart."""
+        container = run.task.container
+        assert container is not None
         account = Accounts(["root"]).find("")
         with (
             self._commands.secrets_of(run, account) as secrets,
@@ -160,86 +149,20 @@ class Containers:
                 f"--env-file=/dev/fd/{file.fileno()}",
                 *others,
                 *([f"--volume={secrets}:{SECRETS}:ro,U"] if secrets else []),
-                *mounts.options,
+                *more,
             ]
+            chosen = stop_signal(container.stop_signal) if container.stop_signal else 0
             try:
                 yield replace(
-                    self.command(*RUN, *options, *run_arguments(run.task)),
+                    self.podman.command(*RUN, *options, *run_arguments(run.task)),
                     name=run.name,
                     memory_bytes_max=run.task.memory_bytes_max,
                     cpus_max=run.task.cpus_max,
                     pass_fds=(file.fileno(),),
-                    stop_signal=self._images[run.task.container.image].stop_signal,
+                    stop_signal=chosen or self._images[container.image].stop_signal,
                 )
             finally:
-                self._removing[name] = trio.Event()
-                self._nursery.start_soon(self._remove, name)
-
-    async def _remove(self, name: str) -> None:
-        for _ in range(REMOVE_ATTEMPTS):
-            code, _ = await self._podman(*REMOVE, name)
-            if not code:
-                break
-        self._removing.pop(name).set()
-
-    async def _podman(self, *argv: str, timeout_s: float = PODMAN_TIMEOUT_S) -> tuple[int, str]:
-        """Run a command of Podman. Returns its exit code, and the beginning of what it wrote."""
-        try:
-            return await self._processes.run_short(self.command(*argv), timeout_s=timeout_s)
-        except CannotStart as error:  # also if it does not end in time
-            return NOT_STARTED, str(error)
-
-    def command(self, *argv: str) -> ProcessSpec:
-        """A short command of Podman. Errors: CannotStart."""
-        return ProcessSpec(
-            name=PODMAN,
-            argv=(PODMAN, *argv),
-            account=Accounts(["root"]).find(""),
-            environment=self._environment,
-            directory="/",
-            is_tagged=argv[0] == "exec",  # a health check must end at its timeout
-        )
-
-
-def split_variables(variables: Mapping[str, str]) -> tuple[str, list[str]]:
-    """The text for `--env-file`, and options for the variables that it cannot hold. The file has no
-    quotes, and Podman fills a line without = from the worker's own environment."""
-    lines = []
-    options = []
-    for name, value in variables.items():
-        if re.fullmatch(r"[^#\s]\S*", name) and not re.search(r"[\r\n]", value):
-            lines.append(f"{name}={value}\n")
-        else:
-            options.append(f"--env={name}={value}")
-    return "".join(lines), options
-
-
-def run_arguments(task: Task) -> tuple[str, ...]:
-    """The arguments of `podman run` that a user has chosen."""
-    container = task.container
-    assert container is not None
-    memory = task.memory_bytes_max
-    has_ports = container.network.partition(":")[0] not in ("host", "none", "container", "ns")
-    options = (
-        *(f"--publish={ports}" for ports in container.publish if has_ports),
-        *(f"--volume={volume}" for volume in container.volumes),
-        *([f"--network={container.network}"] if container.network else []),
-        *([f"--user={task.user}"] if task.user else []),
-        *([f"--workdir={task.directory}"] if task.directory else []),
-        # The container sees only its own group, and a JVM sizes its heap by that.
-        *([f"--memory={memory}", f"--memory-swap={memory}"] if memory else []),
-        *([f"--cpus={max(task.cpus_max, CPUS_MIN)}"] if task.cpus_max else []),
-    )
-    return (*options, container.image, *task.command)
-
-
-def container_name(*names: str) -> str:
-    """The name of a container, such as muster-shop-0."""
-    return re.sub(r"[^A-Za-z0-9_.-]", "_", "-".join(("muster", *names)))
-
-
-def _last_line(code: int, output: str) -> str:
-    return output.rpartition("\n")[2].removeprefix("Error: ") or f"exit code {code}"
+                self.podman.remove_soon(name, *REMOVE, name)
 
 
 def _image(output: str) -> Image:
@@ -250,13 +173,3 @@ def _image(output: str) -> Image:
         user=dict(facts).get("user", ""),
         volumes=tuple(value for key, value in facts if key == "volume"),
     )
-
-
-def stop_signal(text: str) -> int:
-    """The number of an image's signal, such as SIGQUIT, quit, 3 or SIGRTMIN+3. SIGTERM if it names
-    none."""
-    match = re.fullmatch(r"(?:SIG)?([A-Z][A-Z0-9]*)?([+-]?[0-9]+)?", text.upper())
-    if match is None:
-        return signal.SIGTERM
-    number = signal.Signals.__members__.get(f"SIG{match[1]}", 0) + int(match[2] or 0)
-    return number if number in signal.valid_signals() else signal.SIGTERM

@@ -16,7 +16,7 @@ from muster.version import __version__
 from muster.worker.instances import CannotStart
 from muster_protocol.base.addresses import basic_auth_of
 from muster_protocol.errors import first_of
-from muster_protocol.programs.records import START_GRACE_S, Health
+from muster_protocol.programs.records import Health
 
 STARTUP_INTERVAL_S: Final = 1.0
 """How often a program is checked before its first success, because `muster run` waits for that."""
@@ -45,9 +45,7 @@ async def watch(
         if not why:
             failures = 0
             has_worked = True
-        elif (
-            has_worked or clock.now() - began >= START_GRACE_S
-        ):  # otherwise, it may still be starting
+        elif has_worked or clock.now() - began >= health.start_period_s:
             failures += 1
         if failures >= health.failures:
             report_health(f"its health check failed {failures} times: {why}", False)

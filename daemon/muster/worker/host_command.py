@@ -119,6 +119,8 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
     (`process_tags`)."""
     waits_for_all: bool = False
     """Its background processes are not killed when it ends."""
+    parent: Path | None = None
+    """The control group above its own, if the worker has control groups."""
 
 
 class Commands:

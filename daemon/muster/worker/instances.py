@@ -20,6 +20,8 @@ NOT_STARTED: Final = 127
 """The exit code of an instance that could not be started, as from a shell. An instance without an
 exit code would count as one whose host died, which is no failure of the program."""
 
+STOPPED_EARLY: Final = "it had to stop before it started"
+
 
 class ExitStatus(msgspec.Struct, frozen=True):
     """How an instance has ended. `code`: its exit code, or minus the signal. `why`: the reason for
@@ -112,6 +114,10 @@ class OrderedInstance:
         """Set once it may have its address: at once, or after its trial (`DataOrder.is_trial`)."""
         if run.data is None or not run.data.is_trial:
             self.may_serve.set()
+        self.stopping = trio.Event()
+        """Set once it was asked to stop, or killed."""
+        self.variables: dict[str, str] = {}
+        """More variables for its command, and for its health check."""
         self._must_stop = False
         self._must_die = False
 
@@ -137,12 +143,14 @@ class OrderedInstance:
         if self.run.task.data and (source := self.source):
             thaw(source)  # it may be frozen for a snapshot, and would not get the signal
         self._must_stop = True
+        self.stopping.set()
         self.preparing.cancel()
         if self.running is not None:
             self.running.ask_to_stop()
 
     def kill(self) -> None:
         self._must_die = True
+        self.stopping.set()
         self.preparing.cancel()
         if self.running is not None:
             self.running.kill()

@@ -28,8 +28,14 @@ HELD: Final = RUNTIME / "units"
 TAGS: Final = RUNTIME / "marks"
 """A file for each instance of a command, with the tag of its processes."""
 
+FILES: Final = RUNTIME / "files"
+"""A folder for each instance with configuration files."""
+
+PODMAN_USED: Final = RUNTIME / "podman"
+"""This file exists once the worker may have made a container or a network."""
+
 LABEL: Final = "muster.program"
-"""Each container of a program has this label."""
+"""Each container and each network of a program has this label."""
 
 REMOVE: Final = ("rm", "--force", "--time=0", "--volumes", "--ignore")
 """The arguments with which Podman forgets a container."""
@@ -57,27 +63,45 @@ def main() -> int:
     services = [unit for unit in units if unit not in mounts]
     steps = (_kill, services), (_unmount, mounts), (_stop, [*services, *mounts])
     have_ended = [_try(step, unit) for step, targets in steps for unit in targets]
+    unmount_all(FILES)
+    if PODMAN_USED.exists():
+        remove_containers()
     return 0 if all(have_ended) else 1
 
 
 def remove_containers() -> None:
-    """Let Podman forget the containers of dead workers, of which no process is left. Blocks."""
+    """Let Podman forget the containers of dead workers, of which no process is left, and then their
+    networks. Blocks."""
     if shutil.which("podman") is None:
         return
+    ours = f"--filter=label={LABEL}"
     try:
-        for _ in range(REMOVE_ATTEMPTS):
-            removed = subprocess.run(  # noqa: S603 (our own argv)
-                ["podman", *REMOVE, f"--filter=label={LABEL}"],  # noqa: S607 (each host has its own)
-                capture_output=True,
-                text=True,
-                timeout=PODMAN_TIMEOUT_S,
-                check=False,
-            )
-            if not removed.returncode:
-                return
-        print(removed.stderr, end="", file=sys.stderr)
+        if _podman(*REMOVE, ours):
+            _podman("network", "prune", "--force", ours)
     except subprocess.TimeoutExpired as error:
         print(error, file=sys.stderr)
+
+
+def _podman(*argv: str) -> bool:
+    """Whether one of several attempts succeeds. Errors: subprocess.TimeoutExpired."""
+    for _ in range(REMOVE_ATTEMPTS):
+        done = subprocess.run(  # noqa: S603 (our own argv)
+            ["podman", *argv],  # noqa: S607 (each host has its own)
+            capture_output=True,
+            text=True,
+            timeout=PODMAN_TIMEOUT_S,
+            check=False,
+        )
+        if not done.returncode:
+            return True
+    print(done.stderr, end="", file=sys.stderr)
+    return False
+
+
+def unmount_all(directory: Path) -> None:
+    """Unmount the folders of a directory, which nobody could delete otherwise. Blocks."""
+    for path in filter(os.path.ismount, directory.glob("*")):
+        subprocess.run(["umount", "--lazy", path], check=False)  # noqa: S603, S607 (as above)
 
 
 def processes_by_tag() -> dict[str, list[int]]:

@@ -55,6 +55,10 @@ LINE_BYTES: Final = 64
 LINE_BYTES_MAX: Final = 8_192
 """Longer lines are split."""
 
+REPEATED_LINES: Final = 5
+"""So many lines of the member that has failed its group come last. `muster run` shows the last
+lines of a program that fails, and the other members write while they stop."""
+
 BLOCK_BYTES: Final = 64 * 1024
 TOTAL_BYTES_MAX: Final = 1_000_000_000
 RETENTION_S: Final = 30 * 86_400.0
@@ -170,6 +174,8 @@ class InstanceLog:
         self._clock = clock
         self._group = group or self
         self._prefix = f"{member}: ".encode() if member else b""
+        self.recent: dict[bytes, deque[bytes]] = {} if group is None else group.recent
+        """The last lines of each member, by its prefix. The one that wrote last comes last."""
         self._next = 0.0
         """The earliest time for the next line."""
 
@@ -189,6 +195,18 @@ class InstanceLog:
     def write(self, lines: bytes) -> None:
         """Add lines of the program, without the last line feed."""
         self._add(lines, OUTPUT)
+        if self._prefix:
+            recent = self.recent.pop(self._prefix, None) or deque(maxlen=REPEATED_LINES)
+            last = lines.rsplit(b"\n", REPEATED_LINES)[-REPEATED_LINES:]
+            recent.extend(line[:LINE_BYTES_MAX] for line in last)
+            self.recent[self._prefix] = recent
+
+    def repeat(self, member: str) -> None:
+        """Repeat the last lines of a member as notes, if other members have written since."""
+        prefix = f"{member}: ".encode()
+        if prefix in list(self.recent)[:-1]:
+            self.note(f"the last lines of {member} were:")
+            self._add(b"\n".join(prefix + line for line in self.recent[prefix]), NOTE)
 
     async def capture(self, output: ReceiveStream, errors: ReceiveStream | None = None) -> None:
         """Add the output of the instance, until none of its processes can write any more."""

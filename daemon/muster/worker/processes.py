@@ -182,7 +182,10 @@ class _CgroupTree:
         self._clock = clock
         self._stop_signal = command.stop_signal
         self._group = cgroups.make(
-            command.name, memory_bytes=command.memory_bytes_max, cpus=command.cpus_max
+            command.name,
+            memory_bytes=command.memory_bytes_max,
+            cpus=command.cpus_max,
+            parent=command.parent,
         )
         self.source: Source = self._group.path
         """For `usage.Meter`."""
@@ -207,7 +210,9 @@ class _CgroupTree:
         await self._group.emptied(self._clock)
 
     def ask_to_stop(self) -> None:
-        if self._stop_signal:
+        if self._stop_signal == signal.SIGKILL:  # the command could not pass it on
+            self._group.kill()
+        elif self._stop_signal:
             self._process.send_signal(self._stop_signal)
         else:
             self._group.signal(signal.SIGTERM)

@@ -205,10 +205,13 @@ class Volumes:
         """The first message for a process. Errors: LocalError with systemd's message."""
         section = self.section
         users = tuple[str, ...]()
-        is_numeric = task.container is not None
+        tasks = (task, *task.members)
+        containers = [each.container for each in tasks if each.container is not None]
+        is_numeric = bool(containers)
         # Without root, everything belongs to the worker's user. A container has users of its own.
         if not os.geteuid() and not is_numeric:
-            users = (task.user or next(iter(section.users), ""), *section.users)
+            owner = task.members[0] if task.members else task
+            users = (owner.user or next(iter(section.users), ""), *section.users)
         if users and task.unit:
             properties = await trio.to_thread.run_sync(systemctl.show, task.unit)
             users = (properties["User"] or "root", *section.users)
@@ -218,7 +221,7 @@ class Volumes:
                 # A unit of root may give its files to anybody, as web servers do. Other packages
                 # have files of root beside those of their user.
                 users = () if is_numeric or users[0] == "root" else (*users, "root")
-        volumes = task.container.volumes if task.container is not None else ()
+        volumes = [volume for container in containers for volume in container.volumes]
         return Begin(
             users=users,
             more=tuple(section.data_below + directory for directory in task.more_data),

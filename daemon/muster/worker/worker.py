@@ -33,20 +33,27 @@ from muster.worker.agent_checks import AgentChecks
 from muster.worker.agent_processes import AgentInstance, AgentProcesses
 from muster.worker.archives import Archives
 from muster.worker.cgroups import Cgroups
-from muster.worker.containers import Containers, container_name
+from muster.worker.config_files import ConfigFiles
+from muster.worker.container_options import container_name
+from muster.worker.containers import Containers
 from muster.worker.group import Group, Member
+from muster.worker.group_setup import GroupSetup
 from muster.worker.held_addresses import HeldAddresses
 from muster.worker.host_command import Accounts, Commands, ProcessSpec
 from muster.worker.instances import (
     NOT_STARTED,
+    STOPPED_EARLY,
     AddressOnly,
     CannotStart,
     ExitStatus,
     OrderedInstance,
     RunningInstance,
 )
+from muster.worker.journal import UnitJournal
 from muster.worker.lease import Lease
+from muster.worker.leftovers import FILES, PODMAN_USED
 from muster.worker.logs import InstanceLog, Logs
+from muster.worker.podman import Podman
 from muster.worker.processes import Processes, RunningCommand
 from muster.worker.server import Server
 from muster.worker.sessions import SessionFile
@@ -138,7 +145,7 @@ class Worker:
             self.commands, self.processes, clock, directory=runtime / "agents"
         )
         self.agent_checks = AgentChecks(self.agents, clock)
-        self.containers = Containers(self.commands, self.processes, environ)
+        self._open_containers(environ, cgroups)
         machine = _machine(section, replaces, now=clock.now())
         self.driver = Driver(machine, name="worker", clock=clock, perform=self._perform)
         self.volumes = Volumes(
@@ -157,6 +164,21 @@ class Worker:
             serve_archive=archives.serve,
         )
 
+    def _open_containers(self, environ: Mapping[str, str], cgroups: Cgroups | None) -> None:
+        """Make what containers and groups need. Errors: OSError."""
+        runtime = self._runtime
+        self._files = ConfigFiles(runtime / FILES.name)
+        self._podman = Podman(self.processes, environ, used=runtime / PODMAN_USED.name)
+        self.containers = Containers(self.commands, self._podman)
+        self._groups = GroupSetup(
+            self.commands,
+            self.containers,
+            self.processes,
+            cgroups=cgroups,
+            runtime=runtime,
+            clock=self.clock,
+        )
+
     def _new_admission(self) -> Admission:
         return Admission(
             section=self.volumes.section,
@@ -167,7 +189,7 @@ class Worker:
             addresses=self.addresses,
             inspect_volume=self.volumes.inspect,
             is_inspecting=self.volumes.is_inspecting,
-            why_not_image=self.containers.why_not,
+            why_not_podman=self.containers.why_not,
             why_not_agent=self.agent_checks.check,
             find_runner=self._find_runner,
         )
@@ -182,7 +204,7 @@ class Worker:
             self._nursery.start_soon(self.driver.run)
             self._nursery.start_soon(self.logs.run)
             self._nursery.start_soon(self.agents.run)
-            self._nursery.start_soon(self.containers.run)
+            self._nursery.start_soon(self._podman.run)
             self._nursery.start_soon(self.server.run, listener)
             self._nursery.start_soon(self._measure)
             self._nursery.start_soon(self.commands.find_missing_users, self.clock)
@@ -193,6 +215,7 @@ class Worker:
             with contextlib.suppress(OSError):  # the next worker then reports a kill, no more
                 self._sessions.close()
             self.commands.close()
+            self._files.close()
             self.agents.close()
             with contextlib.suppress(OSError):  # systemd deletes its own, which has more files
                 self._runtime.rmdir()
@@ -322,44 +345,82 @@ class Worker:
         run = instance.run
         task = run.task
         if task.members:
-
-            async def run_member(member: Member) -> ExitStatus:
-                return await self._run_to_end(member, log.of_member(member.name))
-
-            group = Group(run, run_member=run_member, report=instance.report, clock=self.clock)
-            return await self._watch(instance, group, log)
+            return await self._run_group(instance, log)
         if task.unit:
-            log.note(
-                f"its output is in the journal of {self.commands.node}: journalctl -u {task.unit}"
-            )
+            journal = None if task.is_mount else UnitJournal(task.unit, log, self.clock)
             killed = partial(instance.report, Killed(run.epoch))
-            unit = await start_unit(run, self._admission.section.units, killed=killed)
+            allowed = self._admission.section.units
+            unit = await start_unit(run, allowed, killed=killed, journal=journal)
             return await self._watch(instance, unit, log)
         if task.where:  # this host only holds an address
             return await self._watch(instance, AddressOnly(), log)
         if task.agent is not None:
             return await self._run_agent(instance, log)
         if task.container is not None:
-            name = _container_name(instance)
-            with instance.preparing:
-                mounts = await self.containers.prepare(task, name, self._admission.section.images)
-            if instance.preparing.cancelled_caught:
-                return ExitStatus(NOT_STARTED, "it had to stop before it started")
-            for path in mounts.anonymous:
-                log.note(f"the image's VOLUME {path} is not in --data: each start finds it new")
-            with self.containers.of_instance(run, name, mounts) as command:
-                return await self._run_command(instance, command, log)
-        with self.commands.of_instance(run) as command:
+            return await self._run_container(instance, log)
+        with (
+            self.commands.of_instance(run) as command,
+            self._files.of_command(task.files, command.account) as instance.variables,
+        ):
+            return await self._run_command(instance, _with_variables(command, instance), log)
+
+    async def _run_group(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
+        async def run_member(member: Member) -> ExitStatus:
+            return await self._run_to_end(member, log.of_member(member.name))
+
+        async with self._groups.of(instance, self._admission.section) as shared:
+            group = Group(
+                instance.run,
+                shared,
+                run_member=run_member,
+                report=instance.report,
+                note=log.note,
+                clock=self.clock,
+            )
+            status = await self._watch(instance, group, log)
+        log.repeat(group.culprit)
+        return status
+
+    async def _run_container(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
+        run = instance.run
+        task = run.task
+        assert task.container is not None
+        name = _container_name(instance)
+        section = self._admission.section
+        volume = instance.shared.volume if isinstance(instance, Member) else ()
+        network = instance.network if isinstance(instance, Member) else ()
+        with instance.preparing:
+            mounts = await self.containers.prepare(task, name, section, group_volume=volume)
+        if instance.preparing.cancelled_caught:
+            return ExitStatus(NOT_STARTED, STOPPED_EARLY)
+        for path in mounts.anonymous:
+            log.note(f"the image's VOLUME {path} is not in --data: each start finds it new")
+        if mounts.volumes is not None:
+            container = replace(task.container, volumes=mounts.volumes)
+            run = replace(run, task=replace(task, container=container))
+        with (
+            self._files.of_container(task.files) as files,
+            self.containers.of_instance(run, name, *mounts.options, *network, *files) as command,
+        ):
             return await self._run_command(instance, command, log)
 
     async def _run_command(
         self, instance: OrderedInstance, command: ProcessSpec, log: InstanceLog
     ) -> ExitStatus:
-        async with self._starting:
-            running, errors = self._start(command, log)
+        parent = instance.shared.parent if isinstance(instance, Member) else None
+        if parent is None:
+            async with self._starting:
+                running, errors = self._start(command, log)
+        else:
+            async with parent.thawed(instance.stopping):
+                async with self._starting:
+                    running, errors = self._start(replace(command, parent=parent.path), log)
+                await parent.add(running.source)
         async with running.output, errors, trio.open_nursery() as nursery:
             nursery.start_soon(log.capture, running.output, errors)
             status = await self._watch(instance, running, log)
+            if parent is not None:
+                parent.discard(running.source)
             if log.job is not None:
                 log.job.drain()
             with self.clock.move_on_after(LAST_OUTPUT_TIMEOUT_S):
@@ -456,10 +517,15 @@ class Worker:
     ) -> tuple[int, str]:
         """Run a short command beside an instance, or in its container. Errors: CannotStart."""
         if instance.run.task.container is not None:
-            command = self.containers.command("exec", _container_name(instance), *argv)
+            command = self._podman.command("exec", _container_name(instance), *argv)
         else:
             command = self.commands.make(instance.run.name, instance.run.task, argv)
+            command = _with_variables(command, instance)
         return await self.processes.run_short(command, timeout_s=timeout_s)
+
+
+def _with_variables(command: ProcessSpec, instance: OrderedInstance) -> ProcessSpec:
+    return replace(command, environment={**command.environment, **instance.variables})
 
 
 def _container_name(instance: OrderedInstance) -> str:

@@ -98,6 +98,9 @@ class ClusterSection(Section, frozen=True, kw_only=True):
     auto_rebalance: bool = False
     """Move agents, and programs that allow it, to hosts with less load. Off, because each move
     interrupts a program for a moment. `muster rebalance` does the same once."""
+    on_failure: Literal["pause", "rollback"] = "pause"
+    """The default of `--on-failure`, for programs that are declared on this node. pause, because
+    muster cannot know of an outside database that a new version has migrated."""
     placement: Strategy = "weighted"
     """How the leader chooses a host: see `muster_protocol.scheduler.placement`."""
     join: Annotated[tuple[str, ...], msgspec.Meta(max_length=JOIN_MAX)] = ()
@@ -291,6 +294,9 @@ class WorkerSection(Section, frozen=True, kw_only=True):
     """The systemd units that the cluster may start and stop here."""
     images: Annotated[tuple[str, ...], msgspec.Meta(max_length=100)] = ()
     """The container images that the cluster may run here, as root; * stands for any text."""
+    privileges: Annotated[tuple[str, ...], msgspec.Meta(max_length=100)] = ()
+    """What containers may ask for beyond Podman's defaults: capabilities such as NET_ADMIN,
+    security options such as seccomp=unconfined, and ulimit=memlock; * stands for any text."""
     data: Annotated[tuple[FullPath, ...], msgspec.Meta(max_length=100)] = ()
     """Programs may have volumes in these directories on this host, and in all below them."""
     data_below: str = ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import pwd
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -35,8 +35,8 @@ async def no_volume(check: CheckProgram) -> str:
     return f"no place for {check.task.data}"
 
 
-async def no_image(image: str, allowed: Sequence[str]) -> str:
-    return f"no image {image}"
+async def no_image(task: Task, section: WorkerSection) -> str:
+    return f"no image {task.container.image}" if task.container else "no netavark"
 
 
 def make_admission(tmp_path: Path, processes: Processes, clock: Clock) -> Admission:
@@ -54,7 +54,7 @@ def make_admission(tmp_path: Path, processes: Processes, clock: Clock) -> Admiss
         addresses=Addresses(),
         inspect_volume=no_volume,
         is_inspecting=lambda _: False,
-        why_not_image=no_image,
+        why_not_podman=no_image,
         why_not_agent=no_module,
         find_runner=lambda check: run if check.alike_since > 0 else None,
     )

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from muster.worker.containers import container_name, run_arguments, stop_signal
+from muster.worker.container_options import container_name, run_arguments, stop_signal
 from muster_protocol.programs.records import Container, Task
 
 IMAGE = "registry.example.org/shop:7"

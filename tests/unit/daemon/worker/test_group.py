@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from muster.base.world import TrioClock
-from muster.worker.group import Group, Member
+from muster.worker.group import Group, Member, Shared
 from muster.worker.instances import ExitStatus
 from muster_protocol.programs.exchange import HealthChecked, Killed, RunInstance
 from muster_protocol.programs.records import Task
@@ -63,12 +63,18 @@ class Host:
 
     def __init__(self) -> None:
         self.events: list[str] = []
+        self.notes: list[str] = []
         self.reported: list[HealthChecked | Killed] = []
         self.running: dict[str, Running] = {}
         self.ended: ExitStatus | None = None
         run = RunInstance("shop", "0", 7, 1, Task(members=MEMBERS))
         self.group = Group(
-            run, run_member=self._live, report=self.reported.append, clock=TrioClock()
+            run,
+            Shared(),
+            run_member=self._live,
+            report=self.reported.append,
+            note=self.notes.append,
+            clock=TrioClock(),
         )
 
     async def _live(self, member: Member) -> ExitStatus:

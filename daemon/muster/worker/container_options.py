@@ -1,0 +1,122 @@
+"""The arguments of `podman run` that a user has chosen, and those that a host has to allow."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+from collections.abc import Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import Final
+
+from muster.worker.cgroups import CPU_PERIOD_US, CPU_QUOTA_US_MIN
+from muster.worker.instances import not_allowed
+from muster_protocol.programs.records import Container, Task
+
+CPUS_MIN: Final = CPU_QUOTA_US_MIN / CPU_PERIOD_US
+
+DEFAULT_CAPABILITIES: Final = (
+    *("CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "NET_BIND_SERVICE"),
+    *("SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT"),
+)
+"""Podman gives these to each container. To add one after `--cap-drop ALL` gives no privilege."""
+
+RESTRICTING_OPTIONS: Final = ("no-new-privileges", "mask")
+"""The security options that lift no limit."""
+
+PRIVILEGED_ULIMITS: Final = ("memlock", "nice", "rtprio")
+"""With these, a container can take memory or processor time that the host cannot take back."""
+
+
+def run_arguments(task: Task) -> tuple[str, ...]:
+    """The options, the image and its arguments."""
+    container = task.container
+    assert container is not None
+    memory = task.memory_bytes_max
+    has_ports = container.network.partition(":")[0] not in ("host", "none", "container", "ns")
+    lists = {
+        "publish": container.publish if has_ports else (),
+        "volume": container.volumes,
+        "tmpfs": container.tmpfs,
+        "cap-add": container.cap_add,
+        "cap-drop": container.cap_drop,
+        "security-opt": [_security_option(each) for each in container.security_options],
+        "ulimit": container.ulimits,
+    }
+    values = {
+        "network": container.network,
+        "user": task.user,
+        "workdir": task.directory,
+        # The container sees only its own group, and a JVM sizes its heap by that.
+        "memory": memory,
+        "memory-swap": memory,
+        "cpus": task.cpus_max and max(task.cpus_max, CPUS_MIN),
+        "entrypoint": container.entrypoint is not None and json.dumps(container.entrypoint),
+        "hostname": container.hostname,
+        "stop-signal": container.stop_signal and int(stop_signal(container.stop_signal)),
+        "shm-size": container.shm_bytes,
+        "pids-limit": container.pids_max,
+    }
+    flags = {"init": container.init, "read-only": container.read_only}
+    options = (
+        *(f"--{name}={value}" for name, each in lists.items() for value in each),
+        *(f"--{name}={value}" for name, value in values.items() if value),
+        *(f"--{name}" for name, is_set in flags.items() if is_set),
+    )
+    return (*options, container.image, *task.command)
+
+
+def _security_option(text: str) -> str:
+    """As NAME=VALUE. Compose files also have NAME:VALUE."""
+    return re.sub(r"^([a-z-]+):", r"\1=", text)
+
+
+def privileges(container: Container) -> list[str]:
+    """The entries of `[worker] privileges` that a container needs."""
+    added = [name for each in container.cap_add for name in each.upper().split(",")]
+    capabilities = [name.removeprefix("CAP_") for name in added]
+    options = map(_security_option, container.security_options)
+    limits = [each.partition("=")[0].lower() for each in container.ulimits]
+    return [
+        *(name for name in capabilities if name not in DEFAULT_CAPABILITIES),
+        *(each for each in options if each.partition("=")[0] not in RESTRICTING_OPTIONS),
+        *(f"ulimit={name}" for name in limits if name in PRIVILEGED_ULIMITS),
+    ]
+
+
+def why_not_allowed(container: Container, images: Sequence[str], allowed: Sequence[str]) -> str:
+    """Why the settings `images` and `privileges` refuse a container; "" if they allow it."""
+    if not any(fnmatchcase(container.image, pattern) for pattern in images):
+        return not_allowed(container.image, "images", images)
+    for privilege in privileges(container):
+        if not any(fnmatchcase(privilege, pattern) for pattern in allowed):
+            return not_allowed(privilege, "privileges", allowed)
+    return ""
+
+
+def split_variables(variables: Mapping[str, str]) -> tuple[str, list[str]]:
+    """The text for `--env-file`, and options for the variables that it cannot hold. The file has no
+    quotes, and Podman fills a line without = from the worker's own environment."""
+    lines = []
+    options = []
+    for name, value in variables.items():
+        if re.fullmatch(r"[^#\s]\S*", name) and not re.search(r"[\r\n]", value):
+            lines.append(f"{name}={value}\n")
+        else:
+            options.append(f"--env={name}={value}")
+    return "".join(lines), options
+
+
+def container_name(*names: str) -> str:
+    """The name of a container, such as muster-shop-0."""
+    return re.sub(r"[^A-Za-z0-9_.-]", "_", "-".join(("muster", *names)))
+
+
+def stop_signal(text: str) -> int:
+    """The number of an image's signal, such as SIGQUIT, quit, 3 or SIGRTMIN+3. SIGTERM if it names
+    none."""
+    match = re.fullmatch(r"(?:SIG)?([A-Z][A-Z0-9]*)?([+-]?[0-9]+)?", text.upper())
+    if match is None:
+        return signal.SIGTERM
+    number = signal.Signals.__members__.get(f"SIG{match[1]}", 0) + int(match[2] or 0)
+    return number if number in signal.valid_signals() else signal.SIGTERM

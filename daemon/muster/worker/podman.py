@@ -1,0 +1,104 @@
+"""Runs short commands of Podman, and removes containers and networks in the background.
+
+Podman's commands get no process tag: the first one starts `aardvark-dns`, which serves all
+containers of the host, and ends with the last one.
+
+Podman still knows a container that was killed, with its mounts and published ports. The worker
+removes it after the end has been reported, because a command of Podman takes 0.1 to 1 s, and may
+hang. The next container of the same name waits for that. `leftovers` removes what a dead worker has
+left.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from muster.worker.host_command import Accounts, ProcessSpec
+from muster.worker.instances import NOT_STARTED, CannotStart
+from muster.worker.leftovers import PODMAN_TIMEOUT_S, REMOVE_ATTEMPTS
+from muster.worker.processes import Processes
+
+PODMAN: Final = "podman"
+
+
+class Podman:
+    """Podman on this host."""
+
+    def __init__(self, processes: Processes, environ: Mapping[str, str], *, used: Path) -> None:
+        """`environ`: the worker's own. `used`: see `leftovers.PODMAN_USED`."""
+        self._used = used
+        self.environment = {**environ, "HOME": "/root"}  # logins to registries are there
+        self._processes = processes
+        self._removing: dict[str, trio.Event] = {}
+
+    async def run(self) -> None:
+        """Run the tasks of `nursery`, until cancelled."""
+        async with trio.open_nursery() as self.nursery:
+            await trio.sleep_forever()
+
+    def why_not(self) -> str:
+        """Why this host runs no containers; "" if it does."""
+        if not self._processes.hold_containers:
+            return "containers need a worker under systemd, and control groups of version 2 alone"
+        if shutil.which(PODMAN, path=self.environment.get("PATH")) is None:
+            return "Podman is missing: apt install podman"
+        return ""
+
+    def command(self, *argv: str) -> ProcessSpec:
+        """A command of Podman. Errors: CannotStart."""
+        try:
+            self._used.touch()
+        except OSError as error:
+            raise CannotStart(f"cannot write {self._used}: {error.strerror}") from error
+        return ProcessSpec(
+            name=PODMAN,
+            argv=(PODMAN, *argv),
+            account=Accounts(["root"]).find(""),
+            environment=self.environment,
+            directory="/",
+            is_tagged=argv[0] == "exec",  # a health check must end at its timeout
+        )
+
+    async def ask(self, *argv: str, timeout_s: float = PODMAN_TIMEOUT_S) -> tuple[int, str]:
+        """Run a short command. Returns its exit code, and the beginning of what it wrote."""
+        try:
+            return await self._processes.run_short(self.command(*argv), timeout_s=timeout_s)
+        except CannotStart as error:  # also if it does not end in time
+            return NOT_STARTED, str(error)
+
+    async def demand(self, *argv: str, what: str) -> str:
+        """The same for a command that must succeed. `what`: its purpose. Errors: CannotStart."""
+        code, output = await self.ask(*argv)
+        if code:
+            raise CannotStart(f"cannot {what}: {last_line(code, output)}")
+        return output
+
+    def remove_soon(self, key: str, *argv: str, after: Sequence[str] = ()) -> None:
+        """Run a command that removes something, once the removals `after` are done. `key`: names
+        this removal."""
+        self._removing[key] = trio.Event()
+        self.nursery.start_soon(self._remove, key, argv, after)
+
+    async def removed(self, key: str) -> None:
+        """Wait until no removal of this name is under way."""
+        while key in self._removing:
+            await self._removing[key].wait()
+
+    async def _remove(self, key: str, argv: Sequence[str], after: Sequence[str]) -> None:
+        for earlier in after:
+            await self.removed(earlier)
+        for _ in range(REMOVE_ATTEMPTS):
+            code, _ = await self.ask(*argv)
+            if not code:
+                break
+        self._removing.pop(key).set()
+
+
+def last_line(code: int, output: str) -> str:
+    """Why a command has failed. Podman's warnings come before its error."""
+    return output.rpartition("\n")[2].removeprefix("Error: ") or f"exit code {code}"
