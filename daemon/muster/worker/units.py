@@ -39,6 +39,7 @@ from muster.worker.instances import (
     already_set,
     not_allowed,
 )
+from muster.worker.journal import UnitJournal
 from muster.worker.leftovers import HELD
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.declare import overlap
@@ -212,10 +213,14 @@ def runs_unasked(unit: str) -> bool:
 
 
 async def start_unit(
-    run: RunInstance, allowed: Sequence[str], *, killed: Callable[[], object]
+    run: RunInstance,
+    allowed: Sequence[str],
+    *,
+    killed: Callable[[], object],
+    journal: UnitJournal | None = None,
 ) -> RunningInstance:
     """Start a program's unit, or take it over if it runs already. `killed`: is called if all its
-    processes were killed. Errors: CannotStart."""
+    processes were killed. `journal`: gets its output; a mount has none. Errors: CannotStart."""
     unit = run.task.unit
     if why := await trio.to_thread.run_sync(why_not_unit, unit, allowed):
         raise CannotStart(why)
@@ -233,7 +238,9 @@ async def start_unit(
         held.unlink(missing_ok=True)
         raise CannotStart(str(error)) from error
     last_start = None if _is_active(before) else before["InvocationID"]
-    return _Unit(unit, held, last_start=last_start, is_job=run.task.once, killed=killed)
+    return _Unit(
+        unit, held, last_start=last_start, is_job=run.task.once, killed=killed, journal=journal
+    )
 
 
 def environment_file(variables: Mapping[str, str]) -> bytes:
@@ -252,6 +259,7 @@ class _Unit:
         last_start: str | None,
         is_job: bool,
         killed: Callable[[], object],
+        journal: UnitJournal | None,
     ) -> None:
         """`last_start`: systemd's id of the start before this one; None if the unit ran already."""
         self._name = name
@@ -261,6 +269,8 @@ class _Unit:
         self._is_mount = name.endswith(".mount")
         self.is_up = already_set() if is_job else trio.Event()
         self._killed = killed
+        self._is_reported_dead = False
+        self._journal = journal
         self._properties: Mapping[str, str] = {}
         self._group = ""
         self._where = ""
@@ -284,6 +294,8 @@ class _Unit:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._forward_stop)
             nursery.start_soon(self._forward_kill)
+            if self._journal is not None:
+                nursery.start_soon(self._journal.follow)
             while await self._is_restarted(await self._inactive()):
                 pass  # somebody has restarted it, and it is still ours
             self._forbid_starts()
@@ -292,7 +304,26 @@ class _Unit:
         self._held.unlink(missing_ok=True)
         if properties["ActiveState"] == "failed":  # the cluster reports the failure
             await self._retry(partial(systemctl.run, "reset-failed", self._name))
+        if self._journal is not None:
+            await self._finish_journal(self._journal)
         return self._end(properties)
+
+    async def _finish_journal(self, journal: UnitJournal) -> None:
+        """No process is left. If the lease ends meanwhile, that news cannot wait for the output."""
+
+        async def report_when_killed() -> None:
+            await self._must_die.wait()
+            self._report_dead()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(report_when_killed)
+            await journal.finish()
+            nursery.cancel_scope.cancel()
+
+    def _report_dead(self) -> None:
+        if not self._is_reported_dead:
+            self._is_reported_dead = True
+            self._killed()
 
     def _forbid_starts(self) -> None:
         """Empty the unit's file. While it exists, the unit still ends with the worker."""
@@ -315,7 +346,7 @@ class _Unit:
         properties = self._properties or await self._show()
         end = systemctl.unmount if self._is_mount else systemctl.kill
         await self._retry(partial(end, self._name, properties))
-        self._killed()
+        self._report_dead()
 
     async def _show(self) -> Mapping[str, str]:
         return await self._retry(partial(systemctl.show, self._name))

@@ -90,8 +90,8 @@ def why_no_mount(volume: str) -> str:
         (
             is_path and not source.startswith("/"),
             (
-                f"the volume {volume} is relative, but any host may run it: give the whole path of a "
-                "directory in `data`, or send configuration files with `file`"
+                f"the volume {volume} is relative, but any host may run it: give the whole path "
+                "of a directory in `data`, or send configuration files with `file`"
             ),
         ),
         (

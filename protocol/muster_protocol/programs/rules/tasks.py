@@ -56,7 +56,9 @@ def why_no_task(task: Task) -> str:
     program = command[0] if command else ""
     is_relative = "/" in program and not program.startswith("/") and task.container is None
     # The command is then only its arguments, such as a script for `sh -c`.
-    has_entrypoint = task.container is not None and bool(task.container.entrypoint)
+    has_entrypoint = task.container is not None and (
+        bool(task.container.entrypoint) or program.startswith("-")  # an option for the image's own
+    )
     return first_broken(
         (any("\0" in text for text in (*texts, *paths)), "there is a zero byte in it"),
         (any(not name or "=" in name for name in environment), "a variable's name is wrong"),
