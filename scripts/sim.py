@@ -1,12 +1,12 @@
 """Run random simulations, seed after seed: `make sim`.
 
 Each seed gives a run of Raft voters, one of membership state machines, one of hosts that run
-programs and clients of the store, one of a program that takes its directory along, one of users'
-agents with their callers, one of hosts that share data, and one of a queue with its consumers. Some
-seeds also give a run of agents that move to even out the load, or one of whole nodes (`EVERY`).
-`--only` limits the runs to one kind, with every seed. Two processes share the seeds. Each failure
-is printed with the command that repeats it. With `--json`, which `make sim-mutants` uses, the
-search ends with the first failure, and the result is one line of JSON.
+programs and clients of the store, one of a program that takes its volume along, one of rollouts,
+one of users' agents with their callers, one of hosts that share data, and one of a queue with its
+consumers. Some seeds also give a run of agents that move to even out the load, or one of whole
+nodes (`EVERY`). `--only` limits the runs to one kind, with every seed. Two processes share the
+seeds. Each failure is printed with the command that repeats it. With `--json`, which `make
+sim-mutants` uses, the search ends with the first failure, and the result is one line of JSON.
 """
 
 from __future__ import annotations
@@ -32,6 +32,8 @@ from muster_simulator.machines.programs_swarm import ProgramsRun
 from muster_simulator.machines.programs_swarm import generate_options as generate_programs
 from muster_simulator.machines.raft_swarm import RaftRun
 from muster_simulator.machines.raft_swarm import generate_options as generate_raft
+from muster_simulator.machines.rollouts_swarm import RolloutsRun
+from muster_simulator.machines.rollouts_swarm import generate_options as generate_rollouts
 from muster_simulator.machines.volumes_swarm import VolumesRun
 from muster_simulator.machines.volumes_swarm import generate_options as generate_data
 from muster_simulator.simulation import Simulation
@@ -64,6 +66,7 @@ MACHINES: tuple[tuple[str, Callable[[int], Any], Callable[[Any], Any]], ...] = (
     ("gossip", generate_gossip, GossipRun),
     ("programs", generate_programs, ProgramsRun),
     ("data", generate_data, VolumesRun),
+    ("rollouts", generate_rollouts, RolloutsRun),
     ("agents", generate_agents, AgentsRun),
     ("shared", int, SharedRun),
     ("queue", int, QueueRun),

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from muster.control.requests import Audit, Caller
+from muster.scheduler.handlers.declarations import DeclarationHandlers
 from muster.scheduler.handlers.programs import ProgramHandlers
 from muster_protocol.control import programs as p
 from muster_protocol.errors import MusterError, Refused
-from muster_protocol.programs.records import Task
 from muster_protocol.scheduler.stored import StoredReader
 from muster_simulator.cluster import ProcessGone, SimCluster, SimNode
 from muster_simulator.machines.expected_programs import unexpected
@@ -33,9 +33,17 @@ RETRY_INTERVAL_S: Final = 1.0
 REPLY_TIMEOUT_S: Final = 5.0
 """How long the operator waits for an answer."""
 
-GROUP: Final = (Task(unit="mnt-nas.mount"), Task(command=("db",)), Task(command=("web",)))
+GROUP: Final = (
+    p.DeclaredTask(unit="mnt-nas.mount"),
+    p.DeclaredTask(command=("db",)),
+    p.DeclaredTask(command=("web",)),
+)
 
 ME: Final = Caller(pid=1, uid=0, gid=0)
+
+
+class _Handlers(ProgramHandlers, DeclarationHandlers):
+    """All requests about programs."""
 
 
 class ProgramOperator:
@@ -69,7 +77,7 @@ class ProgramOperator:
                 return
             await trio.sleep(RETRY_INTERVAL_S)
 
-    def _change(self) -> Callable[[ProgramHandlers], Awaitable[object]]:
+    def _change(self) -> Callable[[_Handlers], Awaitable[object]]:
         what = self._rng.choice(("stop", "start", "restart", "move"))
         one = p.ProgramParams(name=self._rng.choice(self._names))
         move = p.MoveParams(name=one.name, to=self._rng.choice(self._cluster.nodes).name, copy="0")
@@ -80,7 +88,7 @@ class ProgramOperator:
             "move": lambda methods: methods.programs_move(move, ME),
         }[what]
 
-    async def _call(self, request: Callable[[ProgramHandlers], Awaitable[object]]) -> bool:
+    async def _call(self, request: Callable[[_Handlers], Awaitable[object]]) -> bool:
         """Send a request to any node. False if it was refused, or if its outcome is unknown."""
         sim = self._rng.choice(self._cluster.up or self._cluster.nodes)
 
@@ -110,8 +118,8 @@ class ProgramOperator:
         return "; ".join(self.missing())
 
 
-def _methods(sim: SimNode) -> ProgramHandlers:
+def _methods(sim: SimNode) -> _Handlers:
     node = sim.running
     audit = Audit(clock=node.world.clock, notify=node.notify, every_change=lambda: False)
     assert sim.process is not None
-    return ProgramHandlers(node.ports, audit, sim.process)
+    return _Handlers(node.ports, audit, sim.process)

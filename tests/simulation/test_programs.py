@@ -16,11 +16,13 @@ from muster.base.world import SeededEntropy
 from muster.control.requests import handler_of
 from muster.health.monitor import recovery as daemon_recovery
 from muster.health.monitor.checks import Checks
+from muster.scheduler.handlers.declarations import DeclarationHandlers
 from muster.scheduler.handlers.programs import ProgramHandlers
 from muster.store.disaster_recovery import read_voter, recover, restore
 from muster.store.disk.backups import Backup, BackupFileHeader
 from muster.store.handlers.stored_records import StoredRecords
-from muster_protocol.control.programs import PROGRAM_METHODS, PutParams
+from muster_protocol.control.methods import METHODS
+from muster_protocol.control.programs import PutParams
 from muster_protocol.errors import OutcomeUnknown, Refused, RemoteError
 from muster_protocol.health import remedies as recovery
 from muster_protocol.health import sign_rules
@@ -60,8 +62,9 @@ class Site:
         """Send a request about programs to a node."""
         assert sim.process is not None
         methods = ProgramHandlers(sim.running.ports, audit_of(sim), sim.process)
-        typed = msgspec.convert(params, PROGRAM_METHODS[method].params)
-        return await handler_of(method, [methods])(typed, ME)
+        typed = msgspec.convert(params, METHODS[method].params)
+        declarations = DeclarationHandlers(sim.running.ports, audit_of(sim))
+        return await handler_of(method, [methods, declarations])(typed, ME)
 
     def on(self, name: str = "web") -> list[SimNode]:
         """Where a program runs."""

@@ -24,6 +24,7 @@ from muster.agents.handlers.calls import AgentHandlers
 from muster.agents.handlers.states import StateHandlers
 from muster.base.config.schema import Config
 from muster.control.requests import Caller, failure_of, handler_of
+from muster.scheduler.handlers.declarations import DeclarationHandlers
 from muster.scheduler.handlers.programs import ProgramHandlers
 from muster.scheduler.handlers.volumes import DataHandlers
 from muster_protocol.base.crypto.keyring import Keyring
@@ -142,6 +143,7 @@ class ProgramsDaemon:
             cluster_identity=SimpleNamespace(cluster=CLUSTER),
             cluster_version=lambda: NEWEST,
             config=Config(),
+            world=SimpleNamespace(offload=SimpleNamespace(run=_run_here)),
             keys=lambda: KEYS,
             names=lambda: {member.id: member.name for member in self.members()},
             members=self.members,
@@ -178,6 +180,7 @@ class ProgramsDaemon:
         audit: Any = SimpleNamespace(command=lambda _, what, fields: self.audited.append(what))
         answering = (
             ProgramHandlers(self.node, audit, nursery),
+            DeclarationHandlers(self.node, audit),
             DataHandlers(self.node, audit),
             AgentHandlers(self.node, audit),
             StateHandlers(self.node, audit),
@@ -301,3 +304,7 @@ class _Entropy:
 
     def token_bytes(self, count: int) -> bytes:
         return self._random.randbytes(count)
+
+
+async def _run_here(work: Any, *, kind: str) -> Any:
+    return work()

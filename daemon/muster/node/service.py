@@ -37,6 +37,7 @@ from muster.membership.handlers.discovery import DiscoveryHandlers
 from muster.membership.handlers.topology import TopologyHandlers
 from muster.node.handlers.admin import AdminHandlers, Reload
 from muster.node.handlers.cluster import ClusterHandlers
+from muster.scheduler.handlers.declarations import DeclarationHandlers
 from muster.scheduler.handlers.names import NameHandlers, targets
 from muster.scheduler.handlers.programs import ProgramHandlers
 from muster.scheduler.handlers.volumes import DataHandlers
@@ -166,6 +167,7 @@ def answering_objects(
         AlertHandlers(node.ports, audit),
         BackupHandlers(node.ports, audit),
         ClusterHandlers(node, audit),
+        DeclarationHandlers(node.ports, audit),
         DiscoveryHandlers(node.ports, audit),
         DoctorHandlers(node.ports),
         HealthHandlers(node.ports, audit),

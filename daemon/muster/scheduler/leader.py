@@ -53,7 +53,8 @@ from muster_protocol.scheduler.fencing import UnresponsiveHost, to_try
 from muster_protocol.scheduler.overview import Overview, OverviewRequest
 from muster_protocol.scheduler.secret_files import NONCE_BYTES, contents, resealed
 from muster_protocol.scheduler.stored import StoredPrograms, StoredReader
-from muster_protocol.store.commands import Done, NotFound, Put
+from muster_protocol.scheduler.trials import Trials
+from muster_protocol.store.commands import Done, NotFound, Put, StoreResult, Transacted
 from muster_protocol.types import NodeId, Scope, Severity
 
 if TYPE_CHECKING:
@@ -220,8 +221,11 @@ class ProgramLeader(Agent):
     def _secrets(self, run: RunInstance, leadership: Leadership) -> dict[str, bytes]:
         """The contents of an instance's secret files. If one is out of reach, the instance gets
         none, and its worker reports that they are missing."""
+        secrets_id = self._stored(leadership).programs[run.name].record.secrets_id
         try:
-            return contents(self._node.keys(), run.name, run.task.secrets, leadership.read)
+            return contents(
+                self._node.keys(), run.name, run.task.secrets, leadership.read, secrets_id
+            )
         except LocalError as error:
             fields = {"program": run.name, "reason": str(error)}
             self._notify(Notify("programs.secret.unreadable", Severity.ERROR, fields))
@@ -346,6 +350,7 @@ class ProgramLeader(Agent):
                     now=self._clock.now(),
                     strategy=settings.placement,
                     boot_s=settings.hosts_boot_within_s,
+                    trials=Trials(self._node.cluster_version, leadership.read),
                 )
                 self._term = _Term(leadership, director)
                 self._send = {}
@@ -357,9 +362,8 @@ class ProgramLeader(Agent):
         operations = [step.operation for step in steps]
         deadline = self._clock.now() + COMMIT_TIMEOUT_S
         results = await term.leadership.commit(operations, deadline=deadline)
-        # `NOTHING` finds nothing to delete.
         pairs = zip(steps, results, strict=True)
-        done = [step for step, result in pairs if isinstance(result, Done | NotFound)]
+        done = [step for step, result in pairs if _took_effect(result)]
         self._publish(tuple(signal for step in done for signal in step.signals))
         return bool(done)
 
@@ -416,6 +420,12 @@ class ProgramLeader(Agent):
                     raise RemoteError("programs", "there are too many programs for one message")
                 outbox.add(overview)
             nursery.cancel_scope.cancel()
+
+
+def _took_effect(result: StoreResult | None) -> bool:
+    if isinstance(result, Transacted):
+        return result.succeeded
+    return isinstance(result, Done | NotFound)  # `NOTHING` finds nothing to delete
 
 
 def _news(renew: WorkerRenewal) -> tuple[object, ...]:

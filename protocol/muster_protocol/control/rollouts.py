@@ -52,11 +52,6 @@ class HistoryResult(Result, frozen=True, kw_only=True):
 
 
 ROLLOUT_METHODS: Final[Mapping[str, Method]] = {
-    "programs.history": Method(
-        "read",
-        ProgramParams,
-        HistoryResult,
-        "List the last five declarations of a program, with who made them and how they ended.",
-    ),
+    "programs.history": Method("read", ProgramParams, HistoryResult),
     "programs.rollback": Method("command", RollbackParams, DoneResult),
 }

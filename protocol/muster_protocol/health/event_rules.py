@@ -275,6 +275,11 @@ SIGNALS: Final = _by_source(
          "warning", "{why}", "name", (*_PROGRAM, "runs")),
     Rule("cluster.agent.reverted", "program.reverted", "{name} goes back to its earlier version",
          "warning", "{why}", "name", _PROGRAM),
+    Rule("cluster.rollout.failed", "rollout.failed", "version {number} of {name} has failed",
+         "error", "{why}{_note}", "name", (*_PROGRAM, "number"), where={"returns_to": 0}),
+    Rule("cluster.rollout.failed", "rollout.rolled-back",
+         "version {number} of {name} has failed, and it returns to version {returns_to}", "warning",
+         "{why}{_note}", "name", (*_PROGRAM, "number", "returns_to")),
     Rule("cluster.agent.repaired", "program.repaired",
          "the replica of {name} on {node} differed from its source, and was repaired", "warning",
          "{why}", "name", _PROGRAM),
@@ -436,6 +441,7 @@ def of_signal(
     end = _text(data.get("why"), names) or ("" if code is None else f"exit code {code}")
     lost = "".join(f"; {data[key]}" for key in ("lost", "note") if key in data)
     fields = {**data, "_lost": lost, "_why": why, "_from": names(origin), "_end": end}
+    fields["_note"] = f"; {data['note']}" if data.get("note") else ""
     return _first(SIGNALS.get(signal, ()), fields, names)
 
 

@@ -104,7 +104,7 @@ def problem_key(key: str, node: str) -> str:
 def program_of(key: str) -> str:
     """The program that a problem with this key is about; "" if it is about something else."""
     kind, _, name = key.partition(":")
-    return name if kind in ("program", "moved", "data") else ""
+    return name if kind in ("program", "moved", "rollout", "data") else ""
 
 
 def silence_of(problem: Problem, silences: Mapping[str, Silence], *, wall: float) -> Silence | None:
@@ -223,6 +223,15 @@ def moved(
     text = f"{name} moved from {previous} to {node}, because {why}: it was away for {downtime}"
     text += f"; {lost}" if lost else ""
     return Problem(f"moved:{name}", previous, Severity.WARNING, text, "", wall - away_s)
+
+
+def rolled_back(
+    name: str, *, number: int, why: str, returns_to: int, note: str, wall: float
+) -> Problem:
+    """An automatic rollback from declaration `number`. `note`: what has become of the data."""
+    text = f"version {number} of {name} has failed, and it is back at version {returns_to}: {why}"
+    text += f"; {note}" if note else ""
+    return Problem(f"rollout:{name}", "", Severity.WARNING, text, f"muster history {name}", wall)
 
 
 LINES_MAX: Final = 10

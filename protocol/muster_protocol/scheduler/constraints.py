@@ -8,16 +8,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from msgspec.structs import replace
 
 from muster_protocol.programs.records import Place, Program
+from muster_protocol.programs.rollouts import has_good_data
 from muster_protocol.scheduler.decision import Decision
-from muster_protocol.scheduler.hand_over import DATA_FIRST
-from muster_protocol.scheduler.placement import Choice
+from muster_protocol.scheduler.placement import DATA_FIRST, Choice, reasons
 from muster_protocol.scheduler.stored import InstanceKey
 from muster_protocol.types import NodeId
+
+NEEDS_KEEPER: Final = "the new version starts once a second host has a snapshot"
 
 
 class Constraint:
@@ -40,6 +42,10 @@ class Constraint:
 
     def on_running(self) -> None:
         """An instance runs, and should."""
+
+    def may_replace(self, instance: InstanceKey, place: Place) -> bool:
+        """Whether that instance may stop now to get a new version."""
+        return True
 
     def on_serving(self, instance: InstanceKey, place: Place) -> None:
         """That instance is no job, and needs no rollout."""
@@ -175,6 +181,79 @@ class Volume(Constraint):
             decision.delete_move(instance)
 
 
+class KeptSnapshot(Volume):
+    """A volume whose program is on trial, and may have to return to its good version. It starts
+    only while another host has the same data, and that start is gated (`programs.rollouts`)."""
+
+    def may_replace(self, instance: InstanceKey, place: Place) -> bool:
+        """Only with a replica of this run, so that the final snapshot is small."""
+        decision = self._decision
+        if decision.stored.is_gated(instance):
+            return True  # the snapshot is kept already
+        lacks = decision.replicas.request_replica(instance, place)
+        if "" in lacks.values():
+            return True
+        copying = [node for node, why in lacks.items() if DATA_FIRST in why]
+        if copying:
+            decision.notes[instance] = f"{decision.hosts.name(copying[0])}: {lacks[copying[0]]}"
+        else:
+            self._note_no_keeper(instance, lacks)
+        return False
+
+    def restrict(self, instance: InstanceKey, place: Place, choices: list[Choice]) -> list[Choice]:
+        choices = super().restrict(instance, place, choices)
+        if not self._only_holder(place):
+            return choices
+        return [replace(each, why_not=each.why_not or NEEDS_KEEPER) for each in choices]
+
+    def on_unassigned(self, instance: InstanceKey, place: Place) -> None:
+        """If one host alone has the data, they go to a second one."""
+        decision = self._decision
+        holder = self._only_holder(place)
+        if not holder or instance not in decision.refused:
+            super().on_unassigned(instance, place)
+            return
+        _, note = decision.replicas.hand_over(instance, self._program, place, but=holder)
+        if DATA_FIRST in note:
+            decision.notes[instance] = note
+            del decision.refused[instance]
+        else:
+            self._note_no_keeper(instance, decision.hosts.answers(self._name, self._program))
+
+    def assigned(self, place: Place, after: Place) -> Place:
+        choice = self._decision.replicas.choose(self._name, self._program, place)
+        others = tuple(node for node in choice.nodes if node != after.node)
+        return replace(after, origin=replace(choice.origin, kept_on=others))
+
+    def _only_holder(self, place: Place) -> str:
+        """The node that alone has the data of a free instance; "" if several have them, or none, or
+        if an operator has chosen it."""
+        if place.session:
+            return ""
+        choice = self._decision.replicas.choose(self._name, self._program, place)
+        return choice.nodes[0] if len(choice.nodes) == 1 and not choice.origin.is_told else ""
+
+    def _note_no_keeper(self, instance: InstanceKey, whys: Mapping[NodeId, str]) -> None:
+        decision = self._decision
+        named = [
+            Choice(node, decision.hosts.name(node), why, 0.0) for node, why in whys.items() if why
+        ]
+        note = "no other host can keep a snapshot for the rollback"
+        note += f" ({reasons(named)})" if named else ""
+        decision.notes[instance] = note
+        decision.without_keeper[instance] = None
+
+
+def _keeps_snapshot(decision: Decision, name: str, program: Program) -> bool:
+    """Whether a program with a volume could return to its good version, and wants that."""
+    rollout = decision.rollouts.get(name)
+    if rollout is None or rollout.good is None or program.on_failure != "rollback":
+        return False
+    if not (rollout.is_new and rollout.is_open) or rollout.good.task.volume != program.task.volume:
+        return False
+    return has_good_data(rollout, decision.place((name, "0")), decision.stored.cluster)
+
+
 def constraints_of(
     decision: Decision, name: str, program: Program, same_address: Sequence[str]
 ) -> list[Constraint]:
@@ -189,7 +268,8 @@ def constraints_of(
     if same_address:
         constraints.append(SharedAddress(decision, name, program, same_address))
     if program.data is not None:
-        constraints.append(Volume(decision, name, program))
+        volume = KeptSnapshot if _keeps_snapshot(decision, name, program) else Volume
+        constraints.append(volume(decision, name, program))
     if program.everywhere:
         constraints.append(Everywhere(decision, name, program))
     return constraints

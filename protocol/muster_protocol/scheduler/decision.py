@@ -14,6 +14,7 @@ from muster_protocol.programs.records import (
     place_key,
     record_bytes,
 )
+from muster_protocol.programs.rollouts import Rollout
 from muster_protocol.programs.schedule import ReportedMisses
 from muster_protocol.scheduler import instances
 from muster_protocol.scheduler.changes import NOTHING, ClusterSignal, PlannedChange
@@ -45,6 +46,7 @@ class Decision:
         states: Mapping[tuple[str, int], InstanceState],
         replicas: Replicas,
         *,
+        rollouts: Mapping[str, Rollout],
         checks: Mapping[str, float],
         missed: Mapping[InstanceKey, ReportedMisses],
         leaving: Mapping[InstanceKey, None],
@@ -63,6 +65,7 @@ class Decision:
         self.hosts = hosts
         self.states = states
         self.replicas = replicas
+        self.rollouts = rollouts
         self.previous_missed = missed
         self.previous_leaving = leaving
         self.has_clock_jumped = has_clock_jumped
@@ -90,12 +93,16 @@ class Decision:
         """The hosts where a unit runs, or which have an address, if there are too many."""
         self.missed: dict[InstanceKey, ReportedMisses] = {}
         """The scheduled jobs with a run that goes on or waits, and their last reported misses."""
+        self.without_keeper: dict[InstanceKey, None] = {}
+        """The instances for whose rollback no other host can keep a snapshot."""
+        self.on_trial: dict[str, None] = {}
+        """The programs whose rollouts have to be followed."""
         self.fencing = Fencing(stored.fences, present=self._nodes, left=left, name=hosts.name)
 
     def unsettled(self) -> list[str]:
         """The programs for which this decision leaves something to do."""
         unsettled = (*self.written, *self.notes, *self.leaving, *self.missed)
-        return [*self.checks, *(name for name, _ in unsettled)]
+        return [*self.checks, *self.on_trial, *(name for name, _ in unsettled)]
 
     def slots(self, name: str, program: Program) -> list[str]:
         """The slots of the instances that there should be. A program that runs everywhere leaves
@@ -114,6 +121,11 @@ class Decision:
         """What the worker that holds an instance reports of it."""
         entry = self.stored.places.get(instance)
         return None if entry is None else self.states.get((entry.record.session, entry.revision))
+
+    def version(self, instance: InstanceKey) -> int:
+        """The version that an instance runs, or ran. It may have got a newer health check."""
+        state = self.state(instance)
+        return max(self.place(instance).version, state.version if state is not None else 0)
 
     def check(self, name: str) -> float:
         """Let the hosts check whether they can run a program. Returns when they began."""

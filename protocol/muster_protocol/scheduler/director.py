@@ -11,7 +11,6 @@ work this way.
 
 from __future__ import annotations
 
-import collections
 import math
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -25,7 +24,6 @@ from muster_protocol.programs.exchange import (
     DataOrder,
     InstanceState,
     Order,
-    Phase,
     RenewalAnswer,
     RunInstance,
     StopInstance,
@@ -48,12 +46,19 @@ from muster_protocol.scheduler.capacity import MemoryHistory, Shortage
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.fencing import UnresponsiveHost
-from muster_protocol.scheduler.host_notes import no_host_notes, no_other_host_notes
+from muster_protocol.scheduler.held import HeldInstances, is_superseded, may_stay
+from muster_protocol.scheduler.host_notes import no_host_notes, no_other_host_notes, pulling_hosts
 from muster_protocol.scheduler.hosts import Hosts, is_drained
 from muster_protocol.scheduler.instances import CLOCK_SKEW_S
 from muster_protocol.scheduler.moves import MoveTracker
 from muster_protocol.scheduler.names import named_programs
-from muster_protocol.scheduler.overview import HostView, Overview, OverviewRequest, instances_of
+from muster_protocol.scheduler.overview import (
+    HostView,
+    NamedProgram,
+    Overview,
+    OverviewRequest,
+    instances_of,
+)
 from muster_protocol.scheduler.placement import (
     CandidateHost,
     Choice,
@@ -67,6 +72,8 @@ from muster_protocol.scheduler.replicas import Replicas
 from muster_protocol.scheduler.shards import ShardSignals
 from muster_protocol.scheduler.standby import Standby
 from muster_protocol.scheduler.stored import InstanceKey, PendingPrograms, StoredPrograms
+from muster_protocol.scheduler.trials import Trials, stale_rollouts
+from muster_protocol.scheduler.withdrawals import Withdrawals
 from muster_protocol.scheduler.worker_sessions import ReportedWorker, WorkerSessions
 from muster_protocol.store.commands import Delete, Put
 from muster_protocol.types import NodeId
@@ -97,43 +104,23 @@ class ExplainRequest(msgspec.Struct, frozen=True):
     was_stopped: bool
 
 
-class HeldInstances:
-    """The instances that workers hold, by session and by node."""
-
-    def __init__(self, stored: StoredPrograms) -> None:
-        self.places = stored.places
-        self.programs = stored.programs
-        records = {name: entry.record for name, entry in stored.programs.items()}
-        self.classes = {name: each.version for name, each in records.items() if each.keyed}
-        """The versions of the keyed classes, by name."""
-        self.by_session: dict[str, list[tuple[InstanceKey, StoredRecord[Place]]]] = (
-            collections.defaultdict(list)
-        )
-        for instance, entry in self.places.items():
-            if entry.record.session:
-                self.by_session[entry.record.session].append((instance, entry))
-        self.by_node: collections.Counter[str] = collections.Counter()
-        for held in self.by_session.values():
-            counted = {(n, "" if n in self.classes else slot) for (n, slot), _ in held}
-            self.by_node[held[0][1].record.node] += len(counted)
-        newest = {
-            held[0][1].record.node: max(entry.revision for _, entry in held)
-            for held in self.by_session.values()
-        }
-        self.turns = {node: n for n, node in enumerate(sorted(newest, key=newest.__getitem__), 1)}
-        """The nodes in the order in which they got their newest instance: 1 waits longest."""
-
-
 class Director:
     """The decisions of one leader, in one term. Make it when the leader has applied an entry of its
     own term. Before that, its replica of the store may lack its predecessors' assignments."""
 
     def __init__(
-        self, *, now: float, strategy: Strategy = "weighted", boot_s: float = BOOT_S
+        self,
+        *,
+        now: float,
+        strategy: Strategy = "weighted",
+        boot_s: float = BOOT_S,
+        trials: Trials | None = None,
     ) -> None:
         """`boot_s`: as in `KnownData`."""
         self.worker_sessions = WorkerSessions(now=now)
         self._replicas = Replicas(self.worker_sessions, boot_s=boot_s)
+        self._trials = trials or Trials()
+        self._withdrawals = Withdrawals()
         self._strategy = strategy
         self.notes: Mapping[InstanceKey, str] = {}
         """Why an instance does not run yet, or does not leave its host yet."""
@@ -214,7 +201,7 @@ class Director:
     def _digest(self, session: str, stored: StoredPrograms) -> bytes:
         """Equal for equal orders. They follow from revisions, which are shorter than the orders."""
         programs = stored.programs
-        leaving = self._leaving
+        leaving = self._withdrawals.stopping
         orders = self._replicas.orders
         assigned = [
             (entry.revision, _revision(programs.get(instance[0])), instance in leaving)
@@ -266,7 +253,7 @@ class Director:
         return [
             state
             for epoch, state in self.worker_sessions.workers[session].states.items()
-            if epoch not in assigned and not _may_stay(state, stored)
+            if epoch not in assigned and not may_stay(state, stored)
         ]
 
     def _orders(self, session: str, stored: StoredPrograms) -> tuple[Order, ...]:
@@ -302,10 +289,18 @@ class Director:
     ) -> Order:
         name, slot = instance
         program = stored.programs.get(instance[0])
+        stop = StopInstance(name, slot, entry.revision)
         # Its user has removed or stopped the program, or this instance has to leave its host.
-        if program is None or not program.record.is_wanted or instance in self._leaving:
-            return StopInstance(name, slot, entry.revision)
-        data = self._replicas.order(entry)
+        if (
+            program is None
+            or not program.record.is_wanted
+            or instance in self._withdrawals.stopping
+        ):
+            return stop
+        has_started = entry.revision in self.worker_sessions.workers[entry.record.session].states
+        if not has_started and is_superseded(entry.record, program.record, stored.rollout(name)):
+            return stop
+        data = self._replicas.order(entry, is_trial=stored.is_gated(instance))
         version = entry.record.version
         return RunInstance(name, slot, entry.revision, version, program.record.task, data=data)
 
@@ -345,6 +340,7 @@ class Director:
             hosts,
             states,
             self._replicas,
+            rollouts=self._trials.rollouts(pending),
             checks=self._checks,
             missed=self._missed,
             leaving=self._leaving,
@@ -355,12 +351,8 @@ class Director:
             wall=wall,
         )
         Plan(decision).make()
-        # An alert only for instances whose hosts have changed since the last decision.
-        duplicated = (
-            _duplicate_signal(instance, nodes, pending)
-            for instance, nodes in decision.duplicates.items()
-            if self._duplicates.get(instance) != nodes
-        )
+        changes += self._trials.decide(decision) + stale_rollouts(stored)
+        duplicated = self._new_duplicates(decision)
         changes += self._tracker.cancel_overdue(pending, hosts, decision.notes, now=now)
         moves = self._tracker.update(pending, hosts, states, decision.leaving, now=now)
         classes = self._held_in(stored).classes
@@ -375,6 +367,14 @@ class Director:
             replace(each, signals=deduplicated(each.signals, classes, now=now)) for each in changes
         ]
 
+    def _new_duplicates(self, decision: Decision) -> list[ClusterSignal]:
+        """An alert only for instances whose hosts have changed since the last decision."""
+        return [
+            _duplicate_signal(instance, nodes, decision.stored)
+            for instance, nodes in decision.duplicates.items()
+            if self._duplicates.get(instance) != nodes
+        ]
+
     def _remember(self, decision: Decision) -> None:
         """Store the results that orders, overviews and the next decision need."""
         self.notes = decision.notes
@@ -382,6 +382,7 @@ class Director:
         self._refused = decision.refused
         self._unloadable = decision.unloadable
         self._leaving = decision.leaving
+        self._withdrawals.update(decision)
         self._duplicates = decision.duplicates
         self._missed = decision.missed
 
@@ -469,10 +470,7 @@ class Director:
         """The answer to a user's question. The loads in it may be some seconds old. `count`: see
         `Registry.count`."""
         if ask.names:
-            programs = {name: entry.record for name, entry in stored.programs.items()}
-            views = instances_of(stored, self._states(stored), {}, (), ())
-            unheard = stored.sessions.keys() - self.worker_sessions.workers.keys()
-            return Overview(is_leader=True, names=named_programs(programs, views, unheard))
+            return Overview(is_leader=True, names=self._named_programs(stored))
         hosts = self._hosts(stored, names, stored.places)
         self._replicas.bind(stored, hosts)
         program = stored.programs.get(ask.explain)
@@ -509,7 +507,20 @@ class Director:
             data=self._replicas.views(ask.sync, verify=ask.verify),
             agents={name: count(STATES + name) for name in sorted(self._held_in(stored).classes)},
             fences={NodeId(node): entry.record for node, entry in stored.fences.items()},
+            rollouts=self._trials.views(stored),
+            pulling=pulling_hosts(stored, hosts, notes),
         )
+
+    def _named_programs(self, stored: StoredPrograms) -> dict[str, NamedProgram]:
+        programs = {name: entry.record for name, entry in stored.programs.items()}
+        views = [
+            view
+            for view in instances_of(stored, self._states(stored), {}, (), ())
+            if view.epoch not in self._withdrawals.epochs
+            and not stored.is_gated((view.name, view.slot))
+        ]
+        unheard = stored.sessions.keys() - self.worker_sessions.workers.keys()
+        return named_programs(programs, views, unheard)
 
     def _explain(self, name: str, program: Program, hosts: Hosts, now: float) -> tuple[Choice, ...]:
         """Evaluate all hosts for a user, by answers that are not older than the request."""
@@ -539,7 +550,7 @@ class Director:
             (session, worker.node, worker.renew.facts, worker.renew.is_leaving)
             for session, worker in self._open_workers(stored).items()
         ]
-        cluster = stored.cluster, stored.home, stored.may_resume
+        cluster = stored.cluster, stored.home, stored.may_resume, self._trials.are_on
         return hosts, cluster, stored.sessions, stored.drains, stored.fences, dict(names)
 
     def _held_in(self, stored: StoredPrograms) -> HeldInstances:
@@ -606,17 +617,3 @@ def _duplicate_signal(
     units = stored.programs[instance[0]].record.task.units
     data = {"name": name, "slot": slot, "nodes": nodes, "is_unit": bool(units)}
     return ClusterSignal("cluster.agent.doubled", data)
-
-
-def _may_stay(state: InstanceState, stored: StoredPrograms) -> bool:
-    """Whether an instance may go on when its worker opens a new session. An instance that may
-    overlap with another one does: the new session takes it over without a restart."""
-    if state.phase is Phase.ENDED:
-        return True  # there is nothing to stop
-    program = stored.programs.get(state.name)
-    place = stored.places.get((state.name, state.slot))
-    if program is None or not (program.record.is_wanted and program.record.task.may_overlap):
-        return False
-    # If no open session has the instance, its host may get it back. Otherwise it runs on another
-    # host.
-    return place is None or place.record.session not in stored.sessions

@@ -25,6 +25,7 @@ from typing import Final
 import msgspec
 
 from muster_protocol.programs.records import Fence, Place, Program, StoredRecord
+from muster_protocol.scheduler.placement import FENCING
 from muster_protocol.types import NodeId
 
 RETRY_INTERVAL_S: Final = 30.0
@@ -82,7 +83,7 @@ class Fencing(msgspec.Struct, eq=False):
         name = self.name(place.node)
         last = self._last(place)
         if last is None:
-            return f"{name} is unresponsive, and is fenced before this starts elsewhere"
+            return f"{name} {FENCING}"
         return f"{name} is unresponsive, and could not be fenced: {last.why}"
 
     def _last(self, place: Place) -> Fence | None:

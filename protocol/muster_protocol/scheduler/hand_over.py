@@ -9,19 +9,15 @@ run it.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final
 
 import msgspec
 
 from muster_protocol.health.signs import format_value
 from muster_protocol.programs.exchange import DataOrder, HostData, SentReplica
 from muster_protocol.programs.records import LIVE
-from muster_protocol.scheduler.placement import Choice
+from muster_protocol.scheduler.placement import DATA_FIRST, Choice
 from muster_protocol.types import NodeId
 from muster_protocol.volumes.start_rules import DataChoice
-
-DATA_FIRST: Final = "its data go there first"
-"""A part of the note about a program that moves, while bytes travel."""
 
 
 class HandOver(msgspec.Struct, frozen=True):
@@ -64,7 +60,10 @@ def progress(report: HostData | None, target: Choice) -> str:
     sent = next((each for each in replicas if each.node == target.node), SentReplica(target.node))
     if sent.why_not:
         return f"its volume cannot move to {target.name}: {sent.why_not}"
-    left = (
-        f": {format_value(sent.missing_bytes, 'bytes')} are missing" if sent.missing_bytes else ""
-    )
-    return f"it moves to {target.name}: {DATA_FIRST}{left}"
+    return f"it moves to {target.name}: {data_first(sent.missing_bytes)}"
+
+
+def data_first(missing_bytes: int) -> str:
+    """Why a host that receives a volume does not get its program yet."""
+    left = f": {format_value(missing_bytes, 'bytes')} to go" if missing_bytes else ""
+    return DATA_FIRST + left

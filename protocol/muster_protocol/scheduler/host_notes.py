@@ -1,9 +1,11 @@
-"""Notes for `muster ps` about instances that would find no host when they next need one."""
+"""Notes for `muster ps` about hosts: that an instance would find none when it next needs one, and
+which ones pull its image."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
+from muster_protocol.programs.exchange import PULLING
 from muster_protocol.programs.schedule import NOT_DUE
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.instances import may_move
@@ -39,3 +41,16 @@ def no_other_host_notes(stored: StoredPrograms, hosts: Hosts) -> dict[InstanceKe
         if unwanted is not None:
             notes[instance] = explained("no other host can run it", unwanted)
     return notes
+
+
+def pulling_hosts(
+    stored: StoredPrograms, hosts: Hosts, decided: Mapping[InstanceKey, str]
+) -> dict[str, tuple[str, ...]]:
+    """For each program that waits for its image: the names of the hosts that pull it."""
+    waiting = dict.fromkeys(name for (name, _), note in decided.items() if note == PULLING)
+    pulling = {}
+    for name in waiting:
+        if (entry := stored.programs.get(name)) is not None:
+            choices = hosts.evaluate(name, entry.record)
+            pulling[name] = tuple(sorted(each.name for each in choices if each.why_not == PULLING))
+    return pulling

@@ -287,6 +287,15 @@ class Hosts:
         fits = (each.get((name, program.version)) for each in answers)
         return [fit.why_not for fit in fits if fit is not None and is_refusal(fit.why_not)]
 
+    def answers(self, name: str, program: Program) -> dict[NodeId, str]:
+        """Why each host that may get this program cannot run it, by its own check; "" if it can."""
+        hosts = (self._candidate(node, name, program) for node in self._by_node)
+        return {
+            host.node: UNCHECKED if host.fit is None else host.fit
+            for host in hosts
+            if not excluded(program, host)
+        }
+
     def __contains__(self, node: str) -> bool:
         """Whether this node has a worker that may get instances."""
         return NodeId(node) in self._by_node

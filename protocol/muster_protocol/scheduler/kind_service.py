@@ -17,6 +17,9 @@ class Service(Kind):
     ) -> bool:
         if rollout.is_updated_in_place(decision, search, instance, self.program, place):
             return False
+        newest = decision.rollouts.get(instance[0])
+        if newest is not None and decision.version(instance) in newest.continuing:
+            return False  # a rollback has returned to its version
         return place.version != self.program.version
 
     def may_replace(

@@ -18,13 +18,13 @@ from typing import Final
 
 import msgspec
 
-from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S, InstanceState, Phase
+from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S, PULLING, InstanceState, Phase
 from muster_protocol.programs.loading import is_loading
 from muster_protocol.programs.records import MOVES, Place, Program, StoredRecord
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
-from muster_protocol.scheduler.hand_over import DATA_FIRST
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.instances import HOST_LOST, avoided
+from muster_protocol.scheduler.placement import DATA_FIRST
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.store.commands import Delete
 from muster_protocol.types import NodeId
@@ -60,7 +60,7 @@ class MoveTracker:
         """Why this leader moves instances without an operator."""
         self._wanted: dict[InstanceKey, float] = {}
         """The moves that operators have asked for, and since when they wait for something else than
-        their data or an import."""
+        their data, an image or an import."""
 
     def update(
         self,
@@ -151,8 +151,8 @@ class MoveTracker:
 
 
 def is_preparing(note: str) -> bool:
-    """Whether the target of a move receives the volume, or imports the agent."""
-    return DATA_FIRST in note or is_loading(note)
+    """Whether the target of a move receives the volume or the image, or imports the agent."""
+    return DATA_FIRST in note or note == PULLING or is_loading(note)
 
 
 def _may_move(program: StoredRecord[Program] | None, place: Place) -> bool:

@@ -19,6 +19,7 @@ from muster_protocol.programs.records import (
     Program,
     ProgramName,
 )
+from muster_protocol.programs.rollouts import Failure
 from muster_protocol.scheduler.balance import Move
 from muster_protocol.scheduler.capacity import Shortage
 from muster_protocol.scheduler.placement import Choice
@@ -102,6 +103,19 @@ class NamedProgram(msgspec.Struct, frozen=True, array_like=True):
     may_overlap: bool = False
 
 
+class RolloutView(msgspec.Struct, frozen=True, array_like=True):
+    """The rollout of one program, as in `Rollout`. `good`: the number of that declaration, or 0.
+    `is_gated`: its instance runs, or ran, without address and name."""
+
+    number: UInt
+    state: str
+    good: UInt = 0
+    is_new: bool = False
+    is_gated: bool = False
+    continuing: tuple[UInt, ...] = ()
+    failure: Failure | None = None
+
+
 class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """The answer to an `OverviewRequest`. `is_leader`: False if this node does not lead; then the
     rest is empty. `moves`: the plan; None if nobody asked for it, or if an older release leads."""
@@ -124,6 +138,10 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     can_fence: bool = True
     """The leader's host has a command for that."""
     is_store_full: bool = False
+    rollouts: dict[str, RolloutView] = {}
+    """By program."""
+    pulling: dict[str, tuple[str, ...]] = {}
+    """For each program that waits for its image: the names of the hosts that pull it."""
 
 
 OVERVIEWS: Final[Decoder[Overview]] = Decoder(Overview)

@@ -30,12 +30,22 @@ from typing import Final, Literal
 import msgspec
 
 from muster_protocol.programs.exchange import PULLING, HostLoad
-from muster_protocol.programs.loading import BLOCKED, LOADING, is_loading, is_pending
+from muster_protocol.programs.loading import BLOCKED, LOADING, STILL_HANGS, is_loading, is_pending
 from muster_protocol.programs.records import Place, Program
 from muster_protocol.types import NodeId
+from muster_protocol.volumes.start_rules import CHOSEN
 
 CHECKING: Final = "the hosts check whether they can run it"
 UNCHECKED: Final = "it has not checked yet whether it can"
+DATA_FIRST: Final = "its data go there first"
+"""A part of the note about a program that moves, while bytes travel. Commands of earlier releases
+search notes for this text and the two above, and compare them with `PULLING`."""
+
+SLOW_CHECK: Final = "that takes long on"
+NO_REPLICA: Final = "it has no replica of its volume yet"
+NEW_LEADER: Final = "the new leader waits for the hosts to report"
+FORMER_CLUSTER: Final = "it starts when nothing of the former cluster can still run"
+FENCING: Final = "is unresponsive, and is fenced before this starts elsewhere"
 NO_WORKER: Final = "no worker runs there"
 CAPABILITY_SCORE: Final = 0.1
 
@@ -153,7 +163,15 @@ def is_awaited(why_not: str) -> bool:
 
 def is_refusal(why_not: str) -> bool:
     """Whether a host cannot run a program, and that will not change by waiting."""
-    return why_not not in ("", UNCHECKED, PULLING) and not is_pending(why_not)
+    if why_not in ("", UNCHECKED, PULLING) or is_pending(why_not):
+        return False
+    return not (STILL_HANGS in why_not or DATA_FIRST in why_not or awaits_chosen_host(why_not))
+
+
+def awaits_chosen_host(why_not: str) -> bool:
+    """Whether the only obstacle is that the host with the chosen data has not answered yet."""
+    before, _, after = CHOSEN.partition("{}")
+    return why_not.startswith(before) and why_not.endswith(after)
 
 
 def strays(candidates: Sequence[CandidateHost]) -> list[str]:
@@ -227,17 +245,40 @@ def progress(program: Program, place: Place, choices: list[Choice]) -> str:
     return f"{LOADING}{what} on {_listed(hosts)}" if hosts else ""
 
 
-def why_none(program: Program, place: Place, choices: list[Choice]) -> str:
-    """Why no host can run an instance, each reason once."""
-    what = "no host can run it"
-    if any(choice.why_not == PULLING for choice in choices):
+def under_way(program: Program, place: Place, choices: list[Choice]) -> str:
+    """The note about those of these hosts that get ready for an instance; "" if none does."""
+
+    def hosts(why_not: str) -> list[str]:
+        return sorted(choice.name for choice in choices if choice.why_not == why_not)
+
+    if hosts(PULLING):
         return PULLING
     if note := progress(program, place, choices):
         return note
-    if names := sorted(choice.name for choice in choices if choice.why_not == UNCHECKED):
+    if names := hosts(UNCHECKED):
         return f"{CHECKING}: waiting for {_listed(names)}"
-    if names := sorted(choice.name for choice in choices if choice.why_not == BLOCKED):
+    if names := hosts(BLOCKED):
         return f"{_listed(names)}: {BLOCKED}"
+    if names := hosts(STILL_HANGS):
+        return f"{CHECKING}: {SLOW_CHECK} {_listed(names)}"
+    receiver = next((choice for choice in choices if DATA_FIRST in choice.why_not), None)
+    return f"it moves to {receiver.name}: {receiver.why_not}" if receiver is not None else ""
+
+
+def why_not_moved(program: Program, place: Place, choices: list[Choice], target: str) -> str:
+    """Why an instance does not leave for the host `target` yet."""
+    there = [choice for choice in choices if choice.name == target]
+    why_not = there[0].why_not if there else NO_WORKER
+    if why_not == NO_REPLICA:  # the next decision orders one
+        return f"it moves to {target}: {DATA_FIRST}"
+    return under_way(program, place, there) or f"it cannot move to {target}: {why_not}"
+
+
+def why_none(program: Program, place: Place, choices: list[Choice]) -> str:
+    """Why no host can run an instance, each reason once."""
+    what = "no host can run it"
+    if note := under_way(program, place, choices):
+        return note
     if place.session and place.version != program.version:
         what = "no host can run the wanted version"
     elif place.session:  # it still runs, but should move to another host

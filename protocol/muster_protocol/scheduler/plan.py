@@ -24,7 +24,7 @@ from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.constraints import constraints_of
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.kinds import kind_of
-from muster_protocol.scheduler.placement import CHECKING, NO_WORKER, Choice, is_awaited, is_refusal
+from muster_protocol.scheduler.placement import CHECKING, Choice, is_awaited, is_refusal
 from muster_protocol.scheduler.stored import InstanceKey
 from muster_protocol.store.commands import DeletePrefix
 
@@ -146,7 +146,8 @@ class Plan:
         for constraint in constraints:
             constraint.on_running()
         if kind.is_outdated(decision, self, instance, place):
-            return kind.may_replace(decision, self, instance, place)
+            may_replace = kind.may_replace(decision, self, instance, place)
+            return may_replace and all(each.may_replace(instance, place) for each in constraints)
         if kind.runs_to_completion:
             return False
         for constraint in constraints:
@@ -166,10 +167,11 @@ class Plan:
             return False
         choice = self.find_host(instance, place)
         if choice is not None and choice.name != target:
-            there = [each for each in self.choices(instance, place) if each.name == target]
-            why = f"it cannot move to {target}: {there[0].why_not if there else NO_WORKER}"
+            choices = self.choices(instance, place)
             program = self._kinds[instance[0]].program
-            self._decision.notes[instance] = placement.progress(program, place, there) or why
+            self._decision.notes[instance] = placement.why_not_moved(
+                program, place, choices, target
+            )
         return choice is not None and choice.name == target
 
     # --- free instances ---------------------------------------------------------------------
@@ -197,7 +199,7 @@ class Plan:
             return True
         for constraint in self._constraints[name]:
             constraint.on_unassigned(instance, place)
-        decision.notes.setdefault(instance, "the new leader waits for the hosts to report")
+        decision.notes.setdefault(instance, placement.NEW_LEADER)
         kind.on_unassigned(decision, instance, place)
         return False
 
@@ -206,7 +208,7 @@ class Plan:
         if not self._stored.is_held:
             return ""
         if self._stored.may_resume:
-            return "it starts when nothing of the former cluster can still run"
+            return placement.FORMER_CLUSTER
         return "all programs are on hold, until `muster resume`"
 
     def _start(

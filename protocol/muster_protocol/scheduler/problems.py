@@ -28,8 +28,10 @@ from muster_protocol.scheduler.instances import (
 )
 from muster_protocol.scheduler.kinds import kind_of
 from muster_protocol.scheduler.overview import DataView, InstanceView, Overview, unfenced
+from muster_protocol.scheduler.progress_notes import awaits_health, is_awaiting_health, reworded
+from muster_protocol.scheduler.rollout import MIN_HEALTHY_S
 from muster_protocol.types import NodeId, Severity
-from muster_protocol.volumes.start_rules import is_lost
+from muster_protocol.volumes.start_rules import KEEPS_SNAPSHOT, is_lost
 
 FAILURES: Final = 3
 """From so many failures or missed runs on, it is more severe."""
@@ -72,13 +74,19 @@ def problems_of_programs(
         program = overview.programs.get(instance.name)
         if program is not None and program.is_wanted:
             problems = by_subject.setdefault(instance.name, [])
+            problems += _of_rollout(overview, instance)
             problems += _of_failures(program, instance, wall)
             problems += _of_runs(
                 program, instance, wall, instance.name in running, waiting_s=waiting_s(program)
             )
             problems += _of_notes(program, instance, wall)
             if (view := overview.data.get(instance.name)) is not None:
-                if view.why_not and not instance.epoch and view.hosts:
+                if view.why_not.endswith(KEEPS_SNAPSHOT):  # the newest data are the failed ones
+                    next_step = (
+                        f"bring that host back; or deploy, then: muster data use {instance.name}"
+                    )
+                    problems[:] = [replace(each, next=f"{next_step} HOST") for each in problems]
+                elif view.why_not and not instance.epoch and view.hosts:
                     # It waits for newer data. This command starts it with the best that are there.
                     *_, best = max(
                         (each.rank, each.wall, node) for node, each in view.hosts.items()
@@ -120,6 +128,27 @@ def _problem(
 ) -> Problem:
     return Problem(
         f"program:{instance.name}", "", severity, text, f"{next_step} {instance.name}", since
+    )
+
+
+def _of_rollout(overview: Overview, instance: InstanceView) -> Iterator[Problem]:
+    """A new version that has failed, and is still declared. It is an error if nothing serves."""
+    name = instance.name
+    rollout = overview.rollouts.get(name)
+    failure = rollout.failure if rollout is not None else None
+    if rollout is None or failure is None or rollout.state != "failed" or not rollout.is_new:
+        return
+    # One that is restarted again and again runs for moments.
+    serves = any(
+        _works(each, MIN_HEALTHY_S if each.place.failures else 0.0)
+        for each in overview.instances
+        if each.name == name
+    )
+    text = f"version {rollout.number} of {name} has failed: {failure.why}"
+    text += f"; {failure.note}" if failure.note else ""
+    next_step = f"muster logs {name}; muster {'rollback' if rollout.good else 'history'}"
+    yield _problem(
+        instance, Severity.WARNING if serves else Severity.ERROR, text, next_step, failure.wall
     )
 
 
@@ -185,7 +214,7 @@ def _of_runs(
             last = max(program.declared_wall, place.due_wall)
             first = next_run(program.cron, program.zone, after=last, delay_s=program.delay_s)
             since = min(run.planned, first)
-        text = f"{name}: {instance.note or 'it waits for a host'}"
+        text = f"{name}: {reworded(instance.note) or 'it waits for a host'}"
         if run is not None:
             text += f"; it waits since {_time(since, program)}"
         severity = Severity.WARNING if runs_elsewhere else Severity.ERROR
@@ -209,6 +238,9 @@ def _of_notes(program: Program, instance: InstanceView, wall: float) -> Iterator
     reported = instance.state.problem if instance.state is not None and instance.epoch else ""
     if is_loading(reported):
         yield _problem(instance, Severity.INFO, f"{name}: {reported}", "muster logs", wall)
+    elif reported and is_awaiting_health(program, instance.state):
+        text = f"{name}: {awaits_health(reported)}"
+        yield _problem(instance, Severity.INFO, text, "muster logs", wall)
     elif reported and program.task.health is not None:  # the worker restarts it
         text = f"{name}: its health check fails: {reported}"
         yield _problem(instance, Severity.INFO, text, "muster logs", wall)
@@ -220,7 +252,8 @@ def _of_notes(program: Program, instance: InstanceView, wall: float) -> Iterator
     is_routine = instance.note in ("", NOT_DUE, TOO_LONG, NEXT_WAITS)
     if not is_routine and (instance.epoch or program.cron):
         severity = Severity.ERROR if instance.is_duplicate else Severity.INFO
-        yield _problem(instance, severity, f"{name}: {instance.note}", "muster explain", wall)
+        text = f"{name}: {reworded(instance.note)}"
+        yield _problem(instance, severity, text, "muster explain", wall)
 
 
 def _of_obstacles(program: Program, instance: InstanceView, view: DataView) -> Iterator[Problem]:

@@ -17,7 +17,6 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from muster_protocol.health.signs import format_value
 from muster_protocol.programs.exchange import DataOrder, HostData, Phase, SentReplica
 from muster_protocol.programs.records import (
     DATA,
@@ -29,17 +28,26 @@ from muster_protocol.programs.records import (
     StoredRecord,
     record_bytes,
 )
+from muster_protocol.programs.rollouts import is_gated
 from muster_protocol.scheduler.changes import NOTHING, ClusterSignal, PlannedChange
 from muster_protocol.scheduler.hand_over import (
-    DATA_FIRST,
     HandOver,
     best_target,
+    data_first,
     hand_over,
     progress,
 )
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.overview import DataView
-from muster_protocol.scheduler.placement import CHECKING, NO_WORKER, UNCHECKED, Choice, reasons
+from muster_protocol.scheduler.placement import (
+    CHECKING,
+    DATA_FIRST,
+    NO_REPLICA,
+    NO_WORKER,
+    UNCHECKED,
+    Choice,
+    reasons,
+)
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.scheduler.worker_sessions import WorkerSessions
 from muster_protocol.store.commands import Put
@@ -48,8 +56,6 @@ from muster_protocol.volumes.start_rules import SEEN_INTERVAL_S, DataChoice, Kno
 
 CHOOSE_INTERVAL_S: Final = 2.0
 """How often the leader checks whether other hosts should get the replicas of a program."""
-
-NO_REPLICA: Final = "it has no replica of its volume yet"
 
 OLDER: Final = "its muster-worker is older: restart it"
 UNVERIFIED: Final = "its data were not verified, because one of the hosts has an older release"
@@ -123,6 +129,8 @@ class Replicas:
         """The time of the newest repair that was announced, by program and sending node."""
         self._failures: dict[str, str] = {}
         """See `DataView.failure`."""
+        self._wanted_replicas: dict[InstanceKey, None] = {}
+        """Those for which the last decision has called `request_replica`."""
         self.hand_overs: dict[str, HandOver] = {}
         """For programs that do not run, by name."""
         self._previous_hand_overs = self.hand_overs
@@ -163,14 +171,22 @@ class Replicas:
             report = self._report(place, instance[0])
             changes += self._store_newest(instance[0], entry.revision, place, report)
             self._note_failure(instance[0], entry, report)
+            is_trial = self._stored.is_gated(instance)  # the replicas stay as they are
+            to = (
+                ()
+                if is_trial
+                else self._choose_receivers(instance, program.record, report, now=now)
+            )
             self.orders[entry.revision] = DataOrder(
-                to=self._choose_receivers(instance, program.record, report, now=now),
+                to=to,
                 every_s=program.record.data.every_s,
                 asked=self._sync_requests.get(instance[0], report.asked),
                 lost=place.origin.lost,
                 base=place.origin.base,
                 verify=self._verify.get((instance[0], entry.revision), 0),
+                is_trial=is_trial,
             )
+        self._wanted_replicas = {}
         return changes
 
     def _new_repairs(self) -> list[PlannedChange]:
@@ -204,7 +220,7 @@ class Replicas:
             whys = (f"{self._hosts.name(each.node)}: {each.why_not}" for each in failed)
             self._failures[name] = "; ".join(whys)
 
-    def order(self, entry: StoredRecord[Place]) -> DataOrder | None:
+    def order(self, entry: StoredRecord[Place], *, is_trial: bool) -> DataOrder | None:
         """The order for a program. One that has not started yet must know its data. None: its host
         goes on as a former leader has said."""
         place = entry.record
@@ -212,7 +228,7 @@ class Replicas:
         worker = self._sessions.workers.get(place.session)
         if epoch in self.orders or place.origin is None or (worker and epoch in worker.states):
             return self.orders.get(epoch)
-        return DataOrder(lost=place.origin.lost, base=place.origin.base)
+        return DataOrder(lost=place.origin.lost, base=place.origin.base, is_trial=is_trial)
 
     def _report(self, place: Place, name: str) -> HostData:
         """What the host of a running program says of its volume. A session that is about to be
@@ -263,6 +279,7 @@ class Replicas:
             receivers = Receivers(entry.revision, tuple(sent))
             self._receivers[instance] = receivers
         receivers.is_urgent &= report.asked < self._sync_requests.get(name, 0)
+        receivers.is_urgent |= instance in self._wanted_replicas
         if now - receivers.chosen >= CHOOSE_INTERVAL_S:
             choices = [
                 replace(each, why_not=each.why_not or sent.get(each.node, ""))
@@ -320,6 +337,7 @@ class Replicas:
             found=found,
             newest=stored_newest.record if stored_newest and place.origin else NewestReplica(),
             home=home or place.node,
+            is_gated=is_gated(self._stored.rollout(name), place, self._stored.cluster),
         )
         assert program.data is not None
         has_files = any(each is not None and each.wall for each in found.values())
@@ -368,15 +386,15 @@ class Replicas:
         return {"note": note} if note else {}
 
     def hand_over(
-        self, instance: InstanceKey, program: Program, place: Place
+        self, instance: InstanceKey, program: Program, place: Place, *, but: str = ""
     ) -> tuple[NodeId | None, str]:
         """Bring the volume of a free program to the host that an operator has chosen, or else to
         one that can run it. Returns that host once it has the data, or else a note; "" if there is
-        nothing to do."""
+        nothing to do. `but`: a node that has them, if any other one should have them, too."""
         name = instance[0]
         hosts = self._hosts
-        move = self._stored.moves.get(instance)
-        choices = hosts.evaluate(name, program)
+        move = None if but else self._stored.moves.get(instance)
+        choices = [each for each in hosts.evaluate(name, program) if not but or each.node != but]
         volumes = self._volumes(name, program, place)
         if any(each.why_not == UNCHECKED for each in choices):
             return None, CHECKING if move else ""
@@ -420,6 +438,15 @@ class Replicas:
             lacks = {each.node: why_not for each in choices if each.node not in choice.nodes}
         return [replace(each, why_not=each.why_not or lacks.get(each.node, "")) for each in choices]
 
+    def request_replica(self, instance: InstanceKey, place: Place) -> dict[NodeId, str]:
+        """Why each other host that is there has no replica of a running program; "" if it has one.
+        If the hosts that should have one are away, others get it at once."""
+        self._wanted_replicas[instance] = None
+        lacks = self._lacks(instance, place)
+        return {
+            node: why for node, why in lacks.items() if node != place.node and node in self._hosts
+        }
+
     def _lacks(self, instance: InstanceKey, place: Place) -> dict[NodeId, str]:
         """Why a running program cannot leave its host for each other one. It only leaves for a host
         that has a replica of this run, so that the last snapshot is small."""
@@ -430,9 +457,7 @@ class Replicas:
             if each.why_not or each.mark.term == epoch:
                 lacks[each.node] = each.why_not
             elif each.missing_bytes:
-                lacks[each.node] = (
-                    f"{DATA_FIRST}: {format_value(each.missing_bytes, 'bytes')} are missing"
-                )
+                lacks[each.node] = data_first(each.missing_bytes)
         return lacks | {NodeId(place.node): ""}
 
     def views(self, sync: str, *, verify: bool = False) -> dict[str, DataView]:

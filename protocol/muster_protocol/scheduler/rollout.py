@@ -14,9 +14,7 @@ from muster_protocol.scheduler.stored import InstanceKey
 MIN_HEALTHY_S: Final = 5.0
 """An instance without a health check has to run for so long before the next one is replaced."""
 
-KEEPS_EARLIER: Final = (
-    "it keeps the earlier version until {} works; muster run --replace goes back to that"
-)
+KEEPS_EARLIER: Final = "it keeps the earlier version until {} works"
 
 
 def is_updated_in_place(
@@ -44,8 +42,12 @@ def is_its_turn(
     decision: Decision, search: HostSearch, instance: InstanceKey, program: Program
 ) -> bool:
     """Whether this instance may stop now to get the new version, because all others are available.
-    Those that no host can run do not count."""
+    Those that no host can run do not count. One that has never become healthy may stop at any time:
+    two of them would wait for each other for ever."""
     name, own_slot = instance
+    state = decision.state(instance)
+    if state is not None and state.phase is Phase.STARTING:
+        return True
     for slot in decision.slots(name, program):
         other = name, slot
         if slot == own_slot or _is_available(decision, other, program):
@@ -70,13 +72,14 @@ def _is_healthy(program: Program, place: Place, state: InstanceState | None) -> 
         return False
     if place.version != program.version:
         return True
+    return not state.problem and state.age_s >= min_healthy_s(program, place)
+
+
+def min_healthy_s(program: Program, place: Place) -> float:
+    """How long an instance of the newest version has to run until it counts as healthy."""
     if place.failures:
-        min_age_s = STABLE_S
-    elif program.task.health or program.task.agent:
-        min_age_s = 0.0
-    else:
-        min_age_s = MIN_HEALTHY_S
-    return not state.problem and state.age_s >= min_age_s
+        return STABLE_S
+    return 0.0 if program.task.health or program.task.agent else MIN_HEALTHY_S
 
 
 def _has_no_host(decision: Decision, search: HostSearch, instance: InstanceKey) -> bool:

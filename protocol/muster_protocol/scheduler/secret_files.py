@@ -44,7 +44,7 @@ def seal(keys: PacketKeys, key: str, content: bytes, *, nonce: bytes) -> bytes:
 
 def unseal(keys: PacketKeys, key: str, value: bytes) -> bytes:
     """The content of a stored file. Errors: LocalError if no secret of this cluster opens it."""
-    file = key.removeprefix(SECRETS)
+    file = display_name(key)
     cipher_key = keys.find(value[1:4])
     if value[:1] != FORMAT or cipher_key is None:
         raise LocalError(
@@ -57,16 +57,24 @@ def unseal(keys: PacketKeys, key: str, value: bytes) -> bytes:
         raise LocalError(f"the secret file {file} is damaged: store it again") from error
 
 
+def display_name(key: str) -> str:
+    """PROGRAM/FILE, without the id of its contents."""
+    parts = key.removeprefix(SECRETS).split("/")
+    return f"{parts[0]}/{parts[-1]}"
+
+
 def sealed_with(value: bytes) -> str:
     """The id of the cluster's secret with which a stored file is sealed."""
     return value[1:4].hex()
 
 
-def contents(keys: PacketKeys, name: str, files: tuple[str, ...], read: Read) -> dict[str, bytes]:
+def contents(
+    keys: PacketKeys, name: str, files: tuple[str, ...], read: Read, secrets_id: str = ""
+) -> dict[str, bytes]:
     """The secret files of a program. Errors: LocalError if one is missing or cannot be opened."""
     by_file = {}
     for file in files:
-        key = secret_key(name, file)
+        key = secret_key(name, file, secrets_id)
         stored = read(Get(key))
         if not isinstance(stored, Done) or stored.entry is None:
             raise LocalError(f"the secret file {name}/{file} is missing: store it again")

@@ -16,7 +16,7 @@ host.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -32,6 +32,7 @@ from muster_protocol.programs.records import (
     PLACES,
     PROGRAMS,
     RESUME,
+    ROLLOUTS,
     SESSIONS,
     UNDO,
     Drain,
@@ -42,10 +43,13 @@ from muster_protocol.programs.records import (
     StoredRecord,
     WorkerSession,
 )
+from muster_protocol.programs.rollouts import ROLLOUT_RECORDS, Rollout, is_gated
 from muster_protocol.store.commands import Done, Get, KeyValue, List, Operation, StoreResult
 
 InstanceKey = tuple[str, str]
 """An instance of a program: the program's name, and its slot."""
+
+_DECODERS: Final = {**DECODERS, ROLLOUTS: ROLLOUT_RECORDS}
 
 
 class StoredPrograms(msgspec.Struct, frozen=True):
@@ -70,12 +74,23 @@ class StoredPrograms(msgspec.Struct, frozen=True):
     """The newest replica of each program's volume."""
     fences: Mapping[str, StoredRecord[Fence]] = {}
     """By node."""
+    rollouts: Mapping[str, StoredRecord[Rollout]] = {}
 
     @property
     def is_held(self) -> bool:
         """Whether these programs come from a backup or a recovered cluster, and may not start
         yet."""
         return self.home not in ("", self.cluster)
+
+    def rollout(self, name: str) -> Rollout | None:
+        """The stored rollout of a program. It may be that of an earlier version."""
+        entry = self.rollouts.get(name)
+        return entry.record if entry is not None else None
+
+    def is_gated(self, instance: InstanceKey) -> bool:
+        """Whether the newest start of an instance is provisional (`programs.rollouts`)."""
+        entry = self.places.get(instance)
+        return entry is not None and is_gated(self.rollout(instance[0]), entry.record, self.cluster)
 
 
 class _Listing(msgspec.Struct, frozen=True):
@@ -90,7 +105,7 @@ class StoredReader:
     """Reads one node's replica of the store."""
 
     def __init__(self) -> None:
-        self._listings = dict.fromkeys(DECODERS, _Listing())
+        self._listings = dict.fromkeys(_DECODERS, _Listing())
         self._stored: StoredPrograms | None = None
         self.damaged: dict[str, str] = {}
         """Keys with a value that is no such record, each with the reason. They count as missing."""
@@ -119,6 +134,7 @@ class StoredReader:
             earlier=listings[UNDO].entries,
             data=listings[DATA].entries,
             fences=listings[FENCES].entries,
+            rollouts=listings[ROLLOUTS].entries,
         )
         return self._stored
 
@@ -135,7 +151,7 @@ def _listed(prefix: str, current: list[KeyValue], before: _Listing) -> _Listing:
         entry = before.entries.get(key)
         if entry is None or entry.revision != item.revision:
             try:
-                entry = StoredRecord(item.revision, DECODERS[prefix].decode(item.value))
+                entry = StoredRecord(item.revision, _DECODERS[prefix].decode(item.value))
             except RemoteError as error:
                 damaged[item.key] = str(error)
                 continue
@@ -193,6 +209,7 @@ class PendingPrograms:
             return stored
         names = dict.fromkeys(reported, None) | self._names
         names.update(dict.fromkeys(_changed(before.programs, stored.programs)))
+        names.update(dict.fromkeys(_changed(before.rollouts, stored.rollouts)))
         for old, new in ((before.places, stored.places), (before.moves, stored.moves)):
             names.update((instance[0], None) for instance in _changed(old, new))
         # Another program may have the same address. Replicas of volumes change all the time.

@@ -154,6 +154,17 @@ _PROGRAMS: Final = Family(
             {"why": "what the hosts lack"},
         ),
         BuiltIn(
+            "cluster.rollout.failed",
+            Scope.CLUSTER,
+            "a new version has not become healthy",
+            {
+                "number": "of its declaration in the history",
+                "why": "the reason",
+                "returns_to": "the declaration to which the leader has rolled back; 0 if none",
+                "note": "what has become of its data, or why there was no rollback",
+            },
+        ),
+        BuiltIn(
             "cluster.agent.repaired",
             Scope.CLUSTER,
             "a verification has found that the replica of a volume on `node` differed, and has "

@@ -29,6 +29,9 @@ that failure:
     reports   after a restored backup, all hosts are heard first,     starts with old data, or never
               and the highest mark counts
 
+A gated start (`programs.rollouts`) counts only once its version is healthy. If it ends before, its
+data are lost, and the next start waits for the snapshot with which it began.
+
 Two more rules concern what happens outside of a run:
 
 - Among equal marks, a volume that somebody has edited since is newer (`HostData.edits`).
@@ -68,6 +71,10 @@ LOST_MAX: Final = 20
 FORMER: Final = "a former host"
 """A node whose name the cluster does not know any more, such as after a restore."""
 
+CHOSEN: Final = "it waits for {}, whose data somebody has chosen"
+
+KEEPS_SNAPSHOT: Final = "which keeps the snapshot from before the new version"
+
 Lost = tuple[tuple[VolumeVersion, VolumeVersion], ...]
 
 
@@ -87,7 +94,7 @@ class KnownData(msgspec.Struct, frozen=True):
     `members`: all nodes of the cluster. `quorate_since`: when this side last got the quorum.
     `boot_s`: how long a host may take to boot. `cluster`: the id of this cluster. `revision`: of
     the store, so no mark has a later term. `home`: the node where the program ran, or its unit
-    runs, before it had data.
+    runs, before it had data. `is_gated`: the newest start was, and its version has not passed.
     """
 
     found: Mapping[NodeId, HostData | None] = {}
@@ -100,6 +107,7 @@ class KnownData(msgspec.Struct, frozen=True):
     wall: float = 0.0
     revision: int = 0
     home: str = ""
+    is_gated: bool = False
 
     def names(self, nodes: Collection[str]) -> str:
         return ", ".join(sorted(map(self.label, nodes)))
@@ -123,6 +131,8 @@ def choose(rules: DataRules, place: Place, known: KnownData) -> DataChoice:
     found = known.found
     if rules.use_wall > ended.use_wall:
         return _as_chosen(rules, ended, known)
+    if known.is_gated and place.origin is not None and place.ended is not None:
+        return _as_kept(place.origin, place.ended.epoch, known)
     marks = {
         node: data.mark
         for node, data in found.items()
@@ -162,10 +172,26 @@ def _as_chosen(rules: DataRules, ended: Origin, known: KnownData) -> DataChoice:
     """An operator has chosen the volume of one host. All newer data are set aside."""
     node = next((each for each in known.members if known.name(each) == rules.use), None)
     if node is None or node not in known.found:
-        return DataChoice(why_not=f"it waits for {rules.use}, whose data somebody has chosen")
+        return DataChoice(why_not=CHOSEN.format(rules.use))
     data = known.found[node]
     origin = _begin(data.mark if data is not None else NO_MARK, (node,), ended, known)
     return DataChoice((node,), replace(origin, use_wall=rules.use_wall, is_told=True))
+
+
+def _as_kept(gated: Origin, epoch: int, known: KnownData) -> DataChoice:
+    """The data with which a gated start began. `epoch`: of that start."""
+    base = gated.base
+    holders = {node: data for node, data in known.found.items() if data and data.mark == base}
+    if not holders:
+        where = known.names(gated.kept_on)
+        return DataChoice(why_not=f"it waits for {where}, {KEEPS_SNAPSHOT}")
+    edits = max(data.edits for data in holders.values())
+    nodes = tuple(node for node, data in holders.items() if data.edits == edits)
+    # Repeated trials share one pair. With one for each, `base` itself would soon count as lost.
+    earlier = tuple(pair for pair in gated.lost if pair[0] != base)
+    highest = max([VolumeVersion(epoch, LIVE), *(high for low, high in gated.lost if low == base)])
+    ended = replace(gated, before=base, lost=_with(earlier, base, highest))
+    return DataChoice(nodes, _begin(base, nodes, ended, known))
 
 
 def _is_restored(base: VolumeVersion, ended: Origin, known: KnownData) -> bool:
@@ -275,6 +301,6 @@ def arrival(
     has none, or an empty one. "aside": it takes them after it has set its own volume aside."""
     if mine is None:
         return "take"
-    if mine.term > term:
-        return "refuse"
-    return "aside" if mine == NO_MARK or is_lost(mine, lost) else "take"
+    if mine == NO_MARK or is_lost(mine, lost):  # also a later one, after a gated start
+        return "aside"
+    return "refuse" if mine.term > term else "take"

@@ -29,6 +29,7 @@ from muster_protocol.scheduler.changes import PlannedChange
 from muster_protocol.scheduler.director import Director
 from muster_protocol.scheduler.fencing import UnresponsiveHost, to_try
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms, StoredReader
+from muster_protocol.scheduler.trials import Trials
 from muster_protocol.store.commands import Command, Delete, Operation, Put, StoreResult
 from muster_protocol.store.registry import Registry
 from muster_protocol.types import NodeId
@@ -403,7 +404,8 @@ class ProgramCluster(WorkerHosts):
         self.depose()
         rate = 1 + self._drift * self.rng.choice(DRIFTS)
         wall_offset_s = self.rng.uniform(-self._wall_error_s, self._wall_error_s)
-        director = Director(now=self.heap.now * rate, boot_s=BOOT_S)
+        trials = Trials(lambda: self.registry.version, self.registry.read)
+        director = Director(now=self.heap.now * rate, boot_s=BOOT_S, trials=trials)
         leader = Leader(director, self.stored(), rate, wall_offset_s, host or self.hosts[0])
         self.leaders = [old for old in self.leaders if old.ends_at > self.heap.now] + [leader]
         self._poll(leader)

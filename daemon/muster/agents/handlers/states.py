@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Final
-
 import msgspec
-from msgspec.structs import replace
 
-from muster.agents.handlers.agent_code import code_of, delete_unused_code
 from muster.agents.handlers.ports import AgentHandlerContext
+from muster.agents.handlers.restarts import (
+    RESTART_TIMEOUT_S,
+    agent_program,
+    records_for_restart,
+    while_stopped,
+)
 from muster.control.requests import Caller, Handlers
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.agents import link
@@ -19,7 +20,6 @@ from muster_protocol.agents.planned import (
     PlannedAction,
     planned_in,
     problem,
-    rolled_back,
     without,
 )
 from muster_protocol.agents.state import APARTS, SAVED_STATES, STATE_BYTES_MAX, SavedState
@@ -30,27 +30,16 @@ from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.agent_names import called_name, full_name, instance_of, key_of
 from muster_protocol.programs.records import (
     APART,
-    BEFORE,
     DECODERS,
     ENTRIES,
     ENTRIES_SINCE,
     PLACES,
-    PROGRAMS,
     STATES,
-    UNDO,
-    WITHDRAWN,
     Program,
     entries_of,
     place_key,
-    record_bytes,
 )
-from muster_protocol.scheduler.stored import no_program
 from muster_protocol.store.commands import Done, List
-
-STOPPED_POLL_INTERVAL_S: Final = 0.1
-RESTART_TIMEOUT_S: Final = 25.0
-"""A host that has died holds its agents for 12 s, and the command waits for 30 s. Both sides add
-the time in which the agent stops."""
 
 
 class StateHandlers(Handlers[AgentHandlerContext]):
@@ -59,7 +48,7 @@ class StateHandlers(Handlers[AgentHandlerContext]):
     async def programs_agents(self, params: p.AgentsParams, _caller: Caller) -> p.AgentsResult:
         name = params.name
         records = StoredRecords(self._node)
-        program = await _program(records, name)
+        program = await agent_program(records, name)
         if not program.keyed:
             raise Refused("conflict", f"{name} has no keys: muster state show {name}")
         after = STATES + full_name(program, f"{name}/{params.after}", {}) if params.after else ""
@@ -79,7 +68,7 @@ class StateHandlers(Handlers[AgentHandlerContext]):
 
     async def programs_state(self, params: p.ProgramParams, _caller: Caller) -> p.StateResult:
         records = StoredRecords(self._node)
-        agent = _full_name(self._node, await _program(records, params.name), params.name)
+        agent = _full_name(self._node, await agent_program(records, params.name), params.name)
         entry = await records.read(STATES + agent)
         saved = SAVED_STATES.decode(entry.value) if entry is not None else None
         if entry is None or saved is None or _is_blank(saved):
@@ -109,7 +98,7 @@ class StateHandlers(Handlers[AgentHandlerContext]):
     async def programs_entries(self, params: p.EntriesParams, _caller: Caller) -> p.EntriesResult:
         records = StoredRecords(self._node)
         name = params.name
-        start = entries_of(_full_name(self._node, await _program(records, name), name))
+        start = entries_of(_full_name(self._node, await agent_program(records, name), name))
         after = start + params.after if params.after else ""
         page = await records.execute(List(start + params.prefix, after))
         assert isinstance(page, Done), "a listing always succeeds"
@@ -122,8 +111,8 @@ class StateHandlers(Handlers[AgentHandlerContext]):
 
     async def programs_reset(self, params: p.ProgramParams, caller: Caller) -> DoneResult:
         agent_name = params.name
-        records = await _records_for_restart(self._node, params.name)
-        program = await _program(records, agent_name)
+        records = await records_for_restart(self._node, params.name)
+        program = await agent_program(records, agent_name)
         name, _, key = agent_name.partition("/")
         agent = _full_name(self._node, program, agent_name) if key else name
         self._audit.command(caller, "state reset", {"agent": agent_name})
@@ -140,7 +129,7 @@ class StateHandlers(Handlers[AgentHandlerContext]):
         if key and program.is_wanted:
             await self._reset_one(agent_name)  # the others go on
         else:
-            await _while_stopped(self._node, records, name, change, is_wanted=not key)
+            await while_stopped(self._node, records, name, change, is_wanted=not key)
         if program.has_many_agents and not key:
             return DoneResult(message=f"all agents of {name} begin with new states")
         return DoneResult(message=f"{agent_name} begins with a new state")
@@ -156,75 +145,6 @@ class StateHandlers(Handlers[AgentHandlerContext]):
         if outcome.refusal:
             raise Refused(outcome.refusal, outcome.why)
 
-    async def programs_rollback(self, params: p.ProgramParams, caller: Caller) -> DoneResult:
-        name = params.name
-        records = await _records_for_restart(self._node, params.name)
-        before = await _earlier_version(records, name)
-        self._audit.command(caller, "rollback", {"agent": name})
-        if before.keyed:
-            return await _replace_by(records, name, before)
-        needed = await code_of(records, name)
-        message = f"{name} runs its earlier version again"
-
-        async def change(program: Program) -> Program:
-            nonlocal message
-            if await _restore_states(records, name, before):
-                message += ", with the state that it had then"
-            await records.write(UNDO + name, None)
-            return replace(before, version=program.version)
-
-        await _while_stopped(self._node, records, name, change)
-        await delete_unused_code(records, needed)
-        return DoneResult(message=message)
-
-
-async def _records_for_restart(node: AgentHandlerContext, agent_name: str) -> StoredRecords:
-    """The store, with enough time to stop this agent and to start it again."""
-    entry = await StoredRecords(node).read(PROGRAMS + agent_name.partition("/")[0])
-    stop_s = DECODERS[PROGRAMS].decode(entry.value).task.stop_within_s if entry is not None else 0.0
-    return StoredRecords(node, timeout_s=RESTART_TIMEOUT_S + stop_s)
-
-
-async def _earlier_version(records: StoredRecords, name: str) -> Program:
-    """The version to which a rollback returns. Errors: Refused("not-found")."""
-    undo = await records.read(UNDO + name)
-    withdrawn = await records.read(WITHDRAWN + name)
-    if undo is not None:
-        before: Program = DECODERS[PROGRAMS].decode(undo.value)
-        if withdrawn is None or withdrawn.value != encode(before.version):
-            return before
-    raise Refused("not-found", f"there is no earlier version of {name}")
-
-
-async def _replace_by(records: StoredRecords, name: str, before: Program) -> DoneResult:
-    """Return to the version `before` of a class with keys, which keeps its states. If they do not
-    fit that version, its hosts refuse it, and the present one goes on. So that stays in
-    `UNDO`, where the leader finds it, but no further rollback."""
-    present = await _program(records, name)
-    await records.write(WITHDRAWN + name, encode(present.version))
-    await records.write(UNDO + name, record_bytes(present))
-    after = replace(before, version=present.version + 1, is_wanted=True)
-    await records.write(PROGRAMS + name, record_bytes(after))
-    return DoneResult(message=f"{name} returns to its earlier version, with the newest states")
-
-
-async def _restore_states(records: StoredRecords, name: str, before: Program) -> bool:
-    """Restore the states that the agents of a program had with its version `before`. False if
-    the newer version has saved none."""
-    code = before.task.agent.identity if before.task.agent is not None else ""
-    first = await records.read(BEFORE + name)
-    others = await records.list_prefix(f"{BEFORE}{name}/")
-    has_changed = False
-    for backup in others if first is None else (first, *others):
-        agent = backup.key.removeprefix(BEFORE)
-        current = await records.read(STATES + agent)
-        newest = SAVED_STATES.decode(current.value) if current is not None else None
-        # If the new version has never saved a state, the present one is still the earlier one.
-        if newest is not None and newest.code != code:
-            earlier = rolled_back(called_name(agent), SAVED_STATES.decode(backup.value), newest)
-            has_changed = await records.write(STATES + agent, encode(earlier))
-    return has_changed
-
 
 async def forget_while_stopped(
     node: AgentHandlerContext, call: link.AgentCall
@@ -232,7 +152,7 @@ async def forget_while_stopped(
     """Forget planned actions of an agent that does not run. It cannot do that itself, and they may
     be the reason: they crash it, or its new version does not know them. None if it runs."""
     records = StoredRecords(node, timeout_s=RESTART_TIMEOUT_S)
-    program = await _program(records, call.agent)
+    program = await agent_program(records, call.agent)
     agent = _full_name(node, program, call.agent)
     place = await records.read(place_key(*instance_of(agent)))
     is_held = place is not None and bool(DECODERS[PLACES].decode(place.value).session)
@@ -252,30 +172,8 @@ async def forget_while_stopped(
             await records.write(STATES + agent, encode(saved))
         return stopped
 
-    await _while_stopped(node, records, instance_of(agent)[0], change, is_wanted=program.is_wanted)
+    await while_stopped(node, records, instance_of(agent)[0], change, is_wanted=program.is_wanted)
     return p.CallResult()
-
-
-async def _while_stopped(
-    node: AgentHandlerContext,
-    records: StoredRecords,
-    name: str,
-    change: Callable[[Program], Awaitable[Program]],
-    *,
-    is_wanted: bool = True,
-) -> None:
-    """Stop the agents of a program, change it while no host runs them, and start them again if
-    `is_wanted`. If this is interrupted, they stay stopped."""
-    stopped = replace(await _program(records, name), is_wanted=False)
-    await records.write(PROGRAMS + name, record_bytes(stopped))
-    while any(
-        DECODERS[PLACES].decode(place.value).session
-        for place in await records.list_prefix(place_key(name, ""))
-    ):
-        await node.clock.sleep(STOPPED_POLL_INTERVAL_S)
-    after = await change(stopped)
-    after = replace(after, is_wanted=is_wanted, version=stopped.version + 1)
-    await records.write(PROGRAMS + name, record_bytes(after))
 
 
 def _is_blank(saved: SavedState) -> bool:
@@ -314,18 +212,6 @@ def _planned_row(planned: PlannedAction) -> p.PlannedRow:
         why=planned.why,
         tries=planned.tries,
     )
-
-
-async def _program(records: StoredRecords, agent_name: str) -> Program:
-    """The program of the agent with this name, as users give it. Errors: Refused("not-found")."""
-    name = agent_name.partition("/")[0]
-    entry = await records.read(PROGRAMS + name)
-    if entry is None:
-        raise no_program(name)
-    program: Program = DECODERS[PROGRAMS].decode(entry.value)
-    if program.task.agent is None:
-        raise Refused("not-found", f"{name} is a program, and muster does not keep its state")
-    return program
 
 
 def _full_name(node: AgentHandlerContext, program: Program, agent_name: str) -> str:

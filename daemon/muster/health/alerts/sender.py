@@ -46,10 +46,12 @@ from muster_protocol.health.problems import (
     compose,
     moved,
     program_of,
+    rolled_back,
 )
 from muster_protocol.health.remedies import remedy
 from muster_protocol.scheduler.moves import UNWELL
 from muster_protocol.scheduler.stored import items
+from muster_protocol.scheduler.trials import ROLLOUT_FAILED
 from muster_protocol.store.commands import Delete, Operation, Put
 from muster_protocol.store.quorum import QuorumVerdict, Standing
 from muster_protocol.types import Severity
@@ -128,6 +130,9 @@ class AlertSender(Agent):
                     fields["why"] = problem.text
             event = moved(**fields, wall=self._clock.wall(), lost=data.get("lost", ""))
             self._events.append(Happened(event))
+        elif signal.type == ROLLOUT_FAILED and data["returns_to"]:  # else it is a lasting problem
+            fields = {name: data[name] for name in ("name", "number", "why", "returns_to", "note")}
+            self._events.append(Happened(rolled_back(**fields, wall=self._clock.wall())))
         else:
             return
         self._wake.set()

@@ -43,6 +43,7 @@ SHARED: Final[Mapping[str, str]] = {
     "cluster.hosts_boot_within_s": "how long programs wait for their data depends on who leads",
     "cluster.auto_upgrade": "whether the cluster's version rises by itself depends on who leads",
     "cluster.auto_rebalance": "whether programs move because of the load depends on who leads",
+    "cluster.on_failure": "whether a failed version is rolled back depends on where it is declared",
     "cluster.placement": "which host gets a new program depends on who leads",
     "partition.quorum_size": "the two nodes need different numbers of voters before they act",
     **dict.fromkeys((

@@ -38,7 +38,7 @@ from muster.store.disk.superblock import SUPERBLOCK_NAME
 from muster_protocol.base.crypto.keyring import SECRET_BYTES, InsecureKeys, Keyring
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.programs.records import SECRETS
-from muster_protocol.scheduler.secret_files import unseal
+from muster_protocol.scheduler.secret_files import display_name, unseal
 from muster_protocol.scheduler.stored import items
 
 if TYPE_CHECKING:
@@ -182,7 +182,7 @@ def _check_sealed(
         try:
             unseal(keys, item.key, item.value)
         except LocalError:
-            unreadable.append(item.key.removeprefix(SECRETS))
+            unreadable.append(display_name(item.key))
     if not unreadable:
         return
     needs = "the old cluster's secret"

@@ -7,6 +7,7 @@ from typing import Final
 from muster.control.requests import Handlers
 from muster.scheduler.handlers.ports import ProgramHandlerContext
 from muster.scheduler.handlers.program_rows import worker_link_of
+from muster_protocol.errors import Refused
 from muster_protocol.scheduler.overview import Overview
 from muster_protocol.scheduler.placement import is_awaited
 from muster_protocol.scheduler.stored import no_program
@@ -47,3 +48,8 @@ class LeaderHandlers(Handlers[ProgramHandlerContext]):
             if not any(map(is_awaited, reasons)) or self._clock.now() >= began + within_s:
                 return overview
             await self._clock.sleep(POLL_INTERVAL_S)
+
+    def _check_member(self, name: str) -> None:
+        """Errors: Refused("not-found") if no member has this name. One that is down counts."""
+        if name not in self._node.names().values():
+            raise Refused("not-found", f"there is no member {name!r}")

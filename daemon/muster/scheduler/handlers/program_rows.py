@@ -16,16 +16,18 @@ from muster_protocol.control.programs import (
     InstanceRow,
     ProgramRow,
     ProgramsResult,
+    RolloutRow,
 )
 from muster_protocol.errors import Refused
 from muster_protocol.programs.agent_names import SHARDS, shard_of
-from muster_protocol.programs.exchange import InstanceState, Phase
+from muster_protocol.programs.exchange import PULLING, InstanceState, Phase
 from muster_protocol.programs.loading import is_loading
 from muster_protocol.programs.records import InstanceEnd, Place, Program
 from muster_protocol.programs.schedule import NEXT_WAITS, NOT_DUE, TOO_LONG, next_run, why_never
 from muster_protocol.scheduler.instances import is_over, may_move
-from muster_protocol.scheduler.overview import InstanceView, Overview
-from muster_protocol.scheduler.placement import NO_WORKER, Choice, is_refusal, reasons
+from muster_protocol.scheduler.overview import DataView, InstanceView, Overview
+from muster_protocol.scheduler.placement import DATA_FIRST, NO_WORKER, Choice, is_refusal, reasons
+from muster_protocol.scheduler.progress_notes import UNRESPONSIVE, awaits_health, is_awaiting_health
 from muster_protocol.types import NodeId
 from muster_protocol.volumes.start_rules import FORMER
 
@@ -45,8 +47,6 @@ STATES_BY_URGENCY: Final = (
 )
 """The states of instances, the most urgent first. The state of a program is the first of these that
 any of its instances has."""
-
-UNRESPONSIVE: Final = "musterd does not answer there"
 
 
 def worker_link_of(node: ProgramHandlerContext) -> WorkerLink:
@@ -189,14 +189,54 @@ class ProgramRows:
             agents=self._overview.agents.get(name),
             program=program,
             next_wall=next_wall,
+            rollout=self._rollout(name),
         )
+
+    def _rollout(self, name: str) -> RolloutRow | None:
+        view = self._overview.rollouts.get(name)
+        if view is None:
+            return None
+        row = RolloutRow(
+            number=view.number,
+            state=view.state,
+            good=view.good,
+            is_new=view.is_new,
+            is_gated=view.is_gated,
+        )
+        failure = view.failure
+        if failure is None:
+            return row
+        is_rolled_back = failure.number != view.number
+        return replace(
+            row,
+            number=failure.number,
+            state="rolled-back" if is_rolled_back else view.state,
+            is_new=view.is_new or is_rolled_back,
+            why=failure.why,
+            copy=failure.slot,
+            node=self._name(NodeId(failure.node)),
+            epoch=failure.epoch,
+            note=failure.note,
+        )
+
+    def _version(self, view: InstanceView, program: Program | None) -> int:
+        """The version that an instance runs, or ran. After a rollback, one that never left the good
+        version has the newest."""
+        version = max(view.place.version, view.state.version if view.state is not None else 0)
+        rollout = self._overview.rollouts.get(view.name)
+        if program is not None and rollout is not None and view.epoch:
+            return program.version if version in rollout.continuing else version
+        return version
 
     def _instance_row(self, view: InstanceView, program: Program | None) -> InstanceRow:
         place = view.place
         state = _state(view, program)
         problem = view.state.problem if view.state is not None and view.epoch else ""
         has_check = program is not None and program.task.health is not None
-        if problem and has_check and not is_loading(problem):
+        is_starting = program is not None and is_awaiting_health(program, view.state)
+        if problem and is_starting and not is_loading(problem):
+            problem = awaits_health(problem)
+        elif problem and has_check and not is_loading(problem):
             problem = f"its health check fails: {problem}"
         node = NodeId(place.node) if view.epoch else NodeId("")
         member = self._members.get(node)
@@ -215,13 +255,22 @@ class ProgramRows:
             address=member.address.host if member is not None else "",
             age_s=view.state.age_s if view.state is not None and view.epoch else None,
             epoch=view.epoch,
-            version=max(place.version, view.state.version if view.state is not None else 0),
+            version=self._version(view, program),
             failures=place.failures,
             ended=self._ended(place.ended) if place.ended is not None else None,
             note=note,
             is_refused=view.is_refused,
+            pulling=list(self._overview.pulling.get(view.name, ())) if note == PULLING else [],
+            **(self._copied(view.name) if DATA_FIRST in note else {}),
             **(_metrics(view.state) if view.state is not None and view.epoch else {}),
         )
+
+    def _copied(self, name: str) -> dict[str, Any]:
+        """How far the volume of a program is copied, by the names of `InstanceRow`."""
+        reports = self._overview.data.get(name, DataView()).hosts.values()
+        missing = max((each.missing_bytes for data in reports for each in data.replicas), default=0)
+        size = max((data.size_bytes for data in reports), default=0)
+        return {"volume_bytes": max(size, missing), "missing_bytes": missing}
 
     def _ended(self, ended: InstanceEnd) -> EndedRow:
         node = self._names.get(NodeId(ended.node), FORMER)

@@ -7,43 +7,36 @@ The leader sees the change and does the rest. What runs where, the leader alone 
 
 from __future__ import annotations
 
-import contextlib
-import hashlib
-from collections.abc import AsyncGenerator, Callable, Container, Mapping
+from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import trio
 from msgspec.structs import replace
 
-from muster.agents.handlers.agent_code import code_of, delete_unused_code
-from muster.base.config.schema import AlertsSection
 from muster.control.requests import Caller
 from muster.scheduler.handlers.leader import OVERVIEW_TIMEOUT_S, LeaderHandlers
 from muster.scheduler.handlers.moves import moves_result
 from muster.scheduler.handlers.program_logs import ProgramLogs
 from muster.scheduler.handlers.program_rows import ProgramRows, instances_here, worker_link_of
-from muster.scheduler.handlers.removed_volumes import check_removed, remember_volume
+from muster.scheduler.handlers.removed_volumes import remember_volume
+from muster.scheduler.handlers.versions import Versions
 from muster.scheduler.handlers.volume_status import (
     place_of,
     require_volume,
 )
 from muster.store.handlers.stored_records import NEW, StoredRecords, until_cluster_version
-from muster_protocol.agents.state import SAVED_STATES
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.control import programs as p
 from muster_protocol.control.bases import DoneResult, NoParams
-from muster_protocol.errors import LocalError, Refused, UsageError
+from muster_protocol.errors import Refused, UsageError
 from muster_protocol.membership.member import resolve_member
 from muster_protocol.programs import declare
-from muster_protocol.programs.addresses import check_address
 from muster_protocol.programs.exchange import VOLUMES_SINCE
-from muster_protocol.programs.loading import is_loading
+from muster_protocol.programs.history import history_key
 from muster_protocol.programs.records import (
     APART,
     BEFORE,
-    CLUSTER,
-    CODE,
     DATA,
     DECODERS,
     DRAINS,
@@ -53,8 +46,8 @@ from muster_protocol.programs.records import (
     NEEDED,
     PLACES,
     PROGRAMS,
-    PROGRAMS_MAX,
     RESUME,
+    ROLLOUTS,
     STATES,
     UNDO,
     WITHDRAWN,
@@ -69,11 +62,8 @@ from muster_protocol.programs.records import (
     secret_key,
 )
 from muster_protocol.scheduler.balance import Move
-from muster_protocol.scheduler.instances import may_move
 from muster_protocol.scheduler.overview import HostView, InstanceView, Overview, unfenced
-from muster_protocol.scheduler.placement import NO_WORKER
-from muster_protocol.scheduler.replicas import NO_REPLICA
-from muster_protocol.scheduler.secret_files import NONCE_BYTES, seal, unseal
+from muster_protocol.scheduler.placement import NO_REPLICA, NO_WORKER, is_refusal
 from muster_protocol.scheduler.stored import no_program
 from muster_protocol.types import NodeId
 from muster_protocol.worker.messages import LogsWanted
@@ -81,25 +71,6 @@ from muster_protocol.worker.messages import LogsWanted
 if TYPE_CHECKING:
     from muster.control.requests import Audit
     from muster.scheduler.handlers.ports import ProgramHandlerContext
-
-NOT_SHARED: Final = (
-    "the container finds other files in {0} on each host: --data {0} takes them along; if all "
-    "hosts share them, name their --needs-mount"
-)
-NO_SMTP: Final = "smtp in [alerts] is not set: the leader's host needs a mail server of its own"
-
-NO_FENCING: Final = (
-    "command in [fencing] is not set on the leader's host: if the host of this program stops "
-    "responding, it waits for an operator"
-)
-
-LOST_IN_A_DOWNGRADE: Final = {
-    "is_like_cron": "--like-cron needs",
-    "has_more_data": "several directories need",
-    "has_start_limit": "--start-within needs",
-    "has_stack_options": "these options of containers and groups need",
-    "has_rollout_options": "--on-failure rollback and --healthy-within need",
-}
 
 _PROGRAM: Final[Decoder[Program]] = DECODERS[PROGRAMS]
 
@@ -164,141 +135,6 @@ class ProgramHandlers(LeaderHandlers):
 
     # --- programs ---------------------------------------------------------------------------
 
-    async def programs_put(self, params: p.PutParams, caller: Caller) -> p.PutResult:
-        name = params.name
-        secrets = params.secrets
-        await self._check_requirements(params.program)
-        wanted = declare.completed(
-            _PROGRAM.decode(record_bytes(params.program)),
-            name=name,
-            files=tuple(sorted(secrets)),
-            size=sum(map(len, secrets.values())),
-        )
-        records = StoredRecords(self._node)
-        wall = self._clock.wall()
-        if params.code and wanted.task.agent is not None:
-            code = replace(wanted.task.agent, digest=hashlib.sha256(params.code).hexdigest())
-            wanted = replace(wanted, task=replace(wanted.task, agent=code))
-        if wanted.task.address or wanted.task.data or wanted.task.units:
-            overview = await self._overview()
-            programs = overview.programs
-            all_programs = {**overview.programs, name: wanted}
-            if not params.takes_address:
-                check_address(name, all_programs, programs.get(name))
-            declare.check_no_overlap(name, all_programs, programs.get(name))
-            await check_removed(self._node, records, overview, name, wanted)
-        files = await self._new_files(records, name, secrets)
-        while True:
-            revision, before = await _read(records, name)
-            has_data = any(place.origin is not None for place in await self._places(name))
-            wanted = declare.with_choice(wanted, before, has_data=has_data, wall=wall)
-            if before is None:  # a new program
-                after = declare.created(wanted, revision=records.revision, wall=wall)
-            elif params.replace:
-                after = declare.changed(
-                    before,
-                    wanted,
-                    has_new_files=bool(files),
-                    restart=params.restart,
-                    may_go_on=self._node.cluster_version() >= NEEDED["alike_since"],
-                    wall=wall,
-                )
-            else:
-                raise Refused("conflict", f"there is a program {name!r} already")
-            if params.code and after.task.agent is not None and not params.dry_run:
-                await records.write_if_absent(CODE + after.task.agent.digest, params.code)
-            if params.dry_run or after == before:  # there is nothing to store
-                break
-            self._audit.command(caller, "run", {"program": name})
-            needed = await code_of(records, name)
-            if before is not None and before.task.agent != after.task.agent:
-                await _retain_for_rollback(records, name, before)
-            if before is None:
-                await self._prepare_store(records)
-            await self._store_files(records, name, files)
-            # If somebody else was faster, begin again with the present record.
-            if await records.write(PROGRAMS + name, record_bytes(after), expected=revision):
-                await _delete_files(records, name, but=secrets)
-                await delete_unused_code(records, needed)
-                break
-        result = _put_result(name, before, after, has_new_files=bool(files))
-        return replace(result, note=await self._note(params, after))
-
-    async def _note(self, params: p.PutParams, after: Program) -> str:
-        """What the user should know about a declaration."""
-        chosen = params.program.data.use if params.program.data is not None else ""
-        if after.data is not None and chosen not in ("", after.data.use):
-            return f"{params.name} keeps its data: muster data use {params.name} {chosen}"
-        if any(
-            declare.starts_container(task.command) for task in (after.task, *after.task.members)
-        ):
-            return f"{params.name} may run twice after a move: {declare.LEAVES_CONTAINER}"
-        if after.is_paused:
-            return f"the schedule of {params.name} is still held: muster resume {params.name}"
-        # The program is stored. If no leader answers now, only this note is missing.
-        with contextlib.suppress(Refused):
-            if after.fence and not (await self._overview()).can_fence:
-                return NO_FENCING
-        volumes = after.task.container.volumes if after.task.container is not None else ()
-        local = [volume.partition(":")[0] for volume in volumes if volume.startswith("/")]
-        if local and may_move(after) and not (after.task.data or after.task.mounts):
-            return NOT_SHARED.format(local[0])
-        has_smtp = self._node.config.alerts.smtp != AlertsSection().smtp
-        return NO_SMTP if after.email_to and not has_smtp else ""
-
-    async def _check_requirements(self, wanted: Program) -> None:
-        """Errors: Refused if the cluster lacks a member or a version that this program needs."""
-        chosen = (wanted.data.use,) if wanted.data and wanted.data.use else ()
-        for node in (*wanted.on, *wanted.prefer, *chosen):
-            self._check_member(node)
-        for field, version in NEEDED.items():
-            if getattr(wanted, field):
-                await until_cluster_version(self._node, version)
-        in_use = self._node.cluster_version()
-        for field, what in LOST_IN_A_DOWNGRADE.items():
-            if getattr(wanted, field) and in_use < NEEDED[field]:
-                why = f"{what} cluster version {NEEDED[field]}, but the cluster uses {in_use}"
-                raise Refused("unsupported", f"{why}: see muster upgrade")
-
-    def _check_member(self, name: str) -> None:
-        """Errors: Refused("not-found") if no member has this name. One that is down counts."""
-        if name not in self._node.names().values():
-            raise Refused("not-found", f"there is no member {name!r}")
-
-    async def _prepare_store(self, records: StoredRecords) -> None:
-        """Prepare the store for one more program. Errors: Refused if there are too many."""
-        if len(await records.list_prefix(PROGRAMS)) >= PROGRAMS_MAX:
-            raise Refused(
-                "full", f"a cluster has at most {PROGRAMS_MAX} programs: remove some first"
-            )
-        cluster = self._node.cluster_identity.cluster
-        await records.write_if_absent(CLUSTER, cluster.encode())
-
-    async def _new_files(
-        self, records: StoredRecords, name: str, secrets: Mapping[str, bytes]
-    ) -> dict[str, bytes]:
-        """The secret files that are not stored yet with this content."""
-        new = {}
-        keys = self._node.keys()
-        for file, content in secrets.items():
-            key = secret_key(name, file)
-            entry = await records.read(key)
-            try:
-                is_stored = entry is not None and unseal(keys, key, entry.value) == content
-            except LocalError:  # it was sealed with another cluster's secret
-                is_stored = False
-            if not is_stored:
-                new[file] = content
-        return new
-
-    async def _store_files(
-        self, records: StoredRecords, name: str, files: Mapping[str, bytes]
-    ) -> None:
-        for file, content in files.items():
-            key = secret_key(name, file)
-            nonce = self._node.entropy.token_bytes(NONCE_BYTES)
-            await records.write(key, seal(self._node.keys(), key, content, nonce=nonce))
-
     async def programs_stop(self, params: p.ProgramParams, caller: Caller) -> DoneResult:
         return await self._change("stop", params, caller, lambda old: replace(old, is_wanted=False))
 
@@ -356,11 +192,14 @@ class ProgramHandlers(LeaderHandlers):
         name = params.name
         records = StoredRecords(self._node)
         self._audit.command(caller, "rm", {"program": name})
-        needed = await code_of(records, name)
+        versions = Versions(self._node, records, name)
+        retained = await versions.retained()
         await remember_volume(records, name)
         was_there = await records.write(PROGRAMS + name, None)
-        await _delete_files(records, name, but=())
-        for prefix in (STATES, BEFORE, UNDO, WITHDRAWN, APART, DATA):
+        for prefix in (secret_key(name, ""), history_key(name)):
+            for item in await records.list_prefix(prefix):
+                await records.write(item.key, None)
+        for prefix in (STATES, BEFORE, UNDO, WITHDRAWN, APART, DATA, ROLLOUTS):
             await records.write(prefix + name, None)
         if self._node.cluster_version() >= NEEDED["has_many_agents"]:
             await records.delete_prefix(entries_of(name))
@@ -368,7 +207,7 @@ class ProgramHandlers(LeaderHandlers):
                 await records.delete_prefix(f"{prefix}{name}/")
         if not was_there:  # an earlier request may have deleted only a part
             raise no_program(name)
-        await delete_unused_code(records, needed)
+        await versions.delete_unused(retained)
         for move in await records.list_prefix(f"{MOVES}{name}/"):
             await records.write(move.key, None)
         return DoneResult(message=f"{name} is removed")
@@ -401,7 +240,7 @@ class ProgramHandlers(LeaderHandlers):
             self._check_member(params.to)
             raise Refused("conflict", f"{params.to} cannot run {name}: {NO_WORKER}")
         is_there = instances[slot].epoch and instances[slot].place.node == choice.node
-        if choice.why_not not in ("", NO_REPLICA) and not (is_there or is_loading(choice.why_not)):
+        if is_refusal(choice.why_not) and choice.why_not != NO_REPLICA and not is_there:
             raise Refused("conflict", f"{choice.name} cannot run {name}: {choice.why_not}")
         self._audit.command(caller, "move", {"program": name, "to": choice.name})
         await StoredRecords(self._node).write(f"{MOVES}{name}/{slot}", record_bytes(choice.name))
@@ -428,11 +267,11 @@ class ProgramHandlers(LeaderHandlers):
         """The host to which this instance should move. Errors: Refused if there is none."""
         history = self._node.move_history()
         slow = history.state.slow if history is not None else ()
-        eligible = [c for c in overview.choices if not c.why_not or is_loading(c.why_not)]
+        eligible = [c for c in overview.choices if not is_refusal(c.why_not)]
         others = [c for c in eligible if c.node != instance.place.node]
         if not others:
             raise Refused("conflict", f"no other host can run {instance.name} now")
-        return min(others, key=lambda choice: choice.name in slow).name
+        return min(others, key=lambda choice: (bool(choice.why_not), choice.name in slow)).name
 
     async def programs_moves(self, params: p.ProgramsParams, _caller: Caller) -> p.MovesResult:
         history = self._node.move_history()
@@ -545,43 +384,3 @@ async def _read(records: StoredRecords, name: str) -> tuple[int, Program | None]
     """A program's record with its revision."""
     entry = await records.read(PROGRAMS + name)
     return (NEW, None) if entry is None else (entry.revision, _PROGRAM.decode(entry.value))
-
-
-async def _retain_for_rollback(records: StoredRecords, name: str, before: Program) -> None:
-    """Retain the record of an agent whose code changes, if that code has ever run."""
-    saved = await records.read(STATES + name)
-    code = before.task.agent
-    has_run = saved and code and SAVED_STATES.decode(saved.value).code == code.identity
-    if before.has_many_agents:  # not each has a state, and some have that of earlier code
-        entries = await records.list_prefix(place_key(name, ""))
-        places = [DECODERS[PLACES].decode(entry.value) for entry in entries]
-        has_run = any(each.version == before.version and not each.failures for each in places)
-    if has_run:
-        await records.write(UNDO + name, record_bytes(before))
-
-
-async def _delete_files(records: StoredRecords, name: str, *, but: Container[str]) -> None:
-    """Delete the secret files that a program no longer has."""
-    prefix = secret_key(name, "")
-    for item in await records.list_prefix(prefix):
-        if item.key.removeprefix(prefix) not in but:
-            await records.write(item.key, None)
-
-
-def _put_result(
-    name: str, before: Program | None, after: Program, *, has_new_files: bool
-) -> p.PutResult:
-    if before is None:
-        return p.PutResult(name=name, outcome="created")
-    changes = declare.changes(before, after)
-    if has_new_files and "secrets" not in changes:
-        changes.append("secrets")
-    outcome = "restarted"
-    if changes:
-        outcome = "changed"
-    elif after == before:
-        outcome = "unchanged"
-    # A planned run ends before its program changes.
-    is_new = after.version != before.version and not after.alike_since
-    restarts = before.is_wanted and is_new and not before.has_schedule
-    return p.PutResult(name=name, outcome=outcome, changes=changes, restarts=restarts)

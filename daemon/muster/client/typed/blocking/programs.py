@@ -21,6 +21,7 @@ from muster_protocol.control.programs import (
     PutResult,
     StateResult,
 )
+from muster_protocol.control.rollouts import HistoryResult
 from muster_protocol.programs.records import Program
 
 if TYPE_CHECKING:
@@ -226,10 +227,21 @@ class Programs:
         defaults."""
         self._client.call("programs.reset", name=name)
 
-    def rollback(self, name: str) -> None:
-        """Return an agent to its previous code and the state that it had then, which discards all
-        later changes. Keyed agents keep their newest states."""
-        self._client.call("programs.rollback", name=name)
+    def history(self, name: str) -> HistoryResult:
+        """Return a program's last five declarations, with who made them and how they ended."""
+        result: HistoryResult = self._client.call("programs.history", name=name)
+        return result
+
+    def rollback(self, name: str, *, to: int = 0) -> None:
+        """Return a program to its last good declaration, or to number `to` of its `history`. This
+        does not wait until it runs.
+
+        A volume stays as the newer version has left it. An agent returns to the state that it had
+        with the previous code, which discards all later changes. Keyed agents keep their newest
+        states.
+        """
+        fields = {"to": to} if to else {}  # daemons of earlier releases refuse that field
+        self._client.call("programs.rollback", name=name, **fields)
 
     def resume(self) -> None:
         """Let programs start again after the store was restored or recovered. First make sure that

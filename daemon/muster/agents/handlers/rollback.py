@@ -1,0 +1,131 @@
+"""The rollback of an agent's code, with the states that the earlier code has saved last.
+
+The store has the states of one earlier version only (`UNDO`, `BEFORE`). With any other one, an
+agent keeps its newest state, which the hosts check as for a new version.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from muster.agents.handlers.restarts import agent_program, while_stopped
+from muster.store.access import StoreAccess
+from muster.store.handlers.stored_records import StoredRecords
+from muster_protocol.agents.planned import rolled_back
+from muster_protocol.agents.state import SAVED_STATES
+from muster_protocol.base.wire.framing import encode
+from muster_protocol.errors import Refused
+from muster_protocol.programs.agent_names import called_name
+from muster_protocol.programs.records import (
+    BEFORE,
+    DECODERS,
+    PLACES,
+    PROGRAMS,
+    STATES,
+    UNDO,
+    WITHDRAWN,
+    Program,
+    place_key,
+    record_bytes,
+)
+
+
+async def retain(
+    records: StoredRecords, name: str, before: Program, *, is_withdrawn: bool = False
+) -> None:
+    """Retain the record of an agent whose code changes, if that code has ever run.
+    `is_withdrawn`: a rollback leaves it, so no further one returns to it."""
+    saved = await records.read(STATES + name)
+    code = before.task.agent
+    has_run = saved and code and SAVED_STATES.decode(saved.value).code == code.identity
+    if before.has_many_agents:  # not each has a state, and some have that of earlier code
+        entries = await records.list_prefix(place_key(name, ""))
+        places = [DECODERS[PLACES].decode(entry.value) for entry in entries]
+        has_run = any(each.version == before.version and not each.failures for each in places)
+    if has_run and is_withdrawn:
+        await records.write(WITHDRAWN + name, encode(before.version))
+    if has_run:
+        await records.write(UNDO + name, record_bytes(before))
+
+
+async def with_state(
+    records: StoredRecords, name: str, program: Program, target: Program | None, *, chosen: bool
+) -> Program | None:
+    """The declaration to which a rollback returns together with its states; None if the states
+    stay. `target`: the one that the history offers, or that a user has `chosen`.
+
+    Errors: Refused if older code would get the newest state, and no user has asked for that.
+    """
+    code = program.task.agent
+    if code is None or (target is not None and target.task.agent in (code, None)):
+        return None
+    undo = await _retained(records, name)
+    if target is None:
+        return undo
+    if undo is not None and undo.task.agent == target.task.agent:
+        return target
+    if chosen:
+        return None
+    if undo is not None and undo.task.agent != code:  # the versions between have saved nothing
+        return undo
+    if await records.read(STATES + name) or program.has_many_agents:
+        why = f"there is no earlier version of {name} with its state"
+        raise Refused("not-found", f"{why}: --to {target.number} keeps the newest state")
+    return None
+
+
+async def roll_back(node: StoreAccess, records: StoredRecords, name: str, before: Program) -> str:
+    """Return to what `with_state` has found. Returns the message for the user."""
+    if before.keyed:
+        return await _replace_by(records, name, before)
+    message = f"{name} runs its earlier version again"
+
+    async def change(program: Program) -> Program:
+        nonlocal message
+        if await _restore_states(records, name, before):
+            message += ", with the state that it had then"
+        await records.write(UNDO + name, None)
+        return replace(before, version=program.version, alike_since=0)
+
+    await while_stopped(node, records, name, change)
+    return message
+
+
+async def _retained(records: StoredRecords, name: str) -> Program | None:
+    """The version in `UNDO`, unless a rollback has left it."""
+    undo = await records.read(UNDO + name)
+    withdrawn = await records.read(WITHDRAWN + name)
+    if undo is None:
+        return None
+    before: Program = DECODERS[PROGRAMS].decode(undo.value)
+    return before if withdrawn is None or withdrawn.value != encode(before.version) else None
+
+
+async def _replace_by(records: StoredRecords, name: str, before: Program) -> str:
+    """Return to the version `before` of a class with keys, which keeps its states. If they do not
+    fit that version, its hosts refuse it, and the present one goes on. So that stays in
+    `UNDO`, where the leader finds it, but no further rollback."""
+    present = await agent_program(records, name)
+    await records.write(WITHDRAWN + name, encode(present.version))
+    await records.write(UNDO + name, record_bytes(present))
+    after = replace(before, version=present.version + 1, is_wanted=True)
+    await records.write(PROGRAMS + name, record_bytes(after))
+    return f"{name} returns to its earlier version, with the newest states"
+
+
+async def _restore_states(records: StoredRecords, name: str, before: Program) -> bool:
+    """Restore the states that the agents of a program had with its version `before`. False if
+    the newer version has saved none."""
+    code = before.task.agent.identity if before.task.agent is not None else ""
+    first = await records.read(BEFORE + name)
+    others = await records.list_prefix(f"{BEFORE}{name}/")
+    has_changed = False
+    for backup in others if first is None else (first, *others):
+        agent = backup.key.removeprefix(BEFORE)
+        current = await records.read(STATES + agent)
+        newest = SAVED_STATES.decode(current.value) if current is not None else None
+        # If the new version has never saved a state, the present one is still the earlier one.
+        if newest is not None and newest.code != code:
+            earlier = rolled_back(called_name(agent), SAVED_STATES.decode(backup.value), newest)
+            has_changed = await records.write(STATES + agent, encode(earlier))
+    return has_changed

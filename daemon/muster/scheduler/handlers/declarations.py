@@ -1,0 +1,356 @@
+"""Control methods that declare a program, list its declarations, and return to an earlier one."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from muster.agents.handlers import rollback as agents
+from muster.agents.handlers.restarts import records_for_restart
+from muster.base.config.schema import AlertsSection
+from muster.scheduler.handlers.leader import LeaderHandlers
+from muster.scheduler.handlers.removed_volumes import check_removed
+from muster.scheduler.handlers.versions import Versions
+from muster.store.handlers.stored_records import StoredRecords, until_cluster_version
+from muster_protocol.control import programs as p
+from muster_protocol.control.bases import DoneResult
+from muster_protocol.control.rollouts import DeclarationRow, HistoryResult, RollbackParams
+from muster_protocol.errors import Refused, UsageError
+from muster_protocol.programs import declare, history, rollouts
+from muster_protocol.programs.addresses import check_address
+from muster_protocol.programs.records import (
+    CLUSTER,
+    CODE,
+    DECODERS,
+    NEEDED,
+    PROGRAMS,
+    PROGRAMS_MAX,
+    ROLLOUTS_SINCE,
+    Program,
+    record_bytes,
+)
+from muster_protocol.scheduler.instances import may_move
+from muster_protocol.scheduler.stored import no_program
+
+if TYPE_CHECKING:
+    from muster.control.requests import Caller
+
+NOT_SHARED: Final = (
+    "the container finds other files in {0} on each host: --data {0} takes them along; if all "
+    "hosts share them, name their --needs-mount"
+)
+NO_SMTP: Final = "smtp in [alerts] is not set: the leader's host needs a mail server of its own"
+
+NO_FENCING: Final = (
+    "command in [fencing] is not set on the leader's host: if the host of this program stops "
+    "responding, it waits for an operator"
+)
+
+LOST_IN_A_DOWNGRADE: Final = {
+    "is_like_cron": "--like-cron needs",
+    "has_more_data": "several directories need",
+    "has_start_limit": "--start-within needs",
+    "has_stack_options": "these options of containers and groups need",
+    "has_rollout_options": "--on-failure rollback and --healthy-within need",
+}
+
+
+class DeclarationHandlers(LeaderHandlers):
+    """Answers requests that declare programs, on one node."""
+
+    # --- muster run ---------------------------------------------------------------------------
+
+    async def programs_put(self, params: p.PutParams, caller: Caller) -> p.PutResult:
+        name = params.name
+        records = StoredRecords(self._node)
+        wanted = await self._completed(params, records)
+        versions = Versions(self._node, records, name)
+        while True:  # again if somebody else was faster
+            before = await versions.read()
+            if before is not None and not params.replace:
+                raise Refused("conflict", f"there is a program {name!r} already")
+            has_new_files = not await versions.has_secrets(params.secrets)
+            resolved, note = self._with_failure_action(wanted, before)
+            after = self._next_record(versions, resolved, records, params, has_new_files)
+            result = _put_result(name, before, after, has_new_files=has_new_files)
+            declaration = None
+            if before is None or result.changes:
+                after = replace(after, number=versions.next_number)
+                declaration = await versions.declared(after, caller, result.changes)
+            if params.code and after.task.agent is not None and not params.dry_run:
+                await records.write_if_absent(CODE + after.task.agent.digest, params.code)
+            if params.dry_run or after == before:  # there is nothing to store
+                break
+            self._audit.command(caller, "run", {"program": name})
+            retained = await versions.retained() if before is not None else []
+            if before is None:
+                await self._prepare_store(records)
+            elif before.task.agent != after.task.agent:
+                await agents.retain(records, name, before)
+            if has_new_files:
+                await versions.store_secrets(after.secrets_id, params.secrets)
+            if await versions.store(after, declaration):
+                await versions.delete_unused(retained)
+                break
+        if params.dry_run and result.changes:
+            result = replace(result, before=before, after=after)
+        note = note or _why_unprotected(versions, after) or await self._note(params, after)
+        return replace(result, number=after.number, note=note)
+
+    async def _completed(self, params: p.PutParams, records: StoredRecords) -> Program:
+        """The declaration of a request. Errors: UsageError or Refused if it cannot be stored."""
+        name = params.name
+        await self._check_requirements(params.program)
+        wanted = declare.completed(
+            DECODERS[PROGRAMS].decode(record_bytes(params.program)),
+            name=name,
+            files=tuple(sorted(params.secrets)),
+            size=sum(map(len, params.secrets.values())),
+        )
+        if params.code and wanted.task.agent is not None:
+            code = replace(wanted.task.agent, digest=hashlib.sha256(params.code).hexdigest())
+            wanted = replace(wanted, task=replace(wanted.task, agent=code))
+        await self._check_others(records, name, wanted, takes_address=params.takes_address)
+        return wanted
+
+    def _with_failure_action(self, wanted: Program, before: Program | None) -> tuple[Program, str]:
+        """With `on_failure` as it is stored, and a note if the cluster's default cannot apply.
+        Errors: UsageError if the user wants a rollback for which no snapshot can be kept."""
+        has_default = wanted.has_trial and self._node.cluster_version() >= ROLLOUTS_SINCE
+        action = wanted.on_failure or (self._node.config.cluster.on_failure if has_default else "")
+        if action != "rollback":
+            return replace(wanted, on_failure=""), ""
+        why_not = rollouts.why_no_snapshot(wanted, before, hosts=len(self._node.names()))
+        if why_not and wanted.on_failure:
+            raise UsageError(f"`on-failure rollback` cannot protect its data: {why_not}")
+        if why_not:
+            return wanted, f"it gets no automatic rollback: {why_not}"
+        return replace(wanted, on_failure="rollback"), ""
+
+    def _next_record(
+        self,
+        versions: Versions,
+        wanted: Program,
+        records: StoredRecords,
+        params: p.PutParams,
+        has_new_files: bool,
+    ) -> Program:
+        """The record for a declaration, still with the number of the present one."""
+        before = versions.program
+        secrets_id = before.secrets_id if before is not None and params.secrets else ""
+        wanted = replace(
+            wanted,
+            number=before.number if before is not None else 1,
+            secrets_id=versions.new_secrets_id() if has_new_files else secrets_id,
+        )
+        if before is not None:
+            return self._changed(versions, before, wanted, has_new_files, restart=params.restart)
+        wall = self._clock.wall()
+        wanted = declare.with_choice(wanted, None, has_data=False, wall=wall)
+        return declare.created(wanted, revision=records.revision, wall=wall)
+
+    def _changed(
+        self,
+        versions: Versions,
+        before: Program,
+        wanted: Program,
+        has_new_files: bool,
+        *,
+        restart: bool = False,
+    ) -> Program:
+        """The record that replaces `before`. Errors: UsageError."""
+        wall = self._clock.wall()
+        has_data = any(place.origin is not None for place in versions.places)
+        return declare.changed(
+            before,
+            declare.with_choice(wanted, before, has_data=has_data, wall=wall),
+            has_new_files=has_new_files,
+            restart=restart,
+            may_go_on=self._node.cluster_version() >= NEEDED["alike_since"],
+            wall=wall,
+        )
+
+    async def _note(self, params: p.PutParams, after: Program) -> str:
+        """What the user should know about a declaration."""
+        chosen = params.program.data.use if params.program.data is not None else ""
+        if after.data is not None and chosen not in ("", after.data.use):
+            return f"{params.name} keeps its data: muster data use {params.name} {chosen}"
+        if any(
+            declare.starts_container(task.command) for task in (after.task, *after.task.members)
+        ):
+            return f"{params.name} may run twice after a move: {declare.LEAVES_CONTAINER}"
+        if after.is_paused:
+            return f"the schedule of {params.name} is still held: muster resume {params.name}"
+        # The program is stored. If no leader answers now, only this note is missing.
+        with contextlib.suppress(Refused):
+            if after.fence and not (await self._overview()).can_fence:
+                return NO_FENCING
+        volumes = after.task.container.volumes if after.task.container is not None else ()
+        local = [volume.partition(":")[0] for volume in volumes if volume.startswith("/")]
+        if local and may_move(after) and not (after.task.data or after.task.mounts):
+            return NOT_SHARED.format(local[0])
+        has_smtp = self._node.config.alerts.smtp != AlertsSection().smtp
+        return NO_SMTP if after.email_to and not has_smtp else ""
+
+    async def _check_requirements(self, wanted: Program) -> None:
+        """Errors: Refused if the cluster lacks a member or a version that this program needs."""
+        chosen = (wanted.data.use,) if wanted.data and wanted.data.use else ()
+        for node in (*wanted.on, *wanted.prefer, *chosen):
+            self._check_member(node)
+        for field, version in NEEDED.items():
+            if getattr(wanted, field):
+                await until_cluster_version(self._node, version)
+        in_use = self._node.cluster_version()
+        for field, what in LOST_IN_A_DOWNGRADE.items():
+            if getattr(wanted, field) and in_use < NEEDED[field]:
+                why = f"{what} cluster version {NEEDED[field]}, but the cluster uses {in_use}"
+                raise Refused("unsupported", f"{why}: see muster upgrade")
+
+    async def _check_others(
+        self, records: StoredRecords, name: str, wanted: Program, *, takes_address: bool = False
+    ) -> None:
+        """Errors: UsageError or Refused if another program has its address, unit or volume."""
+        if not (wanted.task.address or wanted.task.data or wanted.task.units):
+            return
+        overview = await self._overview()
+        before = overview.programs.get(name)
+        programs = {**overview.programs, name: wanted}
+        if not takes_address:
+            check_address(name, programs, before)
+        declare.check_no_overlap(name, programs, before)
+        await check_removed(self._node, records, overview, name, wanted)
+
+    async def _prepare_store(self, records: StoredRecords) -> None:
+        """Prepare the store for one more program. Errors: Refused if there are too many."""
+        if len(await records.list_prefix(PROGRAMS)) >= PROGRAMS_MAX:
+            raise Refused(
+                "full", f"a cluster has at most {PROGRAMS_MAX} programs: remove some first"
+            )
+        cluster = self._node.cluster_identity.cluster
+        await records.write_if_absent(CLUSTER, cluster.encode())
+
+    # --- muster history, muster rollback ------------------------------------------------------
+
+    async def programs_history(self, params: p.ProgramParams, _caller: Caller) -> HistoryResult:
+        versions = Versions(self._node, StoredRecords(self._node), params.name)
+        program = await versions.read()
+        if program is None:
+            raise no_program(params.name)
+        return HistoryResult(
+            name=params.name,
+            declarations=[_row(each, versions.rollout) for each in versions.history.values()],
+            current=program.number,
+            previous=history.previous(versions.history, program, versions.rollout),
+            restores_data=versions.is_gated,
+        )
+
+    async def programs_rollback(self, params: RollbackParams, caller: Caller) -> DoneResult:
+        name = params.name
+        records = await records_for_restart(self._node, name)
+        versions = Versions(self._node, records, name)
+        while True:  # again if somebody else was faster
+            program = await versions.read()
+            if program is None:
+                raise no_program(name)
+            retained = await versions.retained()
+            target = _target(versions, program, params)
+            earlier = await agents.with_state(
+                records, name, program, target, chosen=bool(params.to)
+            )
+            if earlier is not None:
+                self._audit.command(caller, "rollback", {"agent": name})
+                message = await agents.roll_back(self._node, records, name, earlier)
+                await self._note_rollback(versions, caller)
+                break
+            if target is None:
+                raise Refused("not-found", _no_earlier_version(versions, name))
+            await self._check_others(records, name, target)
+            has_new_files = target.secrets_id != program.secrets_id
+            after = self._changed(versions, program, target, has_new_files)
+            self._audit.command(caller, "rollback", {"program": name, "to": target.number})
+            if program.task.agent != after.task.agent:
+                await agents.retain(records, name, program, is_withdrawn=True)
+            if await versions.store(after, await versions.restored(target.number, caller)):
+                message = f"{name} returns to version {target.number}"
+                break
+        await versions.delete_unused(retained)
+        return DoneResult(message=message)
+
+    async def _note_rollback(self, versions: Versions, caller: Caller) -> None:
+        """Add to the history who has returned an agent to its present declaration."""
+        program = await versions.read()
+        if program is not None and versions.has_history:
+            await versions.store(program, await versions.restored(program.number, caller))
+
+
+def _target(versions: Versions, program: Program, params: RollbackParams) -> Program | None:
+    """The declaration to which a rollback returns. Errors: Refused if the user names a wrong
+    one."""
+    declarations = versions.history
+    if params.to == program.number:
+        raise Refused("conflict", f"{params.name} has version {params.to} already")
+    if params.to and params.to not in declarations:
+        numbers = ", ".join(map(str, declarations))
+        raise Refused("not-found", f"{params.name} has no version {params.to}, only {numbers}")
+    number = params.to or history.previous(declarations, program, versions.rollout)
+    return declarations[number].program if number else None
+
+
+def _no_earlier_version(versions: Versions, name: str) -> str:
+    why = f"there is no earlier version of {name}"
+    if not versions.has_history:
+        return f"{why}: a history needs cluster version {ROLLOUTS_SINCE}; use muster run --replace"
+    if len(versions.history) > 1:
+        return f"{why} that has worked: muster history {name} lists others for --to"
+    return why
+
+
+def _row(declaration: history.Declaration, rollout: rollouts.Rollout | None) -> DeclarationRow:
+    number = declaration.program.number
+    verdict = rollout.verdicts.get(number) if rollout is not None else None
+    state: str = verdict.state if verdict is not None else ""
+    is_on_trial = rollout is not None and (rollout.number, rollout.state) == (number, "trial")
+    return DeclarationRow(
+        number=number,
+        program=declaration.program,
+        user=declaration.user,
+        node=declaration.node,
+        wall=declaration.wall,
+        changes=list(declaration.changes),
+        state="trial" if is_on_trial else state,
+        why=verdict.why if verdict is not None and not is_on_trial else "",
+        restored_by=declaration.restored_by,
+        restored_wall=declaration.restored_wall,
+    )
+
+
+def _why_unprotected(versions: Versions, after: Program) -> str:
+    """A note if a new version with `on_failure` has nothing to which it could return."""
+    before = versions.program
+    if before is None or after.on_failure != "rollback" or rollouts.has_same_code(before, after):
+        return ""
+    if versions.has_good_version:
+        return ""
+    return "this version gets no automatic rollback, because the present one was never healthy"
+
+
+def _put_result(
+    name: str, before: Program | None, after: Program, *, has_new_files: bool
+) -> p.PutResult:
+    if before is None:
+        return p.PutResult(name=name, outcome="created")
+    changes = declare.changes(before, after)
+    if has_new_files and "secrets" not in changes:
+        changes.append("secrets")
+    outcome = "restarted"
+    if changes:
+        outcome = "changed"
+    elif after == before:
+        outcome = "unchanged"
+    # A planned run ends before its program changes.
+    is_new = after.version != before.version and not after.alike_since
+    restarts = before.is_wanted and is_new and not before.has_schedule
+    return p.PutResult(name=name, outcome=outcome, changes=changes, restarts=restarts)

@@ -1,0 +1,225 @@
+"""The stored versions of one program: its record, its history, and the files that they need.
+
+A declaration and its entry in the history are stored in one transaction. Secret files and code are
+stored before that, under keys of their own, and deleted when no retained version needs them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import pwd
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from muster.agents.handlers.agent_code import delete_unused_code
+from muster.store.handlers.stored_records import NEW, StoredRecords, as_error
+from muster_protocol.errors import LocalError
+from muster_protocol.programs import history, rollouts
+from muster_protocol.programs.history import DECLARATIONS, Declaration, History, history_key
+from muster_protocol.programs.records import (
+    DECODERS,
+    PLACES,
+    PROGRAMS,
+    ROLLOUTS,
+    ROLLOUTS_SINCE,
+    UNDO,
+    Place,
+    Program,
+    place_key,
+    record_bytes,
+    secret_key,
+)
+from muster_protocol.programs.rollouts import ROLLOUT_RECORDS, Rollout
+from muster_protocol.scheduler.secret_files import NONCE_BYTES, seal, unseal
+from muster_protocol.store.commands import Condition, Delete, Put, Transacted, Transaction
+
+if TYPE_CHECKING:
+    from muster.control.requests import Caller
+    from muster.scheduler.handlers.ports import ProgramHandlerContext
+
+SECRETS_ID_BYTES: Final = 8
+NO_LOGIN: Final = 2**32 - 1
+"""The login uid of a process that no login has started."""
+
+
+class Versions:
+    """One program, as one request has read it. Errors of all methods: as `StoredRecords`."""
+
+    def __init__(self, node: ProgramHandlerContext, records: StoredRecords, name: str) -> None:
+        self._node = node
+        self._records = records
+        self._name = name
+        self._revision = NEW
+        self._stored: dict[int, Declaration] = {}
+        self.program: Program | None = None
+        self.places: list[Place] = []
+        self.rollout: Rollout | None = None
+
+    async def read(self) -> Program | None:
+        """Read all records, again after a lost race. Returns the program's."""
+        records = self._records
+        entry = await records.read(PROGRAMS + self._name)
+        self._revision = entry.revision if entry is not None else NEW
+        self.program = DECODERS[PROGRAMS].decode(entry.value) if entry is not None else None
+        listed = await records.list_prefix(history_key(self._name))
+        declarations = (DECLARATIONS.decode(each.value) for each in listed)
+        self._stored = {each.program.number: each for each in declarations}
+        places = await records.list_prefix(place_key(self._name, ""))
+        self.places = [DECODERS[PLACES].decode(place.value) for place in places]
+        self.rollout = None
+        if self.program is not None and (entry := await records.read(ROLLOUTS + self._name)):
+            stored = ROLLOUT_RECORDS.decode(entry.value)
+            self.rollout = rollouts.current(stored, self.program, self.places, self._cluster)
+        return self.program
+
+    @property
+    def _cluster(self) -> str:
+        return self._node.cluster_identity.cluster
+
+    @property
+    def has_history(self) -> bool:
+        """Just after its start, this node may not know the cluster version yet."""
+        return bool(self._stored) or self._node.cluster_version() >= ROLLOUTS_SINCE
+
+    @property
+    def history(self) -> History:
+        """The retained declarations, the oldest first."""
+        return history.with_current(self._stored, self.program) if self.program else {}
+
+    @property
+    def is_gated(self) -> bool:
+        """Whether the next start gets the snapshot from before the newest one."""
+        return any(rollouts.is_gated(self.rollout, place, self._cluster) for place in self.places)
+
+    @property
+    def has_good_version(self) -> bool:
+        """Whether a version that comes now could return to one that was healthy."""
+        rollout = self.rollout
+        if rollout is None or rollout.good is None:
+            return False
+        return all(rollouts.has_good_data(rollout, place, self._cluster) for place in self.places)
+
+    @property
+    def next_number(self) -> int:
+        """The number of a declaration that changes something."""
+        return max(self.history, default=0) + 1 if self.has_history else 1
+
+    # --- secret files -------------------------------------------------------------------------
+
+    async def has_secrets(self, secrets: Mapping[str, bytes]) -> bool:
+        """Whether the present version has these files, with these contents."""
+        present = self.program.secrets_id if self.program is not None else ""
+        for file, content in secrets.items():
+            key = secret_key(self._name, file, present)
+            entry = await self._records.read(key)
+            try:
+                if entry is None or unseal(self._node.keys(), key, entry.value) != content:
+                    return False
+            except LocalError:  # it was sealed with another cluster's secret
+                return False
+        return True
+
+    def new_secrets_id(self) -> str:
+        """For secret files of which at least one is new."""
+        return self._node.entropy.token_bytes(SECRETS_ID_BYTES).hex() if self.has_history else ""
+
+    async def store_secrets(self, secrets_id: str, secrets: Mapping[str, bytes]) -> None:
+        """Call this before `store`."""
+        for file, content in secrets.items():
+            key = secret_key(self._name, file, secrets_id)
+            nonce = self._node.entropy.token_bytes(NONCE_BYTES)
+            await self._records.write(key, seal(self._node.keys(), key, content, nonce=nonce))
+
+    # --- changes ------------------------------------------------------------------------------
+
+    async def declared(self, program: Program, caller: Caller, changes: list[str]) -> Declaration:
+        """The entry of a new declaration."""
+        user = await self._user(caller)
+        node = self._node.config.node.name
+        wall = self._node.clock.wall()
+        return Declaration(program=program, wall=wall, user=user, node=node, changes=tuple(changes))
+
+    async def restored(self, number: int, caller: Caller) -> Declaration:
+        """The entry of a declaration to which a user returns."""
+        who = f"{await self._user(caller)} on {self._node.config.node.name}"
+        wall = self._node.clock.wall()
+        return replace(self.history[number], restored_by=who, restored_wall=wall)
+
+    async def _user(self, caller: Caller) -> str:
+        return await self._node.world.offload.run(partial(_user_name, caller), kind="user")
+
+    async def store(self, program: Program, declaration: Declaration | None = None) -> bool:
+        """Store the program, with its entry in the history if that changes. False if somebody else
+        has changed the program since `read`."""
+        key = PROGRAMS + self._name
+        value = record_bytes(program)
+        if declaration is None or not self.has_history:
+            return await self._records.write(key, value, expected=self._revision)
+        condition = Condition(key, "revision", "=", self._revision)
+        changes = (Put(key, value), *self._history_changes(declaration))
+        result = await self._records.execute(Transaction((condition,), changes))
+        if not isinstance(result, Transacted):
+            raise as_error(result, key)
+        return result.succeeded
+
+    def _history_changes(self, declaration: Declaration) -> list[Put | Delete]:
+        number = declaration.program.number
+        entries = {**self.history, number: declaration}
+        changes: list[Put | Delete] = []
+        if self.program is None:  # an interrupted `muster rm` may have left these
+            changes.append(Delete(ROLLOUTS + self._name))
+        elif number not in self.history:
+            for surplus in history.surplus(self.history, self.program, self.rollout):
+                del entries[surplus]
+        changes += [Delete(history_key(self._name, n)) for n in self._stored if n not in entries]
+        changes += [
+            Put(history_key(self._name, n), record_bytes(entry))
+            for n, entry in entries.items()
+            if self._stored.get(n) != entry
+        ]
+        return changes
+
+    async def retained(self) -> list[Program]:
+        """All versions that may run again. Call this before a change, for `delete_unused`."""
+        entries = [await self._records.read(prefix + self._name) for prefix in (PROGRAMS, UNDO)]
+        programs = [DECODERS[PROGRAMS].decode(each.value) for each in entries if each is not None]
+        declarations = await self._records.list_prefix(history_key(self._name))
+        return programs + [DECLARATIONS.decode(each.value).program for each in declarations]
+
+    async def delete_unused(self, before: list[Program]) -> None:
+        """Delete the secret files and the code that only these versions needed."""
+        if not any(each.task.secrets or each.task.agent for each in before):
+            return
+        after = await self.retained()
+        for key in sorted(self._secret_keys(before) - self._secret_keys(after)):
+            await self._records.write(key, None)
+        await delete_unused_code(self._records, _digests(before) - _digests(after))
+
+    def _secret_keys(self, programs: list[Program]) -> set[str]:
+        return {
+            secret_key(self._name, file, program.secrets_id)
+            for program in programs
+            for file in program.task.secrets
+        }
+
+
+def _digests(programs: list[Program]) -> set[str]:
+    agents = (program.task.agent for program in programs)
+    return {agent.digest for agent in agents if agent is not None and agent.digest}
+
+
+def _user_name(caller: Caller) -> str:
+    """The name of a client's user; after sudo, that of the user who has logged in. Blocks."""
+    uid = caller.uid
+    if uid == 0:
+        with contextlib.suppress(OSError, ValueError):  # it has ended, or the kernel has no audit
+            login = int(Path(f"/proc/{caller.pid}/loginuid").read_text())
+            uid = uid if login == NO_LOGIN else login
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return f"uid {uid}"

@@ -1,0 +1,214 @@
+"""The stored state of a program's rollout: its last good version, and the trial of the newest one.
+
+    a new version ─▶ trial ─┬─▶ healthy: it is the good version now
+                            └─▶ failed ─┬─▶ healthy after all
+                                        └─▶ rollback: the good version is declared again
+
+Only the leader writes a `Rollout` (`scheduler.trials`). It follows from the program's record, so no
+request that changes a program has to know of it, and a new leader goes on with the trial.
+
+**Old code never meets data that a new version has migrated.** With `on_failure = "rollback"`, the
+start of a new version with a volume is *gated* until its verdict: it sends no snapshots, and has
+neither its address nor its name. So other hosts keep the final snapshot of the good version, and no
+client has been promised anything. Each start after a gated one begins with that snapshot again
+(`volumes.start_rules`). Once any other start has had the volume, there is no automatic rollback.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from muster_protocol.base.wire.framing import Decoder
+from muster_protocol.programs.records import (
+    IMPORT_TIMEOUT_S,
+    START_GRACE_S,
+    Place,
+    Program,
+    Record,
+    Wall,
+)
+from muster_protocol.types import UInt
+
+HEALTHY_TIMEOUT_S: Final = 300.0
+"""The default of `Program.healthy_within_s`, as Nomad's `healthy_deadline`."""
+
+VERDICTS_MAX: Final = 10
+"""More than the history has declarations, of which some have no verdict."""
+
+State = Literal["trial", "healthy", "failed", "untried"]
+"""`untried`: the program has become one without a trial, such as a job."""
+
+
+class Failure(Record, frozen=True, kw_only=True):
+    """Why declaration `number` has failed. `slot`, `node`, `epoch`: of the instance; `epoch` is 0
+    if none ran. `note`: what has become of the data, or why there was no rollback."""
+
+    number: UInt
+    why: str
+    wall: Wall
+    slot: str = ""
+    node: str = ""
+    epoch: UInt = 0
+    note: str = ""
+
+
+class Verdict(Record, frozen=True, kw_only=True):
+    """How the newest trial of a declaration has ended."""
+
+    state: Literal["healthy", "failed", "rolled-back"]
+    why: str = ""
+
+
+class Rollout(Record, frozen=True, kw_only=True):
+    """The rollout of a program's `version`, which has declaration `number`."""
+
+    version: UInt
+    number: UInt
+    state: State
+    is_new: bool = False
+    """It replaces other code: it is neither the first version, nor the good one again."""
+    good: Program | None = None
+    """The last declaration of which all instances were healthy."""
+    good_versions: tuple[UInt, ...] = ()
+    """The versions under which instances run its code, or last ran it."""
+    is_return: bool = False
+    """It returns to the good version, whose instances need no restart."""
+    passed: UInt = 0
+    """No start of this version or of an earlier one is gated."""
+    failure: Failure | None = None
+    """Of this version, or of the one from which the leader has rolled back."""
+    verdicts: dict[UInt, Verdict] = msgspec.field(default_factory=dict)
+    """By the number of the declaration."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether not all instances have been healthy yet."""
+        return self.state in ("trial", "failed")
+
+    @property
+    def continuing(self) -> tuple[int, ...]:
+        """The earlier versions whose instances are as good as those of this one."""
+        return self.good_versions if self.is_return else ()
+
+
+ROLLOUT_RECORDS: Final[Decoder[Rollout]] = Decoder(Rollout)
+
+
+def deadline_s(program: Program) -> float:
+    """How long an instance of a new version may take to become healthy."""
+    task = program.task
+    if program.healthy_within_s:
+        return program.healthy_within_s
+    if task.agent is not None:
+        return max(HEALTHY_TIMEOUT_S, task.start_within_s or IMPORT_TIMEOUT_S)
+    checks = [each.health for each in (task, *task.members) if each.health is not None]
+    return HEALTHY_TIMEOUT_S + sum(max(0.0, each.start_period_s - START_GRACE_S) for each in checks)
+
+
+def has_same_code(one: Program, other: Program) -> bool:
+    """Whether the instances of two declarations run the same, with the same secrets."""
+    return one.task == other.task and one.secrets_id == other.secrets_id
+
+
+def is_gated(rollout: Rollout | None, place: Place, cluster: str) -> bool:
+    """Whether the newest start of an instance is provisional. `cluster`: the id of this one. After
+    a restored backup, the trial may have passed long ago."""
+    origin = place.origin
+    if rollout is None or origin is None or origin.cluster != cluster:
+        return False
+    return bool(origin.kept_on) and place.version > rollout.passed
+
+
+def has_good_data(rollout: Rollout, place: Place, cluster: str) -> bool:
+    """Whether the next start would get a volume that only the good version has written."""
+    if place.origin is None:
+        return True
+    return place.version in rollout.good_versions or is_gated(rollout, place, cluster)
+
+
+def current(
+    stored: Rollout | None, program: Program, places: Collection[Place], cluster: str
+) -> Rollout | None:
+    """The rollout of a program as it is declared now. None if it has never had a trial."""
+    if stored is None and not program.has_trial:
+        return None
+    if stored is None:
+        version = program.version
+        return Rollout(version=version, number=program.number, state="trial", passed=version - 1)
+    if stored.version != program.version:
+        return _of_new_version(stored, program, places, cluster)
+    if stored.number == program.number:
+        return stored
+    # A declaration that needs no restart, such as one with more instances or with `on_failure`.
+    rollout = replace(stored, number=program.number, failure=None)
+    if stored.state == "healthy":
+        return with_verdict(replace(rollout, good=program), Verdict(state="healthy"))
+    return replace(rollout, state="trial") if stored.state == "failed" else rollout
+
+
+def _of_new_version(
+    before: Rollout, program: Program, places: Collection[Place], cluster: str
+) -> Rollout:
+    good = before.good
+    if not all(has_good_data(before, place, cluster) for place in places):
+        good = None
+    is_good = good is not None and has_same_code(good, program)
+    is_restart = before.number == program.number and before.good is None
+    in_use = {place.version for place in places}
+    good_versions = [each for each in before.good_versions if each in in_use] if good else []
+    return Rollout(
+        version=program.version,
+        number=program.number,
+        state="trial" if program.has_trial else "untried",
+        is_new=before.is_new if is_restart else not is_good,
+        good=good,
+        good_versions=(*good_versions, program.version) if is_good else tuple(good_versions),
+        is_return=is_good and before.is_new and before.is_open,
+        passed=before.passed,
+        verdicts=before.verdicts,
+    )
+
+
+def with_verdict(rollout: Rollout, verdict: Verdict) -> Rollout:
+    """With this verdict on its declaration."""
+    verdicts = {**rollout.verdicts, rollout.number: verdict}
+    needed = (rollout.number, rollout.good.number if rollout.good is not None else 0)
+    newest = sorted(verdicts)[-VERDICTS_MAX:]
+    kept = {number: each for number, each in verdicts.items() if number in (*newest, *needed)}
+    return replace(rollout, verdicts=kept)
+
+
+def returned(program: Program, good: Program, *, wall: float) -> Program:
+    """The record with which a program returns to its good version. An operator's choice of a
+    replica belongs to the volume, and not to a version."""
+    rules = good.data
+    if rules is not None and program.data is not None:
+        rules = replace(rules, use=program.data.use, use_wall=program.data.use_wall)
+    version = program.version + 1
+    return replace(
+        good, version=version, is_wanted=True, alike_since=0, declared_wall=wall, data=rules
+    )
+
+
+def why_no_snapshot(program: Program, before: Program | None, *, hosts: int) -> str:
+    """Why no snapshot can be kept for the rollback of this declaration; "" if it can, or needs
+    none. `before`: the declaration that it replaces. `hosts`: the number of the cluster's."""
+    rules = program.data
+    if rules is None:
+        return ""
+    if not rules.copies:
+        return "another host has to keep the snapshot, and `data-replicas` is 0"
+    if len(program.on) == 1 or hosts < 2:
+        return "another host has to keep the snapshot, and it may run on one host only"
+    if before is not None and before.task.volume != program.task.volume:
+        return "the running version has other directories: deploy this one with `on-failure pause`"
+    if 0 < rules.max_loss_s < deadline_s(program):
+        return (
+            f"a version on trial sends no snapshots for up to {deadline_s(program):g} s: lower "
+            f"`healthy-within`, or raise `max-loss`, which is {rules.max_loss_s:g} s"
+        )
+    return ""

@@ -1,0 +1,62 @@
+"""The instances that workers hold, and those that they may keep or have to give up."""
+
+from __future__ import annotations
+
+import collections
+
+from muster_protocol.programs.exchange import InstanceState, Phase
+from muster_protocol.programs.records import Place, Program, StoredRecord
+from muster_protocol.programs.rollouts import Rollout
+from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
+
+
+class HeldInstances:
+    """The instances that workers hold, by session and by node."""
+
+    def __init__(self, stored: StoredPrograms) -> None:
+        self.places = stored.places
+        self.programs = stored.programs
+        records = {name: entry.record for name, entry in stored.programs.items()}
+        self.classes = {name: each.version for name, each in records.items() if each.keyed}
+        """The versions of the keyed classes, by name."""
+        self.by_session: dict[str, list[tuple[InstanceKey, StoredRecord[Place]]]] = (
+            collections.defaultdict(list)
+        )
+        for instance, entry in self.places.items():
+            if entry.record.session:
+                self.by_session[entry.record.session].append((instance, entry))
+        self.by_node: collections.Counter[str] = collections.Counter()
+        for held in self.by_session.values():
+            counted = {(n, "" if n in self.classes else slot) for (n, slot), _ in held}
+            self.by_node[held[0][1].record.node] += len(counted)
+        newest = {
+            held[0][1].record.node: max(entry.revision for _, entry in held)
+            for held in self.by_session.values()
+        }
+        self.turns = {node: n for n, node in enumerate(sorted(newest, key=newest.__getitem__), 1)}
+        """The nodes in the order in which they got their newest instance: 1 waits longest."""
+
+
+def may_stay(state: InstanceState, stored: StoredPrograms) -> bool:
+    """Whether an instance may go on when its worker opens a new session. An instance that may
+    overlap with another one does: the new session takes it over without a restart."""
+    if state.phase is Phase.ENDED:
+        return True  # there is nothing to stop
+    program = stored.programs.get(state.name)
+    place = stored.places.get((state.name, state.slot))
+    if program is None or not (program.record.is_wanted and program.record.task.may_overlap):
+        return False
+    # If no open session has the instance, its host may get it back. Otherwise it runs on another
+    # host.
+    return place is None or place.record.session not in stored.sessions
+
+
+def is_superseded(place: Place, program: Program, rollout: Rollout | None) -> bool:
+    """Whether a service has got other code since this instance was assigned. If it has not started
+    yet, it never does: it would run the new code under the rules for the old."""
+    if program.task.once or place.version == program.version:
+        return False
+    is_current = rollout is not None and rollout.version == program.version
+    if rollout is not None and is_current and place.version in rollout.continuing:
+        return False
+    return not 0 < program.alike_since <= place.version

@@ -1,0 +1,394 @@
+"""The leader's verdicts on new versions, and automatic rollbacks. `programs.rollouts` has the
+record.
+
+A trial passes when each instance that has a host is healthy. It fails when
+
+- an instance of the new version fails: it exits, or its health check ends it;
+- an instance is not healthy within the deadline;
+- the hosts refuse the version, such as for an image that they cannot pull;
+- no other host can keep the snapshot for its rollback.
+
+An instance that was interrupted has not failed, so a host that dies is no verdict. The deadline
+counts by the age that a worker reports, so a new leader does not prolong it.
+"""
+
+from __future__ import annotations
+
+import collections
+import posixpath
+from collections.abc import Callable, Iterator, Mapping
+from datetime import datetime
+from typing import Final
+
+from msgspec.structs import replace
+
+from muster_protocol.agents.state import SAVED_STATES
+from muster_protocol.programs import rollouts
+from muster_protocol.programs.exchange import InstanceState, Phase
+from muster_protocol.programs.loading import TOO_SLOW
+from muster_protocol.programs.records import (
+    PROGRAMS,
+    ROLLOUTS,
+    ROLLOUTS_SINCE,
+    STATES,
+    InstanceEnd,
+    Program,
+    record_bytes,
+)
+from muster_protocol.programs.rollouts import Failure, Rollout, Verdict
+from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
+from muster_protocol.scheduler.decision import Decision
+from muster_protocol.scheduler.overview import RolloutView
+from muster_protocol.scheduler.placement import Choice, explained, is_refusal
+from muster_protocol.scheduler.rollout import min_healthy_s
+from muster_protocol.scheduler.secret_files import Read
+from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms, items
+from muster_protocol.store.commands import Condition, Delete, Put, Transaction
+from muster_protocol.store.registry import Registry
+from muster_protocol.types import NodeId
+
+UP_S: Final = 3.0
+"""A program that has run for so long has started. An agent reports by itself when it has."""
+
+REFUSAL_TIMEOUT_S: Final = 3.0
+"""How long the hosts refuse a version until it has failed. Not all answer at the same time."""
+
+NO_KEEPER_TIMEOUT_S: Final = 15.0
+"""How long a rollout waits for a host that could keep its snapshot. The leader takes 10 s to notice
+that the one with the replica has died."""
+
+ROLLOUT_FAILED: Final = "cluster.rollout.failed"
+
+
+class Trials:
+    """The trials that one leader follows, in one term."""
+
+    def __init__(self, cluster_version: Callable[[], int] = int, read: Read | None = None) -> None:
+        """`read`: from the store, for the states of agents. Without arguments, there are no
+        trials."""
+        self._cluster_version = cluster_version
+        self._read = read or Registry().read
+        self._obstacles: dict[tuple[str, int, float], float] = {}
+        """Since when a version cannot start, by name, version and the timeout of that obstacle."""
+
+    @property
+    def are_on(self) -> bool:
+        """Whether all members know the records."""
+        return self._cluster_version() >= ROLLOUTS_SINCE
+
+    def rollouts(self, stored: StoredPrograms) -> dict[str, Rollout]:
+        """The rollouts of these programs, also those that are not stored yet."""
+        if not self.are_on:
+            return {}
+        places = collections.defaultdict(list)
+        for (name, _), entry in stored.places.items():
+            places[name].append(entry.record)
+        found = {
+            name: rollouts.current(stored.rollout(name), entry.record, places[name], stored.cluster)
+            for name, entry in stored.programs.items()
+        }
+        return {name: rollout for name, rollout in found.items() if rollout is not None}
+
+    def views(self, stored: StoredPrograms) -> dict[str, RolloutView]:
+        """What users may see of all rollouts."""
+        return {
+            name: RolloutView(
+                number=rollout.number,
+                state=rollout.state,
+                good=rollout.good.number if rollout.good is not None else 0,
+                is_new=rollout.is_new,
+                is_gated=stored.is_gated((name, "0")),
+                continuing=rollout.continuing,
+                failure=rollout.failure,
+            )
+            for name, rollout in self.rollouts(stored).items()
+            if rollout.state != "untried"
+        }
+
+    def decide(self, decision: Decision) -> list[PlannedChange]:
+        """The changes that store new rollouts and verdicts. Call this after `Plan.make`."""
+        stored = decision.stored
+        changes = []
+        before = self._obstacles
+        self._obstacles = {}
+        for name, rollout in decision.rollouts.items():
+            trial = _Trial(decision, name, rollout)
+            if not (rollout.is_open and trial.program.is_wanted):
+                change = trial.change(rollout)
+            elif trial.has_passed():
+                change = trial.change(trial.passed())
+            elif rollout.state == "trial" and (failure := self._failure(trial, before)):
+                change = self._fail(trial, failure)
+            else:
+                change = trial.change(rollout)
+                decision.on_trial[name] = None
+            if change is not None:
+                changes.append(change)
+                decision.on_trial[name] = None
+        return [] if stored.is_held else changes
+
+    def _failure(
+        self, trial: _Trial, obstacles: Mapping[tuple[str, int, float], float]
+    ) -> Failure | None:
+        """Why a trial has failed by now. `obstacles`: those of the previous decision."""
+        now = trial.decision.now
+        for failure, timeout_s in trial.failures():
+            key = trial.name, trial.rollout.version, timeout_s
+            self._obstacles[key] = obstacles.get(key, now)
+            if now - self._obstacles[key] >= timeout_s:
+                return failure
+        return None
+
+    def _fail(self, trial: _Trial, failure: Failure) -> PlannedChange | None:
+        """Store a failure, with the rollback if the program wants one."""
+        rollout = trial.rollout
+        good = rollout.good
+        if rollout.is_new and trial.program.on_failure == "rollback":
+            why_not = trial.why_no_rollback() or self._why_agent_stays(trial)
+            if good is not None and not why_not:
+                return trial.roll_back(good, failure)
+            failure = replace(failure, note=f"there is no rollback: {why_not}")
+        failed = replace(rollout, state="failed", failure=failure)
+        failed = rollouts.with_verdict(failed, Verdict(state="failed", why=failure.why))
+        return trial.change(failed, signals=(trial.signal(failure),) if rollout.is_new else ())
+
+    def _why_agent_stays(self, trial: _Trial) -> str:
+        """Why an agent keeps its failed version; "" if that has handled no event."""
+        code = trial.program.task.agent
+        good = trial.rollout.good
+        if code is None or good is None:
+            return ""
+        if any(trial.is_up(instance) for instance in trial.instances):
+            return "an instance of the new version takes calls"
+        if good.task.agent is not None and good.task.agent.identity == code.identity:
+            return ""
+        for item in items(self._read, STATES + trial.name):
+            is_own = item.key.removeprefix(STATES).partition("/")[0] == trial.name
+            if is_own and SAVED_STATES.decode(item.value).code == code.identity:
+                return "the new version has saved a state"
+        return ""
+
+
+def stale_rollouts(stored: StoredPrograms) -> list[PlannedChange]:
+    """The changes that delete the rollouts of removed programs."""
+    return [
+        PlannedChange(Delete(ROLLOUTS + name, entry.revision))
+        for name, entry in stored.rollouts.items()
+        if name not in stored.programs
+    ]
+
+
+class _Trial:
+    """One program with its rollout, in one decision."""
+
+    def __init__(self, decision: Decision, name: str, rollout: Rollout) -> None:
+        self.decision = decision
+        self.name = name
+        self.rollout = rollout
+        self.program = decision.stored.programs[name].record
+        self.instances = [(name, slot) for slot in decision.slots(name, self.program)]
+
+    # --- success ------------------------------------------------------------------------------
+
+    def has_passed(self) -> bool:
+        """Whether all instances are healthy, besides those for which no host is left."""
+        decision = self.decision
+        placed = [
+            instance
+            for instance in self.instances
+            if decision.place(instance).session or instance not in decision.refused
+        ]
+        return bool(placed) and all(map(self._is_healthy, placed))
+
+    def passed(self) -> Rollout:
+        """The rollout of a version that has become the good one."""
+        version = self.program.version
+        held = [self.decision.place(instance) for instance in self.instances]
+        versions = {version, *(place.version for place in held if place.session)}
+        versions |= {
+            self.decision.version(instance) for instance in self.instances if self.is_up(instance)
+        }
+        failure = self.rollout.failure
+        rollout = replace(
+            self.rollout,
+            state="healthy",
+            good=self.program,
+            good_versions=tuple(sorted(versions)),
+            passed=version,
+            failure=None if self.rollout.state == "failed" else failure,
+        )
+        return rollouts.with_verdict(rollout, Verdict(state="healthy"))
+
+    def is_up(self, instance: InstanceKey) -> bool:
+        """Whether an instance runs this version, and has started."""
+        state = self.decision.state(instance)
+        return state is not None and state.phase is Phase.RUNNING and self._is_current(instance)
+
+    def _is_current(self, instance: InstanceKey) -> bool:
+        return self.decision.version(instance) in (self.program.version, *self.rollout.continuing)
+
+    def _is_healthy(self, instance: InstanceKey) -> bool:
+        state = self.decision.state(instance)
+        if state is None or not self.is_up(instance) or instance in self.decision.written:
+            return False
+        return not self._is_ill(state) and state.age_s >= self._min_age_s(instance)
+
+    def _is_ill(self, state: InstanceState) -> bool:
+        """An agent's problems are those of its planned actions, perhaps of an earlier version."""
+        return bool(state.problem) and self.program.task.agent is None
+
+    def _min_age_s(self, instance: InstanceKey) -> float:
+        place = self.decision.place(instance)
+        task = self.program.task
+        age_s = min_healthy_s(self.program, place)
+        if place.failures or task.agent is not None or self.decision.stored.is_gated(instance):
+            return age_s  # clients wait for the verdict on a gated start
+        return max(age_s, UP_S) if self.rollout.is_new else UP_S
+
+    # --- failure ------------------------------------------------------------------------------
+
+    def failures(self) -> Iterator[tuple[Failure, float]]:
+        """What stands against this version, each with how long it has to last."""
+        decision = self.decision
+        for instance in self.instances:
+            place = decision.place(instance)
+            if place.version == self.program.version and place.failures and place.ended:
+                yield self._failure(instance, _how_it_ended(place.ended), place.ended.epoch), 0.0
+            elif why := self._why_late(instance):
+                yield self._failure(instance, why, decision.stored.places[instance].revision), 0.0
+            elif why := self._why_refused(instance):
+                yield self._failure(instance, why), REFUSAL_TIMEOUT_S
+            elif instance in decision.without_keeper:
+                yield self._failure(instance, decision.notes[instance]), NO_KEEPER_TIMEOUT_S
+
+    def _why_late(self, instance: InstanceKey) -> str:
+        """Why an instance of this version has missed the deadline; "" if it has not."""
+        state = self.decision.state(instance)
+        deadline_s = rollouts.deadline_s(self.program)
+        is_started = self.decision.place(instance).version == self.program.version
+        if state is None or not is_started or state.age_s <= deadline_s:
+            return ""
+        if state.phase is not Phase.STARTING and not (self.is_up(instance) and self._is_ill(state)):
+            return ""
+        why = f"it was not healthy within {deadline_s:g} s"
+        return f"{why}: {state.problem}" if state.problem else why
+
+    def _why_refused(self, instance: InstanceKey) -> str:
+        """Why the version itself is refused: by the host that runs the instance, or by all. Hosts
+        that are excluded, or too slow to answer, say nothing about it."""
+        place = self.decision.place(instance)
+        if place.version == self.program.version or instance not in self.decision.refused:
+            return ""
+        hosts = self.decision.hosts
+        answers = hosts.answers(self.name, self.program)
+        refusing = {
+            node: Choice(node, hosts.name(node), why_not, 0.0)
+            for node, why_not in answers.items()
+            if is_refusal(why_not) and why_not != TOO_SLOW
+        }
+        if refusing and len(refusing) == len(answers):
+            return explained("no host can run it", list(refusing.values()))
+        own = refusing.get(NodeId(place.node)) if place.session else None
+        return f"{own.name} cannot run it: {own.why_not}" if own is not None else ""
+
+    def _failure(self, instance: InstanceKey, why: str, epoch: int = 0) -> Failure:
+        place = self.decision.place(instance)
+        has_ended = place.ended is not None and place.ended.epoch == epoch
+        return Failure(
+            number=self.program.number,
+            why=why,
+            wall=self.decision.wall,
+            slot=instance[1],
+            node=place.ended.node if place.ended and has_ended else place.node,
+            epoch=epoch,
+        )
+
+    # --- rollback -----------------------------------------------------------------------------
+
+    def why_no_rollback(self) -> str:
+        """Why the good version cannot come back by itself; "" if it can."""
+        good = self.rollout.good
+        place = self.decision.place((self.name, "0"))
+        if good is None:
+            return "no version that was healthy can come back"
+        has_good_data = rollouts.has_good_data(self.rollout, place, self.decision.stored.cluster)
+        if good.task.volume != self.program.task.volume or not has_good_data:
+            return "the new version may have migrated the data, and no earlier snapshot is kept"
+        return ""
+
+    def roll_back(self, good: Program, failure: Failure) -> PlannedChange | None:
+        """The change that declares the good version again."""
+        decision = self.decision
+        failure = replace(failure, note=self._note_on_data())
+        verdict = Verdict(state="rolled-back", why=failure.why)
+        program = rollouts.returned(self.program, good, wall=decision.wall)
+        places = [decision.place(instance) for instance in self.instances]
+        before = rollouts.with_verdict(self.rollout, verdict)
+        rollout = rollouts.current(before, program, places, decision.stored.cluster)
+        assert rollout is not None
+        signal = self.signal(failure, returns_to=good.number)
+        return self.change(replace(rollout, failure=failure), program, signals=(signal,))
+
+    def _note_on_data(self) -> str:
+        """What becomes of the data that the failed version has written."""
+        instance = self.name, "0"
+        if not self.decision.stored.is_gated(instance):
+            return ""
+        host = self.decision.hosts.name(self.decision.place(instance).node)
+        above, last = posixpath.split(self.program.task.data)
+        walls = self.program.declared_wall, self.decision.wall
+        since, until = map(datetime.fromtimestamp, walls)
+        return (
+            "its data return to the snapshot from before; what the failed version wrote between "
+            f"{since:%Y-%m-%d %H:%M:%S} and {until:%H:%M:%S} is set aside on {host}, in "
+            f"{posixpath.join(above, f'.{last}.muster')}"
+        )
+
+    # --- changes ------------------------------------------------------------------------------
+
+    def signal(self, failure: Failure, *, returns_to: int = 0) -> ClusterSignal:
+        """The signal about a failed rollout."""
+        fields = {
+            "name": self.name,
+            "slot": failure.slot,
+            "node": self.decision.hosts.name(failure.node),
+            "number": failure.number,
+            "why": failure.why,
+            "note": failure.note,
+            "returns_to": returns_to,
+        }
+        return ClusterSignal(ROLLOUT_FAILED, fields)
+
+    def change(
+        self,
+        rollout: Rollout,
+        program: Program | None = None,
+        *,
+        signals: tuple[ClusterSignal, ...] = (),
+    ) -> PlannedChange | None:
+        """Store these records, unless a user has changed the program meanwhile. None if they are
+        stored already."""
+        stored = self.decision.stored
+        entry = stored.rollouts.get(self.name)
+        if entry is not None and entry.record == rollout:
+            return None
+        program_key = PROGRAMS + self.name
+        rollout_key = ROLLOUTS + self.name
+        conditions = (
+            Condition(program_key, "revision", "=", stored.programs[self.name].revision),
+            Condition(rollout_key, "revision", "=", entry.revision if entry is not None else 0),
+        )
+        puts = [Put(rollout_key, record_bytes(rollout))]
+        if program is not None:
+            puts.append(Put(program_key, record_bytes(program)))
+        return PlannedChange(Transaction(conditions, tuple(puts)), signals)
+
+
+def _how_it_ended(ended: InstanceEnd) -> str:
+    if ended.was_interrupted:
+        return "it has failed before"
+    code = ended.code or 0
+    how = f"exit code {code}" if code >= 0 else f"signal {-code}"
+    if ended.why and code < 0:  # the worker has ended it, and says why
+        return ended.why
+    return f"it ended with {how}: {ended.why}" if ended.why else f"it ended with {how}"

@@ -1,0 +1,65 @@
+"""An instance leaves DNS and `/targets` before it is stopped, so that no client meets a closed
+port.
+
+That is worth the wait only while another instance serves. A new leader begins the wait again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from typing import Final
+
+from muster_protocol.programs.exchange import Phase
+from muster_protocol.scheduler.decision import Decision
+from muster_protocol.scheduler.stored import InstanceKey
+
+WITHDRAWAL_S: Final = 2.5
+"""A node caches the leader's answer for 0.5 s, and a client the node's for the TTL of 1 s. Requests
+that are under way then get another second."""
+
+
+class Withdrawals:
+    """The instances that one leader takes out of service, in one term."""
+
+    def __init__(self) -> None:
+        self.stopping: dict[InstanceKey, None] = {}
+        """The instances whose workers get the order to stop them."""
+        self._since: dict[int, float] = {}
+
+    @property
+    def epochs(self) -> Container[int]:
+        """Of the instances that clients no longer find."""
+        return self._since
+
+    def update(self, decision: Decision) -> None:
+        """Follow the instances that have to leave their hosts after this decision."""
+        before = self._since
+        were_stopping = self.stopping
+        self._since = {}
+        self.stopping = {}
+        for instance in decision.leaving:
+            epoch = decision.stored.places[instance].revision
+            waited_s = 0.0
+            must_wait = instance not in were_stopping and _has_sibling(decision, instance)
+            if must_wait or epoch in before:
+                self._since[epoch] = before.get(epoch, decision.now)
+                waited_s = decision.now - self._since[epoch]
+            if not must_wait or waited_s >= WITHDRAWAL_S:
+                self.stopping[instance] = None
+
+
+def _has_sibling(decision: Decision, instance: InstanceKey) -> bool:
+    """Whether clients find this instance by its name, and another one that stays. Calls of agents
+    follow their instances by themselves."""
+    name = instance[0]
+    entry = decision.stored.programs.get(name)
+    if entry is None or entry.record.task.once or entry.record.task.agent is not None:
+        return False
+    others = [(name, slot) for slot in decision.slots(name, entry.record)]
+    staying = [other for other in others if other not in decision.leaving]
+    return _serves(decision, instance) and any(_serves(decision, other) for other in staying)
+
+
+def _serves(decision: Decision, instance: InstanceKey) -> bool:
+    state = decision.state(instance)
+    return state is not None and state.phase is Phase.RUNNING
