@@ -56,6 +56,12 @@ CONTAINER_OPTIONS: Final[tuple[Option, ...]] = (
 
 CONTAINER_KEYS: Final = tuple(option[0].removeprefix("--") for option in CONTAINER_OPTIONS)
 
+NEWER_KEYS: Final = frozenset(
+    (*CONTAINER_KEYS, "file", "env-file", "health-start-period", "healthy-within", "on-failure")
+) - {"volume", "network"}
+"""After the command, these options are the command's own, also without `--`: releases that did not
+have them took `muster run --name web serve --file x`."""
+
 
 def add_options(parser: Parser) -> None:
     """Add the options, and the command at the end."""

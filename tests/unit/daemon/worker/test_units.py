@@ -13,6 +13,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Final
 
 import pytest
@@ -525,3 +526,24 @@ async def test_a_job_that_a_signal_has_killed_is_not_done(systemd: Systemd) -> N
     """For systemd, SIGHUP is a clean end of a simple service."""
     systemd.has(command=["sh", "-c", "kill -HUP $$"], verdict="success")
     assert (await end_of(await started(run_of(once=True)))).code == -signal.SIGHUP
+
+
+@pytest.mark.thorough
+async def test_a_kill_is_reported_while_the_last_output_is_awaited(systemd: Systemd) -> None:
+    """Else the kernel would end the worker with its lease."""
+    is_finishing = trio.Event()
+    is_reported = trio.Event()
+
+    async def finish() -> None:
+        is_finishing.set()
+        await is_reported.wait()
+
+    journal: Any = SimpleNamespace(follow=trio.sleep_forever, finish=finish)
+    unit = await start_unit(run_of(), [DB], killed=is_reported.set, journal=journal)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(end_of, unit)
+        await unit.is_up.wait()
+        unit.ask_to_stop()
+        await is_finishing.wait()
+        assert not is_reported.is_set()
+        unit.kill()
