@@ -76,9 +76,10 @@ def test_each_variable_reaches_podman_whole(variables: dict[str, str]) -> None:
 
 
 @FEW
-@given(TEXT, st.sampled_from(("box", "--privileged")))
-def test_no_text_becomes_an_option_of_podman(text: str, image: str) -> None:
-    container = Container(image=image, volumes=(f"a{text}",), network=f"a{text}")
+@given(TEXT.map(lambda text: "".join(filter(str.isprintable, text))))
+def test_no_text_becomes_an_option_of_podman(text: str) -> None:
+    """`test_declare` has the image that looks like one."""
+    container = Container(image="box", volumes=(f"/a{text}:/a",), network=f"a{text}")
     task = accepted(Task(container=container, user=f"-{text}", directory=f"/{text}"))
     *options, last = run_arguments(task)
     names = [option.partition("=")[0] for option in options]

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from muster_protocol.programs.ports import published
 from muster_protocol.programs.records import Container, Task
-from muster_protocol.programs.rules.broken import broken_if, first_broken, first_reason, repeated
-from muster_protocol.programs.rules.paths import CONTROL_CHARACTER, mounts_of, why_no_mount
+from muster_protocol.programs.rules.broken import broken_if, first_broken, repeated
+from muster_protocol.programs.rules.paths import CONTROL_CHARACTER, mounts_of, why_no_mounts
 
 IMAGE: Final = r"[A-Za-z0-9][A-Za-z0-9._:/@-]*"
 
@@ -114,7 +114,7 @@ def why_no_container(task: Task) -> str:
         ),
         (container.pids_max > PIDS_MAX, f"`pids-limit` is at most {PIDS_MAX}"),
         broken_if(_why_no_ulimits(container.ulimits)),
-        broken_if(first_reason(map(why_no_mount, container.volumes))),
+        broken_if(why_no_mounts(container.volumes)),
         _each(container.tmpfs, TMPFS, "tmpfs such as /tmp or /tmp:size=64m"),
         broken_if(_why_no_tmpfs(task, container)),
         broken_if(_why_no_ports(container)),

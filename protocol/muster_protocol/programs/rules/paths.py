@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import posixpath
 import re
+from collections.abc import Sequence
 from itertools import combinations
-from pathlib import PurePosixPath
 from typing import Final
 
 from muster_protocol.programs.records import DIRECTORIES_MAX, Task
@@ -76,14 +76,26 @@ def mounts_of(task: Task) -> dict[str, str]:
         return {}
     mounts = {directory: directory for directory in task.volume}
     for volume in task.container.volumes:
-        source, target, *_ = volume.split(":") if ":" in volume else ("", volume)
+        source, target, *_ = _parts(volume)
         mounts[posixpath.normpath(target)] = source and posixpath.normpath(source)
     return mounts
 
 
-def why_no_mount(volume: str) -> str:
-    """Why this is no `volume` of a container."""
-    source, target, *options = volume.split(":") if ":" in volume else ("", volume)
+def _parts(volume: str) -> list[str]:
+    """Its source, its path inside, and its options if it has some."""
+    return volume.split(":") if ":" in volume else ["", volume]
+
+
+def why_no_mounts(volumes: Sequence[str]) -> str:
+    """Why a container cannot have these as `volume`."""
+    if why := first_reason(map(_why_no_mount, volumes)):
+        return why
+    twice = repeated(posixpath.normpath(_parts(each)[1]) for each in dict.fromkeys(volumes))
+    return f"two volumes have the path {twice}: leave one out" if twice else ""
+
+
+def _why_no_mount(volume: str) -> str:
+    source, target, *options = _parts(volume)
     is_path = source.startswith((".", "~")) or "/" in source
     return first_broken(
         (CONTROL_CHARACTER.search(volume), f"the volume {volume!r} has a control character"),
@@ -117,7 +129,7 @@ def why_no_files(task: Task) -> str:
         return why
     if twice := repeated(paths):
         return f"two files have the path {twice}: leave one out"
-    folders = {str(folder) for path in paths for folder in PurePosixPath(path).parents}
+    folders = {path[: slash.start()] for path in paths for slash in re.finditer("/", path)}
     mounts = mounts_of(task)
     for path in paths:
         if path in folders:

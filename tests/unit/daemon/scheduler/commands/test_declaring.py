@@ -211,6 +211,7 @@ REFUSED = [
             ("volume = 'a/../..:/data'", "is relative"),
             ("volume = '-v:/data'", "no name for a volume"),
             ("volume = '/a:b'", "is no volume"),
+            ("volume = ['a:/v', 'b:/v/']", "two volumes have the path /v"),
             ("entrypoint = []", "it needs a command"),
             ("entrypoint = ['']", "an empty word"),
             ('entrypoint = "\'"', "No closing quotation"),
