@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import time
+from itertools import zip_longest
 from pathlib import Path
 from typing import Final
 
@@ -28,6 +30,23 @@ Alias=nick.service
 """
 """It has four processes, which all ignore SIGTERM."""
 
+TALKER: Final = """\
+[Service]
+ExecStart=/bin/sh /etc/talker.sh
+LogRateLimitBurst=1000000
+ExecStopPost=/bin/echo last of ${MUSTER_EPOCH}
+"""
+TALK: Final = r"""
+trap 'echo stopping; exit 0' TERM
+echo "first of $MUSTER_EPOCH"
+seq 3000
+printf 'binary \377\001\n'
+printf '%020000d\n' 0
+echo complaint >&2
+test -e /run/talker.exit && exit "$(cat /run/talker.exit)"
+while :; do sleep 1 & wait; done
+"""
+
 ADDRESS: Final = "10.77.0.200"
 ALLOWED: Final = f"""\
 [worker]
@@ -44,6 +63,8 @@ def worker(report: Report, host: Container, first: Path, second: Path) -> None:
     step("allow it by its name: it runs on", lambda: allow(host))
     step("muster run --unit: it stays as it is", lambda: take_over(host))
     step("muster run --address", lambda: with_address(host))
+    step("muster logs has each line of a unit once, run by run", lambda: logs(host))
+    step("a unit as a member, as a job, and one that fails show theirs", lambda: more_logs(host))
     step("SIGKILL of the worker ends both, and they come back", lambda: kill(host))
     step("SIGKILL of the worker ends what has left its control group", lambda: leave(host))
     step("no leader: both end with the lease, and the worker lives", lambda: lose_leader(host))
@@ -98,14 +119,73 @@ def with_address(host: Container) -> None:
     expect(has_address(host), "it has no address")
 
 
+def logs(host: Container) -> str:
+    host.write("/etc/systemd/system/talker.service", TALKER)
+    host.write("/etc/talker.sh", TALK)
+    host.run(f"""sed -i 's/"stub.service"/&, "talker.service"/' {CONFIG}""")
+    host.run("systemctl daemon-reload && systemctl reload muster-worker")
+    host.run("muster run --unit talker.service")
+    expect("complaint" in output_of(host, "talker"), "its lines do not come while it runs")
+    host.run("muster restart talker")
+    host.until(lambda: output_of(host, "talker").count("complaint") == 2, READY_S, "no second run")
+    host.run("muster stop talker")
+    host.until(lambda: not followers(host, "talker"), READY_S, "journalctl goes on")
+    host.until(lambda: len(output_of(host, "talker")) >= 2 * 3008, END_S, "lines are missing")
+    lines = output_of(host, "talker")
+    epochs = [line.split()[-1] for line in lines if line.startswith("first of ")]
+    expect(len(set(epochs)) == 2, f"the runs are {epochs}")
+    # The log splits a line after 8,192 bytes. The worker's file of variables is empty at a stop.
+    body = [*map(str, range(1, 3001)), "binary \ufffd\x01", *("0" * n for n in (8192, 8192, 3616))]
+    wanted = [
+        line
+        for epoch in epochs
+        for line in (f"first of {epoch}", *body, "complaint", "stopping", "last of")
+    ]
+    wrong = [pair for pair in zip_longest(lines, wanted) if pair[0] != pair[1]]
+    expect(not wrong, f"{len(wrong)} lines differ, first: {str(wrong[:1])[:200]}")
+    host.run("muster rm talker")
+    return f"{len(lines)} lines"
+
+
+def more_logs(host: Container) -> None:
+    host.write("/root/group.toml", '[pair]\nmembers = [{ unit = "talker" }]\n')
+    host.run("muster apply /root/group.toml --yes")
+    host.until(lambda: "talker: complaint" in output_of(host, "pair"), END_S, "no member's line")
+    host.run("muster rm pair")
+    host.run("echo 3 >/run/talker.exit")
+    said = host.run("muster run --name fails --unit talker.service", code=1)
+    expect("complaint" in said, f"muster run does not show its last lines: {said[-500:]}")
+    host.run("muster rm fails", code=None)
+    host.run("echo 0 >/run/talker.exit")
+    host.run("muster run --name job --once --unit talker.service >/dev/null")
+    lines = output_of(host, "job")
+    expect(len(lines) == 3007, f"the job has {len(lines)} lines, and ends with {lines[-1:]}")
+    host.run("muster rm job")
+    expect(not followers(host, "talker"), "journalctl goes on")
+
+
+def output_of(host: Container, name: str) -> list[str]:
+    """The program's own lines."""
+    rows = map(json.loads, host.run(f"muster logs {name} --tail 10000 --json").splitlines())
+    return [row["text"] for row in rows if not row["is_note"]]
+
+
+def followers(host: Container, unit: str) -> list[str]:
+    """The processes of journalctl that read this unit."""
+    pattern = f"--uni[t]={unit}.service"
+    return host.run(f"grep -lsxz -e '{pattern}' /proc/[0-9]*/cmdline", code=None).split()
+
+
 def kill(host: Container) -> str:
     old = pids(host)
+    (follower,) = followers(host, "stub")
     began = time.monotonic()
     host.run(f"kill -KILL {shown(host, 'muster-worker', 'MainPID')}")
     host.until(lambda: not set(old) & set(pids(host)), END_S, "the service did not end")
     service_s = time.monotonic() - began
     host.until(lambda: not has_address(host), END_S, "the address did not go")
     address_s = time.monotonic() - began
+    host.until(lambda: follower not in followers(host, "stub"), END_S, "journalctl is left")
     come_back(host)
     back_s = time.monotonic() - began
     return f"service {service_s:.1f} s, address {address_s:.1f} s, back after {back_s:.1f} s"
