@@ -153,6 +153,7 @@ class Director:
         self._missed: Mapping[InstanceKey, ReportedMisses] = {}
         """The missed runs of each schedule that were reported."""
         self._leaving: Mapping[InstanceKey, None] = {}
+        self._leaving_epochs: tuple[int, ...] = ()
         self._checks: Mapping[str, float] = {}
         """The programs that the hosts check, and since when."""
         self._standby = Standby()
@@ -382,6 +383,9 @@ class Director:
         self._refused = decision.refused
         self._unloadable = decision.unloadable
         self._leaving = decision.leaving
+        self._leaving_epochs = tuple(
+            decision.stored.places[each].revision for each in decision.leaving
+        )
         self._withdrawals.update(decision)
         self._duplicates = decision.duplicates
         self._missed = decision.missed
@@ -509,6 +513,7 @@ class Director:
             fences={NodeId(node): entry.record for node, entry in stored.fences.items()},
             rollouts=self._trials.views(stored),
             pulling=pulling_hosts(stored, hosts, notes),
+            leaving=self._leaving_epochs,
         )
 
     def _named_programs(self, stored: StoredPrograms) -> dict[str, NamedProgram]:

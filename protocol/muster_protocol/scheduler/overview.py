@@ -142,6 +142,8 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """By program."""
     pulling: dict[str, tuple[str, ...]] = {}
     """For each program that waits for its image: the names of the hosts that pull it."""
+    leaving: tuple[UInt, ...] = ()
+    """The epochs of the instances that have to end on their host."""
 
 
 OVERVIEWS: Final[Decoder[Overview]] = Decoder(Overview)

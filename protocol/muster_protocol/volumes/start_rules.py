@@ -179,18 +179,22 @@ def _as_chosen(rules: DataRules, ended: Origin, known: KnownData) -> DataChoice:
 
 
 def _as_kept(gated: Origin, epoch: int, known: KnownData) -> DataChoice:
-    """The data with which a gated start began. `epoch`: of that start."""
-    base = gated.base
-    holders = {node: data for node, data in known.found.items() if data and data.mark == base}
-    if not holders:
-        where = known.names(gated.kept_on)
-        return DataChoice(why_not=f"it waits for {where}, {KEEPS_SNAPSHOT}")
-    edits = max(data.edits for data in holders.values())
-    nodes = tuple(node for node, data in holders.items() if data.edits == edits)
+    """The data with which a gated start began. `epoch`: of that start. If these were no final
+    snapshot, a later one of the same run may have replaced them since."""
+    final = VolumeVersion(gated.base.term, LIVE)
+    ranks = {
+        node: data.rank
+        for node, data in known.found.items()
+        if data is not None and gated.base <= data.mark <= final
+    }
+    if not ranks:
+        return DataChoice(why_not=f"it waits for {known.names(gated.kept_on)}, {KEEPS_SNAPSHOT}")
+    best = max(ranks.values())
+    base, _ = best
+    nodes = tuple(node for node, rank in ranks.items() if rank == best)
     # Repeated trials share one pair. With one for each, `base` itself would soon count as lost.
-    earlier = tuple(pair for pair in gated.lost if pair[0] != base)
-    highest = max([VolumeVersion(epoch, LIVE), *(high for low, high in gated.lost if low == base)])
-    ended = replace(gated, before=base, lost=_with(earlier, base, highest))
+    earlier = tuple(pair for pair in gated.lost if pair[0] != gated.base)
+    ended = replace(gated, before=base, lost=_with(earlier, base, VolumeVersion(epoch, LIVE)))
     return DataChoice(nodes, _begin(base, nodes, ended, known))
 
 

@@ -40,7 +40,7 @@ DEADLINE_S: Final = 15.0
 SLOW_START_S: Final = 8.0
 
 
-def _with_code(program: Program, code: int, behaviour: str) -> Program:
+def with_code(program: Program, code: int, behaviour: str) -> Program:
     """`code`: higher for a later version."""
     task = replace(program.task, command=("x", str(code), behaviour), health=Health(target="h:1"))
     return replace(program, task=task, on_failure="rollback", healthy_within_s=DEADLINE_S)
@@ -52,7 +52,7 @@ _FIRST: Final = {
     "web": replace(programs_swarm.PROGRAMS["service"], replicas=2),
 }
 PROGRAMS: Final[Mapping[str, Program]] = {
-    name: _with_code(program, 0, "good") for name, program in _FIRST.items()
+    name: with_code(program, 0, "good") for name, program in _FIRST.items()
 }
 
 
@@ -76,7 +76,7 @@ class RolloutsCluster(VolumesCluster):
     def __init__(self, *args: Any, **options: Any) -> None:
         self.behaviours: dict[int, str] = {}
         """By the number of the declaration."""
-        self._codes: dict[int, int] = {}
+        self.codes: dict[int, int] = {}
         """By epoch."""
         self._authors: list[int] = []
         """The code that has made each write."""
@@ -145,7 +145,7 @@ class RolloutsCluster(VolumesCluster):
     def _launch(self, host: WorkerHost, machine: WorkerMachine, effect: exchange.Launch) -> None:
         run = effect.run
         code = int(run.task.command[1])
-        self._codes[run.epoch] = code
+        self.codes[run.epoch] = code
         if run.data is None:
             super(VolumesCluster, self)._launch(host, machine, effect)  # it has no volume to check
             return
@@ -163,7 +163,7 @@ class RolloutsCluster(VolumesCluster):
         if len(self._authors) == len(self.written[sender.name]):
             return
         write = 1 << len(self._authors)
-        self._authors.append(self._codes[sender.epoch])
+        self._authors.append(self.codes[sender.epoch])
         if sender.epoch in self._provisional:
             self._provisional[sender.epoch] |= write
             self._forgotten |= write
@@ -207,7 +207,7 @@ class RolloutsRun(VolumesRun):
         behaviours = self.cluster.behaviours
         number = max(behaviours, default=1) + 1
         behaviour = self._rng.choice(BEHAVIOURS)
-        wanted = replace(_with_code(program, number, behaviour), number=number)
+        wanted = replace(with_code(program, number, behaviour), number=number)
         if (
             rollout.good is not None
             and self.cluster.stored().is_gated((name, "0"))

@@ -27,6 +27,7 @@ from muster_protocol.scheduler.director import EXPLAIN_CHECK_S, Director
 from muster_protocol.scheduler.overview import OverviewRequest
 from muster_protocol.scheduler.placement import UNCHECKED
 from muster_protocol.scheduler.stored import StoredPrograms
+from muster_protocol.scheduler.withdrawals import WITHDRAWAL_S
 from muster_protocol.scheduler.worker_sessions import LATE_RENEWAL_S
 from muster_protocol.store.commands import Delete
 from muster_protocol.types import NodeId
@@ -239,5 +240,7 @@ def test_only_one_instance_at_a_time_stops_for_a_new_version_while_hosts_answer_
         return [order.slot for order in orders if isinstance(order, StopInstance)]
 
     assert stopped(2.0) == []
-    assert stopped(3.5, "6" * 32) == ["1"]
-    assert stopped(3.6, *homes) == ["1"]
+    assert stopped(3.5, "6" * 32) == []  # it leaves DNS first
+    assert stopped(3.6, *homes) == []
+    assert stopped(3.5 + WITHDRAWAL_S, *homes) == ["1"]
+    assert stopped(3.6 + WITHDRAWAL_S, *homes) == ["1"]

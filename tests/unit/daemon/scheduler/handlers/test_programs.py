@@ -37,7 +37,6 @@ from muster_protocol.programs.records import (
     Task,
     entries_of,
     record_bytes,
-    secret_key,
 )
 from muster_protocol.programs.schedule import delay_of
 from muster_protocol.scheduler.overview import InstanceView, Overview
@@ -209,7 +208,7 @@ async def test_the_number_of_programs_is_limited(
     daemon: ProgramsDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert PROGRAMS_MAX > 1
-    monkeypatch.setattr("muster.scheduler.handlers.programs.PROGRAMS_MAX", 1)
+    monkeypatch.setattr("muster.scheduler.handlers.declarations.PROGRAMS_MAX", 1)
     await put(daemon)
     with pytest.raises(Refused, match="a cluster has at most 1 programs"):
         await put(daemon, "more")
@@ -228,7 +227,8 @@ async def test_listings_of_keys_leave_the_records_out(daemon: ProgramsDaemon) ->
 
 
 def files(daemon: ProgramsDaemon, *names: str) -> dict[str, bytes]:
-    return contents(KEYS, "web", names, daemon.cluster.registry.read)
+    secrets_id = daemon.cluster.stored().programs["web"].record.secrets_id
+    return contents(KEYS, "web", names, daemon.cluster.registry.read, secrets_id)
 
 
 async def test_secret_files_are_sealed_and_a_new_content_starts_the_program_again(
@@ -236,8 +236,7 @@ async def test_secret_files_are_sealed_and_a_new_content_starts_the_program_agai
 ) -> None:
     await put(daemon, secrets={"password": b"hunter2", "key": b"k"})
     assert files(daemon, "password", "key") == {"password": b"hunter2", "key": b"k"}
-    stored: Any = daemon.cluster.registry.read(Get(secret_key("web", "password")))
-    assert b"hunter2" not in stored.entry.value
+    assert not any(b"hunter2" in record_bytes(command) for command in daemon.cluster.log)
     version = (await row(daemon)).program.version
     same = await put(daemon, secrets={"password": b"hunter2", "key": b"k"}, replace=True)
     assert same.outcome == "unchanged"
@@ -253,7 +252,10 @@ async def test_secret_files_go_with_their_program(daemon: ProgramsDaemon) -> Non
 
     await put(daemon, secrets={"a": b"1", "b": b"2"})
     await put(daemon, secrets={"b": b"2"}, replace=True)
-    assert stored() == [secret_key("web", "b")]
+    for replicas in range(2, 6):  # until the history has no version with both
+        assert len(stored()) == 2
+        await put(daemon, secrets={"b": b"2"}, replace=True, replicas=replicas)
+    assert [key[-2:] for key in stored()] == ["/b"]
     await daemon.ask("programs.remove", name="web")
     assert stored() == []
 
@@ -480,7 +482,10 @@ async def test_a_failing_health_check_has_its_reason(daemon: ProgramsDaemon) -> 
     await put(daemon, "web", "sick", task__health=Health(target="127.0.0.1:80"))
     daemon.run(5.0)
     (copy,) = (await row(daemon)).copies
-    assert (copy.state, copy.note) == ("starting", "its health check fails: Connection refused")
+    assert (copy.state, copy.note) == (
+        "starting",
+        "waiting for its health check (so far: Connection refused)",
+    )
     assert await troubles(daemon) == [f"info: web: {copy.note}"]
 
 
@@ -755,8 +760,9 @@ async def test_code_that_no_agent_needs_is_deleted(daemon: ProgramsDaemon) -> No
     await declare("other", b"1")
     await declare("counter", b"2")
     assert kept() == {b"1", b"2"}
-    await declare("counter", b"3")
-    assert kept() == {b"1", b"3"}
+    for code in (b"3", b"4", b"5", b"6", b"7"):  # the history has five
+        await declare("counter", code)
+    assert kept() == {b"1", b"3", b"4", b"5", b"6", b"7"}
     await daemon.ask("programs.remove", name="counter")
     await daemon.ask("programs.remove", name="other")
     assert not kept()

@@ -1,0 +1,172 @@
+"""Rollouts of a program with a volume: chosen stories, and random runs (`rollouts_swarm`)."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from muster_protocol.programs import declare, records
+from muster_protocol.scheduler.overview import OverviewRequest
+from muster_protocol.store.commands import Put
+from muster_protocol.volumes.start_rules import KEEPS_SNAPSHOT, LOST_MAX
+from muster_simulator.machines.programs import CLUSTER
+from muster_simulator.machines.rollouts_swarm import (
+    PROGRAMS,
+    RolloutsCluster,
+    RolloutsRun,
+    generate_options,
+    with_code,
+)
+
+
+class Story:
+    """A cluster without random faults, in which `wiki` runs. Its checkers watch, too."""
+
+    def __init__(self, hosts=3):
+        sure = {"drift": 0.0, "worst_delay_s": 0.02, "lost": 0.0, "late": 0.0}
+        self.cluster = RolloutsCluster(random.Random(1), hosts=hosts, **sure)
+        self.cluster.change(Put(records.CLUSTER, CLUSTER.encode()))
+        self.cluster.elect()
+        self._put(PROGRAMS["wiki"])
+        self.run(20.0)
+
+    def _put(self, program):
+        self.cluster.change(Put(records.PROGRAMS + "wiki", records.record_bytes(program)))
+
+    def run(self, for_s, until=lambda: False):
+        self.cluster.heap.run_until(self.cluster.heap.now + for_s, until)
+
+    def deploy(self, behaviour, **fields):
+        """Declare the next version, and run until it has started."""
+        number = max(self.cluster.behaviours, default=1) + 1
+        self.cluster.behaviours[number] = behaviour
+        wanted = replace(with_code(self.program, number, behaviour), number=number, **fields)
+        self._put(
+            declare.changed(self.program, wanted, has_new_files=False, restart=False, wall=0.0)
+        )
+        self.run(14.0, lambda: self.code == number)
+
+    @property
+    def program(self):
+        return self.cluster.stored().programs["wiki"].record
+
+    @property
+    def rollout(self):
+        return self.cluster.stored().rollout("wiki")
+
+    @property
+    def code(self):
+        """That of the instance that runs; None if none does."""
+        return next((self.cluster.codes[each.epoch] for _, each in self.cluster.running()), None)
+
+    @property
+    def host(self):
+        ((host, _),) = self.cluster.running()
+        return host
+
+    @property
+    def keeper(self):
+        (node,) = self.cluster.stored().places["wiki", "0"].record.origin.kept_on
+        return next(host for host in self.cluster.hosts if host.node == node)
+
+    def names(self):
+        director = self.cluster.leader.director
+        request = OverviewRequest(names=True)
+        overview = director.overview(request, self.cluster.stored(), {}, now=self.cluster.heap.now)
+        return overview.names["wiki"].nodes
+
+
+def test_a_failed_version_leaves_its_data_aside_and_the_good_one_has_all_of_its_own():
+    story = Story()
+    story.deploy("hangs")
+    tried_on = story.host.node
+    kept = story.cluster.disks[story.keeper.node]["wiki"].writes
+    story.run(30.0, lambda: story.code == 0)
+    assert kept & ~story.cluster.disks[story.host.node]["wiki"].writes == 0
+    assert "set aside on" in story.rollout.failure.note
+    story.run(20.0)
+    assert story.cluster.aside[tried_on] & ~kept
+    assert story.cluster.disks[tried_on]["wiki"].mark.term == max(story.cluster.epochs)
+
+
+def test_a_version_gets_its_name_and_its_replicas_only_with_its_verdict():
+    story = Story()
+    story.deploy("good")
+    story.cluster.commit_s = lambda: 2.0  # so that it is healthy for a while before that is stored
+    story.run(1.0)
+    kept = story.cluster.disks[story.keeper.node]["wiki"]
+    assert (story.code, story.rollout.state, story.names()) == (2, "trial", ())
+    story.run(20.0)
+    assert story.names() == (story.host.node,)
+    assert story.cluster.disks[story.keeper.node]["wiki"].mark > kept.mark
+
+
+def test_a_trial_goes_on_elsewhere_once_a_third_host_has_the_snapshot():
+    story = Story()
+    story.deploy("slow")
+    story.cluster.reboot(story.host, 1_000.0)
+    story.run(60.0)
+    assert (story.code, story.rollout.state) == (2, "healthy")
+
+
+def test_the_good_version_comes_back_if_no_host_is_left_to_keep_the_snapshot():
+    story = Story(hosts=2)
+    story.deploy("slow")
+    story.cluster.reboot(story.host, 1_000.0)
+    story.run(60.0)
+    assert story.code == 0
+    assert story.rollout.failure.why.startswith("no other host can keep a snapshot")
+
+
+def test_the_running_version_does_not_stop_while_no_host_can_keep_its_snapshot():
+    story = Story(hosts=2)
+    (other,) = (host for host in story.cluster.hosts if host is not story.host)
+    story.cluster.reboot(other, 1_000.0)
+    story.run(15.0)
+    story.deploy("good")
+    story.run(30.0)
+    assert (len(story.cluster.epochs), story.rollout.verdicts[2].state) == (1, "rolled-back")
+
+
+def test_a_rollback_waits_for_the_host_with_the_snapshot():
+    story = Story()
+    story.deploy("hangs")
+    story.cluster.reboot(story.keeper, 60.0)
+    story.run(50.0)
+    assert story.code is None
+    assert story.cluster.leader.director.notes["wiki", "0"].endswith(KEEPS_SNAPSHOT)
+    story.run(30.0)
+    assert story.code == 0
+
+
+def test_there_is_no_rollback_after_a_version_without_the_option_has_had_the_data():
+    story = Story()
+    story.deploy("hangs", on_failure="")
+    story.deploy("crashes")
+    story.run(20.0)
+    assert (story.program.number, story.rollout.state) == (3, "failed")
+
+
+def test_the_snapshot_outlasts_many_interrupted_trials():
+    story = Story()
+    story.deploy("hangs")
+    for _ in range(LOST_MAX + 2):
+        story.cluster.kill_worker(story.host)
+        story.run(60.0, lambda: story.code == 2)
+    story.run(60.0)
+    assert story.code == 0
+
+
+@pytest.mark.parametrize("seed", [9, 116])
+def test_a_seed_that_once_failed(seed):
+    """9: two instances that never got healthy waited for each other. 116: the kept snapshot was no
+    final one, and a later one replaced it."""
+    RolloutsRun(generate_options(seed)).run()
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", range(20, 50))
+def test_random_rollouts(seed):
+    RolloutsRun(generate_options(seed)).run()

@@ -1,0 +1,293 @@
+"""History, trials and rollbacks, by the control methods, on the model of hosts and leaders."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from muster.base.config.schema import ClusterSection, Config
+from muster_protocol.agents.state import SavedState
+from muster_protocol.base.wire.framing import encode
+from muster_protocol.errors import Refused, UsageError
+from muster_protocol.programs.history import DECLARATIONS_MAX
+from muster_protocol.programs.records import STATES, AgentCode, DataRules, Health, Program, Task
+from muster_protocol.scheduler.overview import OverviewRequest
+from muster_protocol.scheduler.problems import problems_of_programs
+from muster_protocol.scheduler.secret_files import contents
+from muster_protocol.scheduler.withdrawals import WITHDRAWAL_S
+from muster_protocol.store.commands import Put
+from muster_protocol.types import Severity
+from testkit.program_cluster import KEYS, ProgramsDaemon
+
+CRASHES = ("exit", "1", "1")
+BAD = {
+    CRASHES: "it ended with exit code 1",
+    ("sick",): "it was not healthy within 20 s: Connection refused",
+    ("missing",): "no host can run it: there is no program `missing`",
+}
+CHECKED = {"health": Health(target="127.0.0.1:80")}
+
+
+@pytest.fixture
+def daemon():
+    return ProgramsDaemon()
+
+
+async def deploy(daemon, *command, for_s=40.0, task=None, secrets=None, **fields):
+    program = Program(task=Task(command=command, **(task or {})), **fields)
+    request = {"name": "web", "program": program, "secrets": secrets or {}, "replace": True}
+    result = await daemon.ask("programs.put", **request)
+    daemon.run(for_s)
+    return result
+
+
+async def row(daemon):
+    (found,) = (await daemon.ask("programs.list", name="web")).programs
+    return found
+
+
+async def states(daemon):
+    history = await daemon.ask("programs.history", name="web")
+    return {each.number: each.state for each in history.declarations}, history.current
+
+
+def epochs(daemon):
+    return {process.copy[1]: process.epoch for _, process in daemon.cluster.running()}
+
+
+async def problems(daemon):
+    overview = await daemon.overview(deadline=0.0)
+    return problems_of_programs(overview, wall=daemon.cluster.heap.now)
+
+
+# --- trials ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("command", BAD)
+async def test_a_failed_version_is_rolled_back_and_the_other_instances_never_stop(daemon, command):
+    options = {"replicas": 3, "on_failure": "rollback", "healthy_within_s": 20.0}
+    await deploy(daemon, "one", **options)
+    before = epochs(daemon)
+    await deploy(daemon, *command, **options)
+    found = await row(daemon)
+    assert (found.rollout.state, found.rollout.number) == ("rolled-back", 2)
+    assert found.rollout.why == BAD[command]
+    assert (found.program.number, found.program.task.command) == (1, ("one",))
+    assert {(each.state, each.version) for each in found.copies} == {
+        ("running", found.program.version)
+    }
+    restarted = [slot for slot, epoch in epochs(daemon).items() if epoch != before[slot]]
+    assert len(restarted) == (0 if command == ("missing",) else 1)
+    assert await states(daemon) == ({1: "healthy", 2: "rolled-back"}, 1)
+    assert await problems(daemon) == []
+
+
+@pytest.mark.parametrize(("replicas", "severity"), [(1, Severity.ERROR), (3, Severity.WARNING)])
+async def test_without_the_option_a_failed_version_stays_and_is_a_problem(
+    daemon, replicas, severity
+):
+    await deploy(daemon, "one", replicas=replicas)
+    await deploy(daemon, *CRASHES, replicas=replicas, for_s=10.0)
+    (problem,) = await problems(daemon)
+    assert problem.text == "version 2 of web has failed: it ended with exit code 1"
+    assert (problem.severity, problem.next) == (severity, "muster logs web; muster rollback web")
+    result = await daemon.ask("programs.rollback", name="web")
+    assert result.message == "web returns to version 1"
+    daemon.run(20.0)
+    assert await problems(daemon) == []
+
+
+async def test_the_option_alone_rolls_a_failed_version_back(daemon):
+    await deploy(daemon, "one")
+    await deploy(daemon, *CRASHES, for_s=10.0)
+    await deploy(daemon, *CRASHES, on_failure="rollback")
+    assert (await row(daemon)).program.task.command == ("one",)
+
+
+async def test_a_restart_after_a_rollback_restarts_all_instances(daemon):
+    await deploy(daemon, "one", replicas=2, on_failure="rollback")
+    await deploy(daemon, "missing", replicas=2, on_failure="rollback")
+    before = epochs(daemon)
+    await daemon.ask("programs.restart", name="web")
+    daemon.run(30.0)
+    assert len(epochs(daemon)) == 2
+    assert not epochs(daemon).items() & before.items()
+
+
+async def test_a_new_leader_keeps_the_deadline_of_a_trial(daemon):
+    await deploy(daemon, "one", on_failure="rollback")
+    await deploy(daemon, "sick", on_failure="rollback", healthy_within_s=20.0, for_s=15.0)
+    daemon.cluster.elect()
+    daemon.run(9.0)
+    assert (await row(daemon)).rollout.state == "rolled-back"
+
+
+async def test_a_host_that_dies_is_no_verdict(daemon):
+    await deploy(daemon, "one", on_failure="rollback")
+    await deploy(daemon, "two", on_failure="rollback", for_s=2.0)
+    ((host, _),) = daemon.cluster.running()
+    assert (await row(daemon)).rollout.state == "trial"
+    daemon.cluster.reboot(host, 1_000.0)
+    daemon.run(30.0)
+    assert await states(daemon) == ({1: "healthy", 2: "healthy"}, 2)
+
+
+async def test_a_first_version_has_nothing_to_return_to(daemon):
+    await deploy(daemon, *CRASHES, on_failure="rollback", for_s=10.0)
+    assert await states(daemon) == ({1: "failed"}, 1)
+    result = await deploy(daemon, "missing", on_failure="rollback", for_s=10.0)
+    assert "no automatic rollback" in result.note
+    assert (await row(daemon)).rollout.note.startswith("there is no rollback")
+
+
+async def test_a_rollback_brings_back_the_secrets(daemon):
+    await deploy(daemon, "one", secrets={"password": b"right"}, on_failure="rollback")
+    await deploy(daemon, *CRASHES, secrets={"password": b"wrong"}, on_failure="rollback")
+    secrets_id = (await row(daemon)).program.secrets_id
+    found = contents(KEYS, "web", ("password",), daemon.cluster.registry.read, secrets_id)
+    assert found == {"password": b"right"}
+
+
+@pytest.mark.parametrize("has_saved", [False, True])
+async def test_an_agent_is_rolled_back_only_before_it_has_saved_a_state(daemon, has_saved):
+    async def declare(module, command):  # the model's hosts do what a command says
+        program = Program(task=Task(agent=AgentCode(module=module)), on_failure="rollback")
+        await daemon.ask("programs.put", name="web", program=program, replace=True)
+        stored = daemon.cluster.stored().programs["web"].record
+        stored = replace(stored, task=replace(stored.task, command=command))
+        daemon.cluster.change(Put("\0programs/web", encode(stored)))
+
+    await declare("old", ("one",))
+    daemon.run(20.0)
+    await declare("new", ("exit", "1", "0"))
+    state = SavedState(1, "new:" if has_saved else "old:", b"")
+    daemon.cluster.change(Put(STATES + "web", encode(state)))
+    daemon.run(20.0)
+    found = await row(daemon)
+    assert found.program.task.agent.module == ("new" if has_saved else "old")
+    assert ("has saved a state" in found.rollout.note) is has_saved
+
+
+async def test_an_instance_leaves_dns_before_it_is_stopped(daemon):
+    await deploy(daemon, "one", replicas=2, task=CHECKED)
+    await deploy(daemon, "two", replicas=2, task=CHECKED, for_s=0.0)
+    named_at = {}
+    ran_at = {}
+    for _ in range(200):
+        daemon.run(0.05)
+        leader = daemon.cluster.leader
+        request = OverviewRequest(names=True)
+        nodes = leader.director.overview(request, leader.stored, {}, now=0.0).names["web"].nodes
+        assert nodes
+        for host, process in daemon.cluster.running():
+            ran_at[process.epoch] = daemon.cluster.heap.now
+            if host.node in nodes:
+                named_at[process.epoch] = daemon.cluster.heap.now
+    stopped = ran_at.keys() - epochs(daemon).values()
+    assert len(stopped) == 2
+    assert all(ran_at[epoch] - named_at[epoch] >= WITHDRAWAL_S - 0.1 for epoch in stopped)
+
+
+# --- options that cannot work ---------------------------------------------------------------------
+
+DATA = {"data": "/srv/web"}
+NO_SNAPSHOT = [
+    ({"data": DataRules(copies=0)}, "`data-replicas` is 0"),
+    ({"on": ("h1",)}, "one host only"),
+    ({"data": DataRules(max_loss_s=60.0)}, "lower `healthy-within`"),
+]
+
+
+@pytest.mark.parametrize(("fields", "why"), NO_SNAPSHOT)
+async def test_the_option_is_refused_if_no_snapshot_can_be_kept(daemon, fields, why):
+    with pytest.raises(UsageError, match=why):
+        await deploy(daemon, "one", task=DATA, on_failure="rollback", **fields)
+
+
+async def test_the_option_is_refused_for_a_version_with_other_directories(daemon):
+    await deploy(daemon, "one", for_s=0.0)
+    with pytest.raises(UsageError, match="other directories"):
+        await deploy(daemon, "two", task=DATA, on_failure="rollback")
+
+
+async def test_the_setting_is_the_default_where_it_can_work(daemon):
+    daemon.node.config = Config(cluster=ClusterSection(on_failure="rollback"))
+    stored = []
+    for fields in ({}, {"on_failure": "pause"}, {"task": {"once": True}}, {"task": DATA}):
+        result = await deploy(daemon, "one", for_s=0.0, **fields)
+        stored.append((await row(daemon)).program.on_failure)
+    assert stored == ["rollback", "", "", ""]
+    assert result.note.startswith("it gets no automatic rollback")
+
+
+# --- the history ----------------------------------------------------------------------------------
+
+
+async def test_the_history_has_five_declarations_and_never_drops_the_good_one(daemon):
+    await deploy(daemon, "one", on_failure="rollback")
+    for number in range(7):
+        await deploy(daemon, "exit", str(number), "0", on_failure="rollback", for_s=10.0)
+    found, current = await states(daemon)
+    assert (list(found), current) == ([1, 5, 6, 7, 8], 1)
+    assert len(found) == DECLARATIONS_MAX
+
+
+async def test_a_restart_or_an_equal_declaration_is_no_new_entry(daemon):
+    await deploy(daemon, "one", for_s=5.0)
+    await deploy(daemon, "one", for_s=0.0)
+    await daemon.ask("programs.restart", name="web")
+    await deploy(daemon, "one", replicas=2, for_s=0.0)
+    first, second = (await daemon.ask("programs.history", name="web")).declarations
+    assert (first.user, second.changes) == ("root", ["replicas"])
+
+
+async def test_each_rollback_goes_further_back_and_skips_failed_versions(daemon):
+    for command in (("one",), CRASHES, ("three",), ("four",)):
+        await deploy(daemon, *command, for_s=10.0)
+    reached = []
+    for _ in range(2):
+        await daemon.ask("programs.rollback", name="web")
+        daemon.run(10.0)
+        reached.append((await row(daemon)).program.task.command)
+    assert reached == [("three",), ("one",)]
+    with pytest.raises(Refused, match="no earlier version of web that has worked"):
+        await daemon.ask("programs.rollback", name="web")
+    with pytest.raises(Refused, match="has no version 9, only 1, 2, 3, 4"):
+        await daemon.ask("programs.rollback", name="web", to=9)
+    await daemon.ask("programs.rollback", name="web", to=4)
+    history = await daemon.ask("programs.history", name="web")
+    assert (history.current, history.declarations[-1].restored_by[:7]) == (4, "root on")
+
+
+async def test_a_schedule_rolls_back_without_a_trial(daemon):
+    await deploy(daemon, "one", cron="0 3 * * *", for_s=1.0)
+    await deploy(daemon, "two", cron="0 4 * * *", for_s=1.0)
+    await daemon.ask("programs.rollback", name="web")
+    found = await row(daemon)
+    assert (found.program.cron, found.rollout) == ("0 3 * * *", None)
+
+
+async def test_a_program_from_before_the_history_can_return_to_its_record(daemon):
+    daemon.cluster.registry.version = 4
+    daemon.node.cluster_version = lambda: daemon.cluster.registry.version
+    await deploy(daemon, "zero", secrets={"password": b"old"})
+    await deploy(daemon, "one", secrets={"password": b"right"})
+    assert not any(
+        "history" in key or "rollouts" in key for key in daemon.cluster.registry.capture().keys
+    )
+    with pytest.raises(Refused, match="needs cluster version 5"):
+        await daemon.ask("programs.rollback", name="web")
+    daemon.cluster.registry.version = 5
+    daemon.run(2.0)
+    await deploy(daemon, *CRASHES, secrets={"password": b"wrong"}, on_failure="rollback")
+    program = (await row(daemon)).program
+    found = contents(KEYS, "web", ("password",), daemon.cluster.registry.read, program.secrets_id)
+    assert (program.task.command, found) == (("one",), {"password": b"right"})
+
+
+async def test_a_removed_program_leaves_no_record(daemon):
+    await deploy(daemon, "one", secrets={"password": b"1"})
+    await deploy(daemon, "two", secrets={"password": b"2"})
+    await daemon.ask("programs.remove", name="web")
+    daemon.run(5.0)
+    assert [key for key in daemon.cluster.registry.capture().keys if "web" in key] == []
