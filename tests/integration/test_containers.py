@@ -11,7 +11,7 @@ import subprocess
 import tarfile
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -73,8 +73,10 @@ while :; do sleep 0.1; done
 class Podman:
     """Podman with images and containers of its own."""
 
-    def __init__(self, directory: Path) -> None:
-        for name, text in (("containers", CONTAINERS_CONF), ("storage", STORAGE_CONF)):
+    def __init__(self, directory: Path, *, inside: Sequence[str] = (), more: str = "") -> None:
+        """`inside`: a command that runs each one of Podman. `more`: for containers.conf."""
+        self.inside = inside
+        for name, text in (("containers", CONTAINERS_CONF + more), ("storage", STORAGE_CONF)):
             (directory / f"{name}.conf").write_text(text.format(directory))
         os.environ["CONTAINERS_CONF"] = f"{directory}/containers.conf"
         os.environ["CONTAINERS_STORAGE_CONF"] = f"{directory}/storage.conf"
@@ -90,7 +92,8 @@ class Podman:
         self("import", "--change=STOPSIGNAL SIGQUIT", self.archive, IMAGE)
 
     def __call__(self, *argv: str) -> str:
-        done = subprocess.run(["podman", *argv], capture_output=True, text=True, check=False)
+        command = [*self.inside, "podman", *argv]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
         return done.stdout
 

@@ -2,9 +2,9 @@
 
 This builds two versions of the package and boots Debian 12 in systemd-nspawn. `journey` tests the
 lifecycle of one host with the package, `worker` one that runs programs of the cluster, `data` a
-service that takes its data along, and `cluster` three hosts together. `images`, which only `--only`
-runs, has three hosts with Podman. The exit code is 0 if all checks pass, 1 if not, and 2 if this
-machine lacks something.
+service that takes its data along, and `cluster` three hosts together. Only `--only` runs `images`,
+three hosts with Podman, and `stack`, in which PostgreSQL and an application fail over. The exit
+code is 0 if all checks pass, 1 if not, and 2 if this machine lacks something.
 
 This process creates namespaces (mounts, network, processes) for the containers. So the containers
 do not touch the machine's own interfaces, and end with the process that holds the namespaces. This
@@ -24,12 +24,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from systemd import stack_hosts
 from systemd.cluster import cluster
 from systemd.containers import Container, Failed, prepare, remove_groups
 from systemd.data import data
+from systemd.debian_images import programs_tree
 from systemd.images import OPTIONS, PACKAGES, images
 from systemd.journey import journey
 from systemd.report import Report
+from systemd.stack import stack
 from systemd.trees import cache_directory, debian_tree
 from systemd.worker import worker
 
@@ -44,14 +47,16 @@ TOOLS: Final = {
 """The needed programs, with their Debian packages."""
 
 NAMESPACES: Final = ("--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
+MORE_PACKAGES: Final = {"images": PACKAGES, "stack": stack_hosts.PACKAGES}
+"""What the hosts of these parts need."""
+
 REVISIONS: Final = ("1", "2")
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make test-systemd", description=__doc__)
-    parser.add_argument(
-        "--only", choices=("journey", "worker", "data", "cluster", "images"), help="one of them"
-    )
+    parts = ("journey", "worker", "data", "cluster", *MORE_PACKAGES)
+    parser.add_argument("--only", choices=parts, help="one of them")
     parser.add_argument("--inside", nargs=2, type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.inside:
@@ -87,7 +92,9 @@ def _missing() -> str:
 
 
 def _tree(cache: Path, only: str | None) -> str:
-    return str(debian_tree(cache, *(PACKAGES if only == "images" else ())))
+    if only == "stack":
+        programs_tree()  # there is no network later
+    return str(debian_tree(cache, *MORE_PACKAGES.get(only or "", ())))
 
 
 def _packages(work: Path) -> str:
@@ -139,6 +146,8 @@ def _inside(tree: Path, work: Path, *, only: str | None) -> int:
             cluster(report, make([2, 3, 4]), first)
         if only == "images":
             images(report, make([2, 3, 4], *OPTIONS), first)
+        if only == "stack":
+            stack(report, make([2, 3, 4], *OPTIONS), first)
     except (Failed, OSError, subprocess.SubprocessError) as error:
         print(f"FAILED: {report.last}: {_describe(error)}", file=sys.stderr)
         for host in hosts:

@@ -33,14 +33,13 @@ def run_arguments(task: Task) -> tuple[str, ...]:
     container = task.container
     assert container is not None
     memory = task.memory_bytes_max
-    has_ports = container.network.partition(":")[0] not in ("host", "none", "container", "ns")
     lists = {
-        "publish": container.publish if has_ports else (),
+        "publish": container.publish if container.has_own_ports else (),
         "volume": container.volumes,
         "tmpfs": container.tmpfs,
         "cap-add": container.cap_add,
         "cap-drop": container.cap_drop,
-        "security-opt": [_security_option(each) for each in container.security_options],
+        "security-opt": container.security_options,
         "ulimit": container.ulimits,
     }
     values = {
@@ -66,19 +65,12 @@ def run_arguments(task: Task) -> tuple[str, ...]:
     return (*options, container.image, *task.command)
 
 
-def _security_option(text: str) -> str:
-    """As NAME=VALUE. Compose files also have NAME:VALUE."""
-    return re.sub(r"^([a-z-]+):", r"\1=", text)
-
-
 def privileges(container: Container) -> list[str]:
     """The entries of `[worker] privileges` that a container needs."""
-    added = [name for each in container.cap_add for name in each.upper().split(",")]
-    capabilities = [name.removeprefix("CAP_") for name in added]
-    options = map(_security_option, container.security_options)
-    limits = [each.partition("=")[0].lower() for each in container.ulimits]
+    options = container.security_options
+    limits = [each.partition("=")[0] for each in container.ulimits]
     return [
-        *(name for name in capabilities if name not in DEFAULT_CAPABILITIES),
+        *(name for name in container.cap_add if name not in DEFAULT_CAPABILITIES),
         *(each for each in options if each.partition("=")[0] not in RESTRICTING_OPTIONS),
         *(f"ulimit={name}" for name in limits if name in PRIVILEGED_ULIMITS),
     ]

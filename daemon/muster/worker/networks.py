@@ -121,11 +121,11 @@ def member_options(
 
 
 def _names(name: str, member: Task) -> list[str]:
-    """The host names of a member. One that is named after its image loses the tag."""
+    """The host names of a member; none for a command."""
     container = member.container
-    if container is None or container.network:
+    if container is None:
         return []
-    names = (re.split("[:@ ]", name)[0], *container.aliases, container.hostname)
+    names = (name, *container.aliases, container.hostname)
     return list(dict.fromkeys(filter(None, names)))
 
 

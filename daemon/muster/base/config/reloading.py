@@ -32,6 +32,7 @@ RELOADED_BY_WORKER: Final = (
     "worker.users",
     "worker.units",
     "worker.images",
+    "worker.privileges",
     "worker.data",
     "worker.addresses",
     "worker.labels",

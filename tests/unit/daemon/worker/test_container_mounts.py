@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from muster.worker.container_mounts import Mounts, prepare_mounts
+from muster.worker.container_mounts import Mounts, prepare_member_mounts, prepare_mounts
+from muster.worker.instances import CannotStart
 from muster_protocol.programs.records import Container, Task
 
 
@@ -57,3 +58,32 @@ def test_a_link_of_the_container_is_not_followed(data: Path, tmp_path: Path) -> 
     (data / "a").symlink_to(tmp_path / "outside")
     assert prepared(data, "/db/a/b").options[-1] == f"--volume={data}:/db"
     assert os.listdir(tmp_path / "outside") == []
+
+
+def of_member(data: Path, *mounts: str, volumes: tuple[str, ...] = (), user: str = "db") -> Mounts:
+    task = Task(container=Container(image="db", volumes=mounts, tmpfs=("/tmp:size=1m",)))
+    return prepare_member_mounts(["/db"], task, volumes, user=user, below=str(data.parent))
+
+
+def test_a_member_gets_only_the_folders_that_it_mounts(data: Path) -> None:
+    (data / "full").mkdir()
+    (data / "full/file").touch()
+    mounts = ("a:/a:nocopy", "/db/b/c:/c:ro", "full:/f", "/db/full/file:/file", "/db2:/x", "/y")
+    found = of_member(data, *mounts, volumes=("/a/rows", "/c", "/db", "/tmp", "/y"))
+    assert found.volumes == (
+        f"{data}/a:/a:U", f"{data}/b/c:/c:ro", f"{data}/full:/f", f"{data}/full/file:/file",
+        "/db2:/x", "/y",
+    )  # fmt: skip
+    assert found.options == ("--image-volume=ignore", "--volume=/db")
+    assert (data / "a/rows").is_dir()
+    assert (data / "b/c").is_dir()
+
+
+@pytest.mark.parametrize("source", ["a", "/db/a", "/db/a/new", "/db/a/file"])
+def test_no_source_of_a_member_is_behind_a_link(data: Path, tmp_path: Path, source: str) -> None:
+    (tmp_path / "outside").mkdir()
+    (tmp_path / "outside/file").touch()
+    (data / "a").symlink_to(tmp_path / "outside")
+    with pytest.raises(CannotStart, match="a link or a file is in the place of a folder"):
+        of_member(data, f"{source}:/x")
+    assert os.listdir(tmp_path / "outside") == ["file"]

@@ -6,7 +6,12 @@ import signal
 
 import pytest
 
-from muster.worker.container_options import container_name, run_arguments, stop_signal
+from muster.worker.container_options import (
+    container_name,
+    run_arguments,
+    stop_signal,
+    why_not_allowed,
+)
 from muster_protocol.programs.records import Container, Task
 
 IMAGE = "registry.example.org/shop:7"
@@ -53,3 +58,28 @@ def test_podman_gets_the_limits_so_that_the_container_sees_them() -> None:
 )
 def test_a_stop_signal_has_many_spellings(names: tuple[str, ...], number: int) -> None:
     assert set(map(stop_signal, names)) == {number}
+
+
+def test_podman_gets_the_options_that_only_it_can_show() -> None:
+    container = Container(image=IMAGE, entrypoint=(), pids_max=200, stop_signal="SIGRTMIN+3")
+    assert run_arguments(Task(container=container, command=("sh",))) == (
+        "--entrypoint=[]", "--stop-signal=37", "--pids-limit=200", IMAGE, "sh",
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("fields", "needed"),
+    [
+        ({"cap_drop": ("ALL",), "cap_add": ("CHOWN", "SETUID")}, ""),
+        ({"security_options": ("no-new-privileges", "mask=/proc/x")}, ""),
+        ({"ulimits": ("nofile=1024",), "read_only": True, "pids_max": 9}, ""),
+        ({"cap_add": ("NET_RAW",), "security_options": ("label=disable",)}, ""),
+        ({"cap_add": ("NET_RAW", "SYS_ADMIN")}, "SYS_ADMIN"),
+        ({"cap_add": ("ALL",)}, "ALL"),
+        ({"security_options": ("unmask=ALL",)}, "unmask=ALL"),
+        ({"ulimits": ("memlock=-1",)}, "ulimit=memlock"),
+    ],
+)
+def test_a_host_has_to_allow_only_what_gives_a_privilege(fields: dict, needed: str) -> None:
+    why = why_not_allowed(Container(image=IMAGE, **fields), ["*"], ["NET_*", "label=disable"])
+    assert why.partition(" is not in [worker] privileges")[0] == needed

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable
 from typing import Final
 
 import pytest
 import trio
 import trio.testing
+from msgspec.structs import replace
 
 from muster.base.world import TrioClock
 from muster.worker.group import Group, Member, Shared
 from muster.worker.instances import ExitStatus
 from muster_protocol.programs.exchange import HealthChecked, Killed, RunInstance
-from muster_protocol.programs.records import Task
+from muster_protocol.programs.records import Health, InstanceEnd, Place, Program, Task
+from muster_protocol.scheduler.instances import FAILURES_PER_HOST, freed
 
 NAS = "mnt-nas.mount"
 DB = "redis"
@@ -59,15 +62,15 @@ class Running:
 
 
 class Host:
-    """Runs a group of three."""
+    """Runs a group."""
 
-    def __init__(self) -> None:
+    def __init__(self, members: tuple[Task, ...] = MEMBERS) -> None:
         self.events: list[str] = []
         self.notes: list[str] = []
         self.reported: list[HealthChecked | Killed] = []
         self.running: dict[str, Running] = {}
         self.ended: ExitStatus | None = None
-        run = RunInstance("shop", "0", 7, 1, Task(members=MEMBERS))
+        run = RunInstance("shop", "0", 7, 1, Task(members=members))
         self.group = Group(
             run,
             Shared(),
@@ -230,3 +233,139 @@ async def test_a_problem_of_a_member_names_it_until_it_is_over() -> None:
         ("", True),
         (f"{WEB}: its health check failed 3 times", False),
     ]
+
+
+CHECK: Final = Health(target="localhost:1")
+SLOW: Final = Task(name="db", command=("db",), health=CHECK, awaits_health=False)
+APP: Final = Task(name="app", command=("app",), restarts_alone=True)
+MIGRATE: Final = Task(name="migrate", command=("migrate",), once=True)
+
+
+async def _crash(host: Host, name: str, *, after_s: float = 0.5) -> None:
+    """Wait until a member runs, as the worker reports it, and end it."""
+    while name not in host.running or host.running[name].end.is_set():  # noqa: ASYNC110
+        await trio.sleep(0.125)
+    host.running[name].works()
+    await trio.sleep(after_s)
+    host.running[name].status = ExitStatus(3)
+    host.running[name].end.set()
+    await trio.testing.wait_all_tasks_blocked()
+
+
+async def test_an_application_comes_up_however_slow_its_database_is(autojump_clock: object) -> None:
+    host = Host((SLOW, APP))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(host.run)
+        for _ in range(30):
+            await _crash(host, "app")
+        assert host.group.problem == "app: it restarts, because it ended with exit code 3"
+        host.running["db"].works()
+        assert not host.group.is_up.is_set()
+        with trio.fail_after(12):
+            await host.group.is_up.wait()
+        assert host.events.count("start db") == 1
+        assert all(event.why for event in host.reported), "it would have counted as healthy"
+        assert host.group.problem == ""
+        host.group.ask_to_stop()
+
+
+async def test_a_crash_loop_never_counts_as_up_and_then_fails_the_group(
+    autojump_clock: object,
+) -> None:
+    host = Host((APP,))
+    began = trio.current_time()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(host.run)
+        for after_s in (3.0, *[8.0] * 9):
+            await _crash(host, "app", after_s=after_s)
+    assert not host.group.is_up.is_set()
+    assert all(event.why for event in host.reported)
+    assert host.ended == ExitStatus(3, "app failed 10 times in a row")
+    backoffs = [note.split()[-2] for note in host.notes[:-1]]
+    assert backoffs == ["1", "2", "4", "8", "16", "32", "60", "60", "60"]
+    assert host.notes[-1] == "app: ended with exit code 3, so the group stops"
+    ended = InstanceEnd(node="n1", epoch=7, code=3)
+    program = Program(task=Task(members=(APP,)))
+    place = freed(program, Place(failures=4), ended, lived_s=trio.current_time() - began)
+    assert place.failures == FAILURES_PER_HOST, "the leader goes on counting, and moves the group"
+
+
+async def test_failures_of_a_member_that_has_run_for_a_minute_do_not_add_up(
+    autojump_clock: object,
+) -> None:
+    host = Host((APP,))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(host.run)
+        for _ in range(12):
+            await _crash(host, "app", after_s=61.0)
+        assert set(host.notes) == {"app: ended with exit code 3; it starts again in 1 s"}
+        host.group.kill()  # during the backoff
+    assert host.events.count("start app") == 12
+    assert host.ended == ExitStatus(0)
+
+
+async def test_a_failing_check_restarts_only_its_member(autojump_clock: object) -> None:
+    host = Host((SLOW, replace(APP, health=CHECK)))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(host.run)
+        await trio.testing.wait_all_tasks_blocked()
+        for running in host.running.values():
+            running.works()
+        await host.group.is_up.wait()
+        host.events.clear()
+        host.running["app"].ignores_stop = True
+        host.running["app"].works("its health check failed 3 times", may_go_on=False)
+        await trio.sleep(7)
+        assert host.events == ["stop app", "kill app", "app has ended", "start app"]
+        assert host.group.problem.endswith("exit code 0: its health check failed 3 times")
+        host.running["app"].works()
+        assert host.reported[-1] == HealthChecked(7, "", may_go_on=True)
+        assert all(event.may_go_on for event in host.reported)
+        host.group.ask_to_stop()
+
+
+@pytest.mark.parametrize("code", [0, 4])
+async def test_the_next_member_starts_only_after_one_with_once_has_succeeded(code: int) -> None:
+    host = Host((MIGRATE, Task(command=("web",))))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(host.run)
+        await trio.testing.wait_all_tasks_blocked()
+        host.running["migrate"].works()
+        await trio.testing.wait_all_tasks_blocked()
+        assert host.events == ["start migrate"]
+        host.running["migrate"].status = ExitStatus(code)
+        host.running["migrate"].end.set()
+        await trio.testing.wait_all_tasks_blocked()
+        assert ("start web" in host.events) == (code == 0)
+        if not code:
+            host.running["web"].works()
+            await host.group.is_up.wait()
+            host.group.ask_to_stop()
+    assert host.ended == (ExitStatus(4, "migrate has failed") if code else ExitStatus(0))
+
+
+@pytest.mark.parametrize("seed", range(20))
+async def test_random_events_never_run_a_member_twice_or_after_the_stop(
+    seed: int, autojump_clock: object
+) -> None:
+    rng = random.Random(seed)
+    kinds = [rng.choice((SLOW, APP, APP, replace(APP, health=CHECK), MIGRATE)) for _ in range(4)]
+    host = Host(tuple(replace(kind, name=f"m{number}") for number, kind in enumerate(kinds)))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(host.run)
+        for _ in range(rng.randrange(1, 25)):
+            await trio.sleep(rng.choice((0.01, 1.0, 6.0)))
+            for running in [each for each in host.running.values() if not each.end.is_set()]:
+                task = running.member.run.task
+                running.works()
+                if rng.random() < 0.3 and (task.restarts_alone or task.once):
+                    running.end.set()
+                elif rng.random() < 0.2 and task.restarts_alone and task.health:
+                    running.works("sick", may_go_on=False)
+        await trio.testing.wait_all_tasks_blocked()
+        host.events.append("the end")
+        rng.choice((host.group.ask_to_stop, host.group.kill))()
+    assert not any(each.startswith("start") for each in host.events[host.events.index("the end") :])
+    for name in host.running:
+        life = [each for each in host.events if each in (f"start {name}", f"{name} has ended")]
+        assert life == [f"start {name}", f"{name} has ended"] * (len(life) // 2)

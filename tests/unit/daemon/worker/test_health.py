@@ -70,6 +70,13 @@ async def test_a_program_has_time_to_start(autojump_clock: MockClock) -> None:
     assert why.startswith("its health check failed 3 times")
 
 
+@pytest.mark.parametrize("period_s", [0.0, 300.0])
+async def test_its_user_sets_that_time(autojump_clock: MockClock, period_s: float) -> None:
+    health = Health(command=("check",), start_period_s=period_s)
+    _, (at, _) = await reported(health, iter([(1, "no")] * 1_000))
+    assert at == period_s + 2.0
+
+
 async def test_a_check_that_cannot_run_counts_as_a_failure(autojump_clock: MockClock) -> None:
     async def run_command(argv: tuple[str, ...], timeout_s: float) -> tuple[int, str]:
         await trio.lowlevel.checkpoint()

@@ -1,0 +1,288 @@
+"""Groups of containers under a real worker and Podman, in a network namespace of the test."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tarfile
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from integration.test_containers import IMAGE, Podman
+from integration.test_worker import WAIT_TIMEOUT_S, Leader, Worker
+from muster.node.commands.local_cluster import die_with_parent, wait_for
+from muster_protocol.programs.exchange import CheckProgram, Phase, RunInstance, StopInstance
+from muster_protocol.programs.records import ConfigFile, Container, Health, Task
+from testkit.control_groups import delegated, remove
+
+pytestmark = [pytest.mark.integration, pytest.mark.thorough, pytest.mark.root]
+
+NEEDED = ("podman", "runc", "busybox", "iptables", "catatonit", "netavark", "aardvark-dns")
+
+HOST = """
+umount -R /sys/fs/cgroup
+mount -t cgroup2 none /sys/fs/cgroup
+mount -t tmpfs none /run
+mkdir -p /run/systemd/system
+mount -t tmpfs -o noexec none "$0"
+ip link set lo up
+echo ready
+exec sleep 1000
+"""
+"""It looks like a host with systemd, whose directory for the worker's files has `noexec`."""
+
+SYSTEMD_RUN = """\
+#!/bin/sh
+while [ "${{1#-}}" != "$1" ]; do shift; done
+echo 0 >/sys/fs/cgroup/{0}/cgroup.procs
+exec "$@"
+"""
+"""netavark starts aardvark-dns with this, in a control group of its own."""
+
+NETAVARK = """\
+cgroup_manager = "cgroupfs"
+[network]
+network_backend = "netavark"
+network_config_dir = "{0}/networks"
+"""
+
+
+class Host:
+    """A worker and Podman, in namespaces of their own."""
+
+    def __init__(self, directory: Path, namespaces: int, group: Path) -> None:
+        self.directory = directory
+        self.group = group
+        self.inside = ("nsenter", f"--target={namespaces}", "--mount", "--net")
+        self.podman = Podman(directory, inside=self.inside, more=NETAVARK)
+        self.worker = Worker(directory, group)
+        with self.worker.config.open("a") as file:
+            file.write(f'images = ["registry.example.org/*"]\ndata = ["{directory}"]\n')
+            file.write('privileges = ["NET_*", "seccomp=unconfined"]\n')
+
+    def start(self) -> Leader:
+        self.worker.start(*self.inside, "env", f"RUNTIME_DIRECTORY={self.directory}/memory")
+        return self.worker.lead()
+
+    def run(self, *argv: str) -> str:
+        done = subprocess.run([*self.inside, *argv], capture_output=True, text=True, check=False)
+        return done.stdout
+
+    def leftovers(self, scope: Path) -> list[str]:
+        """Containers, networks, bridges, port rules, files, and the processes of aardvark-dns."""
+        networks = self.podman("network", "ls", "--quiet").split()
+        lines = self.run("sh", "-c", "ip -brief link; iptables-save").splitlines()
+        return [
+            *self.podman.known(),
+            *(name for name in networks if name != "podman"),
+            *(line for line in lines if line.startswith("podman") or "-j DNAT" in line),
+            *self.run("ls", f"{self.directory}/memory/files").split(),
+            *(scope / "cgroup.procs").read_text().split(),
+        ]
+
+
+@pytest.fixture
+def scope() -> Iterator[Path]:
+    """The control group of aardvark-dns."""
+    with delegated() as made:
+        yield made
+
+
+@pytest.fixture
+def host(monkeypatch: pytest.MonkeyPatch, scope: Path) -> Iterator[Host]:
+    path = f"{os.environ['PATH']}:/usr/lib/podman:/usr/libexec/podman"
+    if missing := [name for name in NEEDED if shutil.which(name, path=path) is None]:
+        pytest.skip(f"needs {' and '.join(missing)}")
+    for name in ("CONTAINERS_CONF", "CONTAINERS_STORAGE_CONF"):
+        monkeypatch.setenv(name, "")
+    with tempfile.TemporaryDirectory() as name, delegated() as group:  # no long path
+        directory = Path(name)
+        (directory / "memory").mkdir()
+        (directory / "systemd-run").write_text(SYSTEMD_RUN.format(scope.name))
+        (directory / "systemd-run").chmod(0o755)
+        monkeypatch.setenv("PATH", f"{directory}:{os.environ['PATH']}")
+        argv = ("unshare", "--mount", "--net", "sh", "-ec", HOST, directory / "memory")
+        with subprocess.Popen(argv, stdout=subprocess.PIPE, preexec_fn=die_with_parent) as holder:
+            try:
+                assert holder.stdout.readline() == b"ready\n"
+                made = Host(directory, holder.pid, group)
+                yield made
+                made.worker.close()
+                (group / "cgroup.kill").write_text("1")
+                made.run(sys.executable, "-c", REMOVE_ALL)
+            finally:
+                holder.kill()
+
+
+REMOVE_ALL = "from muster.worker.leftovers import remove_containers; remove_containers()"
+
+
+def member(name: str, text: str, container: Container | None = None, **task: object) -> Task:
+    container = container or Container(image=IMAGE)
+    command = ("sh", "-c", text)
+    return Task(name=name, command=command, container=container, stop_within_s=0.1, **task)
+
+
+def test_members_find_each_other_and_leave_nothing_behind(host: Host, scope: Path) -> None:
+    """`app` starts first, and exits until `db` listens. `db` is no root, and restarts once."""
+    ports = ("127.0.0.1:8080:80", "127.0.0.1:5353:53/udp")
+    db = Container(image=IMAGE, aliases=("store",), publish=ports)
+    serve = "busybox ip -o address show eth0; busybox httpd -p 80 -h /bin; "
+    serve += "busybox timeout 600 busybox nc -l -p 81; busybox killall busybox; exit 3"
+    ask = "busybox wget -qO /dev/null http://db/busybox && busybox nslookup -type=a store"
+    members = (
+        member("app", f"{ask} && echo found && sleep 1000", restarts_alone=True),
+        member(
+            "db",
+            serve,
+            db,
+            user="1000",
+            restarts_alone=True,
+            health=Health(target="127.0.0.1:8080"),
+        ),
+    )
+    leader = host.start()
+    task = Task(members=members, has_network=True)
+    leader.order(RunInstance("shop", "0", 7, 1, task))
+    assert leader.state(7, Phase.RUNNING).problem == ""
+    output = host.worker.output("shop")
+    assert "app: found" in output
+    (address,) = (line.split()[4].partition("/")[0] for line in output if " inet " in line)
+    assert f"app: Address: {address}" in output
+    rules = [line for line in host.leftovers(scope) if "-j DNAT" in line]
+    assert any("-d 127.0.0.1/32 -p udp" in line and f"{address}:53" in line for line in rules)
+
+    host.run("busybox", "nc", address, "81", "-e", "true")
+    leader.until(lambda renew: renew.states[0].problem.startswith("db: it restarts, because"))
+    leader.until(lambda renew: not renew.states[0].problem)
+    output = host.worker.output("shop")
+    assert sum(f" inet {address}/" in line for line in output) == 2, "it keeps its address"
+    assert output.count("app: found") == 1
+
+    leader.order(StopInstance("shop", "0", 7))
+    leader.state(7, Phase.ENDED)
+    wait_for(lambda: not host.leftovers(scope), WAIT_TIMEOUT_S, "all is removed")
+
+
+def test_a_dead_worker_leaves_no_network(host: Host, scope: Path) -> None:
+    container = Container(image=IMAGE, publish=("8080:80",))
+    script = ConfigFile(path="/up", content=b"#!/bin/sh\necho up", is_executable=True)
+    members = (member("app", "/up; sleep 1000", container, files=(script,)),)
+    leader = host.start()
+    leader.order(RunInstance("shop", "0", 7, 1, Task(members=members, has_network=True)))
+    leader.state(7, Phase.RUNNING)
+    host.worker.wrote("shop", "app: up")
+    host.worker.end(signal.SIGKILL)
+    remove(host.group)  # systemd does that, too
+    host.group.mkdir()
+    assert len(host.leftovers(scope)) >= 6
+    host.start().until(lambda renew: renew.is_new)
+    wait_for(lambda: not host.leftovers(scope), WAIT_TIMEOUT_S, "all is removed")
+
+
+def test_named_volumes_are_filled_from_the_image_once_and_links_are_refused(host: Host) -> None:
+    image = f"{IMAGE}-db"
+    with tarfile.open(host.podman.archive, "a") as tar:
+        for name, kind in (("var/db", tarfile.DIRTYPE), ("var/db/seed", tarfile.REGTYPE)):
+            entry = tarfile.TarInfo(name)
+            entry.type = kind
+            entry.uid = 999
+            entry.mode = 0o750
+            tar.addfile(entry)
+    volumes = ("--change=VOLUME /var/db", "--change=VOLUME /cache")
+    host.podman("import", "--change=USER 999", *volumes, host.podman.archive, image)
+    data = host.directory / "shop"
+    mounts = ("db:/var/db", f"{data}/a/b:/b", "conf:/conf:ro")
+    container = Container(image=image, network="none", volumes=mounts)
+    text = "busybox ls /var/db; busybox rm -f /var/db/seed; cat /conf/x; "
+    text += "echo $MUSTER_EPOCH >>/var/db/log && echo $MUSTER_EPOCH >>/b/log"
+    file = ConfigFile(path="/conf/x", content=b"configured\n")
+    command = Task(name="read", command=("sh", "-c", "cat $MUSTER_DATA/*/log $MUSTER_DATA/a/b/log"))
+    members = (member("db", text, container, once=True, files=(file,)), command)
+    task = Task(members=members, data=str(data))
+    leader = host.start()
+    for epoch in (7, 8):
+        leader.order(RunInstance("shop", "0", epoch, 1, task))
+        assert leader.state(epoch, Phase.ENDED).why == "read has ended", host.worker.output("shop")
+    output = host.worker.output("shop")
+    assert [line for line in output if line.startswith(("db: ", "read: "))] == [
+        *("db: seed", "db: configured", "read: 7", "read: 7"),
+        *("db: log", "db: configured", "read: 7", "read: 8", "read: 7", "read: 8"),
+    ]
+    assert "[db: the image's VOLUME /cache is not in --data: each start finds it new]" in output
+    assert ((data / "db").stat().st_uid, (data / "db").stat().st_mode & 0o777) == (999, 0o750)
+
+    outside = host.directory / "outside"
+    (data / "a").rename(outside)
+    (data / "a").symlink_to(outside)
+    leader.order(RunInstance("shop", "0", 9, 1, task))
+    why = f"db: cannot prepare {data}/a/b: a link or a file is in the place of a folder"
+    assert leader.state(9, Phase.ENDED).why == why
+    assert (outside / "b/log").read_text() == "7\n8\n"
+
+
+SURROUNDINGS = """
+trap 'echo interrupted; exit 0' INT
+busybox hostname
+cat /proc/1/comm /etc/app/a /etc/app/b /scratch/c
+busybox grep -E '^(CapBnd|NoNewPrivs|Seccomp):' /proc/self/status | busybox tr -d '\t'
+ulimit -Sn; ulimit -Hn
+busybox df -m /dev/shm /scratch | busybox awk 'NR > 1 { print $2 }'
+for path in /new /etc/app/a /scratch/new; do busybox touch $path 2>/dev/null && echo $path; done
+echo done
+while :; do sleep 0.1; done
+"""
+
+
+def test_a_container_has_its_options_and_files(host: Host) -> None:
+    container = Container(
+        image=IMAGE,
+        network="none",
+        entrypoint=("sh", "-c"),
+        hostname="box",
+        init=True,
+        stop_signal="SIGINT",
+        shm_bytes=7 * 2**20,
+        tmpfs=("/scratch:size=3m,mode=1777",),
+        read_only=True,
+        cap_add=("NET_ADMIN", "CHOWN"),
+        cap_drop=("ALL",),
+        security_options=("no-new-privileges", "seccomp=unconfined"),
+        ulimits=("nofile=100:200", "nproc=1024"),
+    )
+    paths = ("/etc/app/a", "/etc/app/b", "/scratch/c")
+    files = tuple(ConfigFile(path=path, content=f"in {path}\n".encode()) for path in paths)
+    task = Task(command=(SURROUNDINGS,), container=container, files=files, user="1234")
+    leader = host.start()
+    leader.order(RunInstance("shop", "0", 7, 1, task))
+    leader.state(7, Phase.RUNNING)
+    host.worker.wrote("shop", "done")
+    leader.order(StopInstance("shop", "0", 7))
+    leader.state(7, Phase.ENDED)
+    assert host.worker.output("shop")[1:] == [
+        "box", "podman-init", *(f"in {path}" for path in paths),
+        "CapBnd:0000000000001001", "NoNewPrivs:1", "Seccomp:0", "100", "200", "7", "3",
+        "/scratch/new", "done", "interrupted", "[ended with exit code 0]",
+    ]  # fmt: skip
+
+    greedy = replace(task, container=replace(container, cap_add=("SYS_ADMIN",)))
+    refusal = "SYS_ADMIN is not in [worker] privileges (NET_*, seccomp=unconfined): add it in "
+    leader.order(CheckProgram("shop", 2, greedy), RunInstance("shop", "0", 8, 2, greedy))
+    assert leader.state(8, Phase.ENDED).why.startswith(refusal)
+    assert leader.until(lambda renew: renew.fits).fits[0].why_not.startswith(refusal)
+
+
+def test_a_host_without_netavark_says_so(host: Host) -> None:
+    settings = host.directory / "containers.conf"
+    settings.write_text(settings.read_text().replace('"netavark"', '"cni"'))
+    leader = host.start()
+    leader.order(CheckProgram("shop", 1, Task(members=(member("app", ""),), has_network=True)))
+    (fit,) = leader.until(lambda renew: renew.fits).fits
+    assert fit.why_not.startswith("its network needs netavark, not cni: apt install netavark")

@@ -1,0 +1,125 @@
+"""Container images that are made of Debian's programs, so that no test needs a registry."""
+
+from __future__ import annotations
+
+import io
+import re
+import subprocess
+import tarfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from systemd.containers import Container
+from systemd.trees import cache_directory, debian_tree
+
+PROGRAMS: Final = ("postgresql-15", "busybox-static", "caddy")
+"""The packages of the tree from which images take their files."""
+
+REGISTRY: Final = "registry.example.org"
+BIN: Final = "/usr/lib/postgresql/15/bin"
+PATH: Final = f"ENV PATH=/usr/local/bin:{BIN}:/usr/bin:/bin"
+
+USERS: Final = {
+    "/etc/passwd": "root:x:0:0::/:/bin/sh\npostgres:x:999:999::/:/bin/sh\napp:x:1000:1000::/:\n",
+    "/etc/group": "root:x:0:\npostgres:x:999:\napp:x:1000:\n",
+}
+
+START_POSTGRES: Final = """\
+#!/bin/sh -e
+if [ ! -e $PGDATA/PG_VERSION ]; then
+    initdb --auth=trust --no-locale --encoding=UTF8
+    echo "host all all all trust" >>$PGDATA/pg_hba.conf
+fi
+exec postgres -c listen_addresses=* -c unix_socket_directories=/tmp -c jit=off
+"""
+
+
+class Image(NamedTuple):
+    """An image has busybox, and `USERS`."""
+
+    name: str
+    programs: Sequence[str] = ()
+    """Files of Debian's tree. Their libraries come along."""
+    trees: Sequence[str] = ()
+    """Directories of that tree."""
+    scripts: Mapping[str, str] = {}
+    folders: Mapping[str, int] = {}
+    """Empty directories, with their owners."""
+    changes: Sequence[str] = ()
+    """Lines of a Containerfile."""
+
+
+POSTGRES: Final = Image(
+    f"{REGISTRY}/postgres:15",
+    programs=(
+        *(f"{BIN}/{name}" for name in ("postgres", "initdb", "pg_isready", "psql", "pg_dump")),
+        *(f"{BIN}/../lib/{name}.so" for name in ("plpgsql", "dict_snowball")),
+    ),
+    trees=("/usr/share/postgresql/15", "/usr/share/zoneinfo/Etc"),
+    scripts={"/usr/local/bin/start": START_POSTGRES},
+    folders={"/var/lib/postgresql/data": 999},
+    changes=(
+        "ENV PGDATA=/var/lib/postgresql/data",
+        "VOLUME /var/lib/postgresql/data",
+        "USER postgres",
+        "STOPSIGNAL SIGINT",
+        'CMD ["start"]',
+    ),
+)
+
+APPLICATION: Final = Image(
+    f"{REGISTRY}/app:1",
+    programs=(f"{BIN}/psql",),
+    folders={"/data": 1000},
+    changes=("VOLUME /data", "USER app", 'CMD ["httpd", "-f", "-h", "/www"]'),
+)
+"""It serves /www, with the scripts in /www/cgi-bin. The declaration brings these files."""
+
+CADDY: Final = Image(f"{REGISTRY}/caddy:2", programs=("/usr/bin/caddy",))
+
+
+def programs_tree() -> Path:
+    """The tree with `PROGRAMS`, which is made if the cache does not have it."""
+    return debian_tree(cache_directory(), *PROGRAMS)
+
+
+def load(hosts: Sequence[Container], image: Image, work: Path) -> None:
+    """Make an image, and give it to the Podman of each host. `work`: for a temporary file."""
+    archive = work / "image.tar"
+    _write(image, programs_tree(), archive)
+    changes = " ".join(f"--change='{line}'" for line in (PATH, *image.changes))
+    for host in hosts:
+        taken = host.take(archive)
+        host.run(f"podman import --quiet {changes} {taken} {image.name} && rm {taken}")
+    archive.unlink()
+
+
+def _write(image: Image, tree: Path, archive: Path) -> None:
+    programs = [_in_tree(tree, "realpath", each).strip() for each in image.programs]
+    needed = _in_tree(tree, "ldd", *programs) if programs else ""
+    libraries = sorted(set(re.findall(r"(/\S+) \(0x", needed)))
+    with tarfile.open(archive, "w", dereference=True) as tar:
+        for path in ("/bin/busybox", *programs, *libraries, *image.trees):
+            real = _in_tree(tree, "realpath", path).strip()
+            tar.add(f"{tree}{real}", path)
+        for name in set(_in_tree(tree, "busybox", "--list").split()) - {"busybox"}:
+            _add(tar, f"/bin/{name}", type=tarfile.SYMTYPE, linkname="busybox")
+        for path, text in {**USERS, **image.scripts}.items():
+            _add(tar, path, text.encode(), mode=0o755)
+        _add(tar, "/tmp", type=tarfile.DIRTYPE, mode=0o1777)
+        for path, owner in image.folders.items():
+            _add(tar, path, type=tarfile.DIRTYPE, mode=0o700, uid=owner, gid=owner)
+
+
+def _add(tar: tarfile.TarFile, path: str, content: bytes = b"", **fields: object) -> None:
+    entry = tarfile.TarInfo(path.lstrip("/"))
+    entry.size = len(content)
+    for name, value in fields.items():
+        setattr(entry, name, value)
+    tar.addfile(entry, io.BytesIO(content))
+
+
+def _in_tree(tree: Path, *argv: str) -> str:
+    done = subprocess.run(["chroot", tree, *argv], capture_output=True, text=True, check=True)
+    return done.stdout
