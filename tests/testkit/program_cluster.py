@@ -31,6 +31,7 @@ from muster_protocol.base.crypto.keyring import Keyring
 from muster_protocol.base.wire.membership import MemberState, NodeMeta
 from muster_protocol.control.methods import METHODS, InfoResult
 from muster_protocol.control.programs import PROGRAM_METHODS
+from muster_protocol.control.rollouts import ROLLOUT_METHODS
 from muster_protocol.effects import Effect
 from muster_protocol.errors import MusterError, Refused, RemoteError
 from muster_protocol.programs.exchange import (
@@ -209,7 +210,7 @@ class ProgramsDaemon:
             return failure_of(request.id, Refused("not-found", f"there is no member {wanted!r}"))
 
         daemon.answers("info", info)
-        for method in PROGRAM_METHODS:
+        for method in (*PROGRAM_METHODS, *ROLLOUT_METHODS):
             daemon.answers(method, answer)
 
     # --- the component `hosting` ------------------------------------------------------------------

@@ -162,7 +162,8 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
                 return ""
             why = await self._why_fails(check, ("/bin/sh", "-c", FIND_COMMAND, command))
             lookup.is_found = not why
-            return why
+            is_slow = why.endswith(f"did not end within {CHECK_TIMEOUT_S:g} s")
+            return STILL_HANGS if is_slow else why  # a busy host has not refused the command
 
     def _check_unit(self, unit: str, volume: Sequence[str]) -> tuple[str, bool]:
         """Why this host cannot run a unit, and whether it runs it already. Blocks."""

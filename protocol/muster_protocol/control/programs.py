@@ -432,6 +432,7 @@ class InstanceRow(Result, frozen=True, kw_only=True):
 
     While it waits for its image, `pulling` has the hosts that pull it. While its volume is copied
     for a move, `volume_bytes` is its size, and `missing_bytes` what is still to copy.
+    `is_leaving`: the leader has decided that it ends on its host, which may not know that yet.
     """
 
     copy: str
@@ -455,6 +456,7 @@ class InstanceRow(Result, frozen=True, kw_only=True):
     pulling: list[str] = []
     volume_bytes: int = 0
     missing_bytes: int = 0
+    is_leaving: bool = False
 
 
 class RolloutRow(Result, frozen=True, kw_only=True):

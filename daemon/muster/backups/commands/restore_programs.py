@@ -22,9 +22,9 @@ from muster.control.cli import render
 from muster.control.cli.context import Exit
 from muster.scheduler.commands import program_views, waiting
 from muster.scheduler.commands.data_transfer import REPLY_TIMEOUT_S, send_archive
+from muster.scheduler.commands.progress import UP_S
 from muster.store.commands.contents import listed, programs_of
 from muster_protocol.errors import LocalError, UsageError
-from muster_protocol.programs.exchange import PULLING
 from muster_protocol.volumes.import_hosts import choose_host
 
 if TYPE_CHECKING:
@@ -218,8 +218,6 @@ def _report(context: Context) -> int:
             instance.node and _is_starting(instance) for instance in instances
         ):
             return "busy"
-        if any(PULLING in instance.note for instance in instances):
-            return "busy"
         return "quiet" if late else "done"
 
     result, is_done = waiting.until(context, classify)
@@ -231,9 +229,7 @@ def _report(context: Context) -> int:
 
 def _is_starting(instance: InstanceRow) -> bool:
     """Whether an instance starts for the first time, or has not shown yet that it stays."""
-    return not instance.failures and (
-        instance.state != "running" or (instance.age_s or 0.0) < waiting.UP_S
-    )
+    return not instance.failures and (instance.state != "running" or (instance.age_s or 0.0) < UP_S)
 
 
 def _is_restored(row: ProgramRow) -> bool:
@@ -242,6 +238,5 @@ def _is_restored(row: ProgramRow) -> bool:
     if program is None or not program.is_wanted or program.task.once:
         return True
     return any(
-        instance.state == "running" and (instance.age_s or 0.0) >= waiting.UP_S
-        for instance in row.copies
+        instance.state == "running" and (instance.age_s or 0.0) >= UP_S for instance in row.copies
     )

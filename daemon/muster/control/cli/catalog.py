@@ -26,6 +26,8 @@ GROUPS = {
         "start": ("scheduler.lifecycle", "start programs that have ended"),
         "stop": ("scheduler.lifecycle", "end programs until they are started again"),
         "restart": ("scheduler.lifecycle", "end programs, and start them again"),
+        "history": ("scheduler.versions", "list the last versions of a program"),
+        "rollback": ("scheduler.versions", "run an earlier version of a program again"),
         "rm": ("scheduler.lifecycle", "end programs, and forget them"),
         "explain": (
             "scheduler.program_status",
@@ -37,6 +39,7 @@ GROUPS = {
             "let a held schedule, or a restored cluster's programs, go on",
         ),
         "import-cron": ("scheduler.import_cron", "write a file for apply from a crontab"),
+        "import-compose": ("scheduler.import_compose", "write a file for apply from compose.yaml"),
         "address": ("scheduler.run", "keep an address on the host on which a command succeeds"),
         "names": ("scheduler.names", "show the names by which clients find programs in DNS"),
         "data": ("scheduler.volumes", "show volumes and their replicas, or export and import them"),
@@ -46,7 +49,6 @@ GROUPS = {
         "call": ("agents.agents", "call an action of an agent"),
         "state": ("agents.agents", "show the saved state of an agent, or begin a new one"),
         "queue": ("agents.queue", "show the jobs of a queue, and retry failed ones"),
-        "rollback": ("scheduler.run", "run the earlier version of an agent again"),
     },
     "Coordinate": {
         "kv": ("store.kv", "read and write the strongly consistent store"),

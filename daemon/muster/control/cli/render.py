@@ -145,9 +145,13 @@ class Terminal:
 
     def progress(self, text: str) -> None:
         """Show a line that the next call replaces; "" removes it. Only on a terminal."""
-        if self.is_terminal:
-            self._stderr.write(f"\r\x1b[2K{clean(text)}")
-            self._stderr.flush()
+        if not self.is_terminal:
+            return
+        columns = os.get_terminal_size(self._stderr.fileno())[0] if self._stderr.isatty() else 0
+        if 1 < columns <= len(text):  # only the last part of a wrapped line would be replaced
+            text = f"{text[: columns - 2]}…"
+        self._stderr.write(f"\r\x1b[2K{clean(text)}")
+        self._stderr.flush()
 
     def ask(self, question: str) -> None:
         """Print a question. The caller reads the answer."""
@@ -292,6 +296,8 @@ ID_SHOWN = 8
 VALUE_SHOWN = 40
 """Characters of a value in a listing, so that it fits on a line with its key."""
 
+BAR_WIDTH = 20
+
 _STATES = {
     "alive": "good",
     "suspect": "warn",
@@ -332,6 +338,12 @@ def size(count: int) -> str:
     if count < 1024:
         return f"{count} B"
     return f"{count / 1024:.1f} KiB" if count < 1024 * 1024 else f"{count / 1024 / 1024:.1f} MiB"
+
+
+def bar(done: int, total: int) -> str:
+    """A progress bar: `[#####---------------]  25 %`."""
+    share = min(1.0, max(0.0, done / total))
+    return f"[{'#' * int(share * BAR_WIDTH):-<{BAR_WIDTH}}] {int(share * 100):3} %"
 
 
 def short(identity: str) -> str:

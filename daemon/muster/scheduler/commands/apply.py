@@ -5,8 +5,11 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import shlex
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
 
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Misused
@@ -20,7 +23,7 @@ if TYPE_CHECKING:
 
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
-    from muster_protocol.control.programs import ApplyResult
+    from muster_protocol.control.programs import ApplyResult, ProgramRow
     from muster_protocol.programs.records import Program
 
 EXAMPLES = """
@@ -45,6 +48,12 @@ program. No shell reads its command, and its keys are the options of muster run:
 UP: Final = ("running", "scheduled", "done")
 """The states of programs for which there is nothing to wait."""
 
+UNFINISHED: Final = ("trial", "failed")
+"""The states of a rollout in which some instances may still run the earlier version."""
+
+COMPOSE: Final = re.compile(r"^services:", re.MULTILINE)
+"""No TOML file has such a line outside of a string, and each compose file has."""
+
 NON_DECIMAL: Final = re.compile(r"(?<![\w.-])0[xob]\w+")
 """A program would get it as a decimal number."""
 
@@ -60,56 +69,81 @@ def arguments(parser: Parser) -> None:
 
 
 def run(args: argparse.Namespace, context: Context) -> int:
+    from muster.scheduler.commands.waiting import ask_patiently
+
     wanted = _read(args.file, context)
     if args.prune and not wanted:  # perhaps it was not written completely
         raise UsageError(f"{args.file}: there is no program in it, and --prune would remove all")
     plan = _plan(args, context, wanted)
     changes = [step.name for step in plan.programs if step.outcome != "unchanged"]
-    context.show(plan, views.planned)
+    _show(context, plan)
     for note in dict.fromkeys(step.note for step in plan.programs if step.note):
         context.terminal.note(note)
     if (changes or plan.removed) and not args.yes and not context.is_confirmed("Change this?"):
         return Exit.FAILED
-    _change(context, [wanted[name] for name in changes], plan.removed)
-    listed = context.ask("programs.list").programs
-    down = [row.name for row in listed if row.state not in UP]  # also if this file changed nothing
+    numbers = _change(context, [wanted[name] for name in changes], plan.removed)
+    listed = ask_patiently(context, "programs.list").programs
+    down = [row.name for row in listed if _is_down(row)]  # also if this file changed nothing
     waited_for = [name for name in wanted if name in changes or name in down]
-    return _wait(context, {name: wanted[name]["program"] for name in waited_for})
+    return _wait(context, {name: wanted[name]["program"] for name in waited_for}, numbers)
 
 
-def _change(context: Context, wanted: list[dict[str, Any]], removed: list[str]) -> None:
+def _show(context: Context, plan: ApplyResult) -> None:
+    """Show a plan. Its JSON lacks the declarations, which have the values of variables."""
+    steps = [replace(step, before=None, after=None) for step in plan.programs]
+    context.show(replace(plan, programs=steps), lambda _: views.planned(plan))
+
+
+def _is_down(row: ProgramRow) -> bool:
+    """Whether a program does not run, or not yet in the version that is declared."""
+    return row.state not in UP or (row.rollout is not None and row.rollout.state in UNFINISHED)
+
+
+def _change(context: Context, wanted: list[dict[str, Any]], removed: list[str]) -> dict[str, int]:
     """Declare and remove these programs. If the daemon fails meanwhile, a note names those that
-    are missing. Errors: as `Context.ask`."""
+    are missing. Returns the `rollout_number` of each declared one. Errors: as `Context.ask`."""
+    from muster.scheduler.commands.verdicts import rollout_number
+
+    numbers = {}
     steps = [("programs.put", {"replace": True, **fields}) for fields in wanted]
     steps += [("programs.remove", {"name": name}) for name in removed]
     for done, (method, fields) in enumerate(steps):
         try:
-            context.ask(method, **fields)
+            result = context.ask(method, **fields)
         except MusterError:
             missing = ", ".join(fields["name"] for _, fields in steps[done:])
             context.terminal.note(f"not changed yet: {missing}; repeat this command")
             raise
+        if method == "programs.put":
+            numbers[fields["name"]] = rollout_number(result)
+    return numbers
 
 
-def _wait(context: Context, programs: dict[str, Program]) -> int:
+def _wait(context: Context, programs: dict[str, Program], numbers: dict[str, int]) -> int:
     """Wait until these programs run. Jobs only need a host. Returns the exit code."""
-    from msgspec.structs import replace
+    from muster.scheduler.commands.verdicts import Start, until_all_over
+    from muster.scheduler.commands.waiting import ask_hosts, for_each
 
-    from muster.scheduler.commands.waiting import ask_hosts, for_each, until_up
-
+    starts = {
+        name: Start(name, number=numbers.get(name, 0))
+        for name, program in programs.items()
+        if not (program.has_schedule or program.task.once)
+    }
+    if starts:
+        until_all_over(context, list(starts.values()))
     can_move: list[Program] = []
 
-    def wait(name: str) -> int:
+    def conclude(name: str) -> int:
         program = programs[name]
-        if not (program.has_schedule or program.task.once):
-            until_up(context, name)
+        if name in starts and (error := starts[name].error) is not None:
+            raise error
         # The hosts would answer the same for a program that differs only in its arguments.
         checked = replace(program, task=replace(program.task, command=program.task.command[:1]))
         if checked not in can_move and not ask_hosts(context, name).note:
             can_move.append(checked)
         return Exit.OK
 
-    return for_each(context, list(programs), wait)
+    return for_each(context, list(programs), conclude)
 
 
 def _read(file: str, context: Context) -> dict[str, dict[str, Any]]:
@@ -117,7 +151,15 @@ def _read(file: str, context: Context) -> dict[str, dict[str, Any]]:
     from muster.base.config.text_files import parse_toml, read_text, without_strings
 
     text = read_text(file, bytes_max=FILE_BYTES_MAX)
-    tables = parse_toml(text, file)
+    try:
+        tables = parse_toml(text, file)
+    except MusterError as error:
+        if not (file.endswith((".yml", ".yaml")) or COMPOSE.search(text)):
+            raise
+        convert = f"muster import-compose {shlex.quote(file)} > stack.toml"
+        raise Misused(
+            f"{file}: muster apply reads TOML, not YAML", f"convert it: {convert}"
+        ) from error
     if odd := NON_DECIMAL.search(without_strings(text)):
         raise UsageError(f"{file}: write {odd[0]} in quotes: a program would get {int(odd[0], 0)}")
     _check_count(file, len(tables))

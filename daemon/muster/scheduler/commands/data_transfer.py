@@ -180,7 +180,7 @@ def run_import(args: argparse.Namespace, context: Context) -> int:
     if listed.is_held:
         context.show(DoneResult(message=f"{name} starts after: muster resume"), render.done)
         return Exit.OK
-    return await_start(context, name, program.task)
+    return await_start(context, name, program.task, number=None)
 
 
 def send_archive(context: Context, name: str, node: str, parts: Iterable[bytes]) -> None:

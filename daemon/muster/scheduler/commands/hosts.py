@@ -15,7 +15,13 @@ if TYPE_CHECKING:
 
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
-    from muster_protocol.control.programs import BalanceResult, DataRow, FencesResult, MovesResult
+    from muster_protocol.control.programs import (
+        BalanceResult,
+        DataRow,
+        FencesResult,
+        MovesResult,
+        ProgramRow,
+    )
 
 # --- muster move ----------------------------------------------------------------------------------
 
@@ -43,18 +49,18 @@ def _move_arguments(parser: Parser) -> None:
 def _move(args: argparse.Namespace, context: Context) -> int:
     from muster.client.errors import BadRequest
     from muster.scheduler.commands import volume_status
-    from muster.scheduler.commands.waiting import NotDone, until_moved
+    from muster.scheduler.commands.verdicts import until_moved
+    from muster.scheduler.commands.waiting import NotDone, ask_patiently
 
     def volume() -> DataRow | None:
-        listed = context.ask("programs.list", name=args.name)
-        return next(
-            (row for row in volume_status.data_of(context, listed) if row.name == args.name), None
-        )
+        rows = ask_patiently(context, "programs.data").programs if before is not None else ()
+        return next((row for row in rows if row.name == args.name), None)
 
-    before = volume()
+    volumes = volume_status.data_of(context, context.ask("programs.list", name=args.name))
+    before = next((row for row in volumes if row.name == args.name), None)
     host = context.ask("info", node=args.to).member.name if args.to else ""
     try:
-        result = context.ask("programs.move", name=args.name, to=host, copy=args.instance)
+        result = _begin_move(context, args.name, to=host, slot=args.instance)
         host = host or result.message.rpartition(" ")[2]
     except BadRequest as error:
         if before is None:
@@ -74,8 +80,6 @@ def _move(args: argparse.Namespace, context: Context) -> int:
     except NotDone as error:
         row = volume()
         if row is None or f"{host}: " not in row.failure:
-            if row is not None and row.node:
-                error.hint = f"it still moves if that ends within a minute: muster data {args.name}"
             raise
         why = f"{args.name} stays on {row.home}: its final snapshot failed on {row.failure}"
         raise NotDone(why, f"muster data {args.name} shows its replicas") from error
@@ -83,6 +87,34 @@ def _move(args: argparse.Namespace, context: Context) -> int:
         volume_status.report_arrival(context, row)
     context.show(DoneResult(message=f"{args.name} runs on {host}"), render.done)
     return Exit.OK
+
+
+def _begin_move(context: Context, name: str, *, to: str, slot: str) -> DoneResult:
+    """Ask for a move. A daemon of an earlier release refuses it while that host gets ready, so this
+    repeats the request. Errors: as `Context.ask`; NotDone if the host does not get ready."""
+    from muster.client.errors import Conflict
+    from muster.scheduler.commands import waiting
+    from muster.scheduler.commands.progress import Activity, Reporter
+    from muster_protocol.scheduler.progress_notes import step_of
+
+    reporter = Reporter(context)
+    began = waiting.now()
+    while True:
+        try:
+            result: DoneResult = context.ask("programs.move", name=name, to=to, copy=slot)
+        except Conflict as error:
+            if (step := step_of(str(error))) is None:
+                raise
+            activity = Activity(name=name, text=step.text)
+            if waiting.now() - began > activity.timeout_s:
+                why = f"{name} has not moved, because {to} is not ready yet: {step.text}"
+                raise waiting.NotDone(why, "nothing has changed: repeat this later") from error
+        else:
+            return result
+        finally:
+            reporter.clear()
+        reporter.show([activity], now=waiting.now())
+        waiting.sleep(None)
 
 
 # --- muster moves ---------------------------------------------------------------------------------
@@ -112,6 +144,8 @@ def _moves(args: argparse.Namespace, context: Context) -> int:
 
 def _moves_view(result: MovesResult) -> list[Block]:
     """Name each program that stays where it should not, then show one line for each move."""
+    from muster_protocol.scheduler.progress_notes import step_of
+
     rows = [
         [
             time.strftime("%m-%d %H:%M:%S", time.localtime(row.wall)),
@@ -124,7 +158,10 @@ def _moves_view(result: MovesResult) -> list[Block]:
         ]
         for row in result.moves
     ]
-    waiting = [f"{name} stays on its host: {why}" for name, why in result.waiting.items()]
+    waiting = [
+        f"{name}: {step.text}" if (step := step_of(why)) else f"{name} stays on its host: {why}"
+        for name, why in result.waiting.items()
+    ]
     if not rows:
         return [*waiting, "no such move since this node started"]
     return [*waiting, Table(["WHEN", "NAME", "STATE", "FROM", "TO", "TOOK", "WHY"], rows)]
@@ -150,7 +187,8 @@ def _rebalance_arguments(parser: Parser) -> None:
 
 def _rebalance(args: argparse.Namespace, context: Context) -> int:
     from muster.client.errors import Conflict
-    from muster.scheduler.commands.waiting import NotDone, for_each, until_moved
+    from muster.scheduler.commands.verdicts import until_moved
+    from muster.scheduler.commands.waiting import NotDone, for_each
 
     plan = context.ask("programs.balance")
     context.show(plan, _plan_view)
@@ -163,7 +201,7 @@ def _rebalance(args: argparse.Namespace, context: Context) -> int:
 
     def begin(name: str) -> int:
         try:
-            context.ask("programs.move", name=name, to=moves[name].to, copy=moves[name].copy)
+            _begin_move(context, name, to=moves[name].to, slot=moves[name].copy)
         except Conflict as error:
             raise NotDone(str(error), "the others move all the same") from error
         begun.append(name)
@@ -188,7 +226,7 @@ def _plan_view(result: BalanceResult) -> list[Block]:
 # --- muster drain, muster undrain -----------------------------------------------------------------
 
 DRAIN_EXAMPLES = """
-muster drain n1 && ssh n1 poweroff     # returns when n1 is empty; muster undrain n1 ends it
+muster drain n1 && ssh n1 poweroff     # returns when its programs work on other hosts
 muster drain n1 --until-boot && ssh n1 reboot
 """
 
@@ -244,8 +282,35 @@ def _drain(args: argparse.Namespace, context: Context) -> int:
         context.terminal.note(f"when {host} is back: muster start {' '.join(bound)}")
         context.terminal.note(f"to run it elsewhere, first: muster move {bound[0]} --to HOST")
     until_empty(context, host)
+    _until_working(context, host, [row for row in listed.programs if row.name not in bound])
     context.show(DoneResult(message=f"{host} is empty"), render.done)
     return Exit.OK
+
+
+def _until_working(context: Context, host: str, before: list[ProgramRow]) -> None:
+    """Wait until the services that have left a host work on others. `before`: the programs before
+    the drain. Errors: NotDone, which names those that do not."""
+    from muster.scheduler.commands.verdicts import Start, until_all_over
+    from muster.scheduler.commands.waiting import NotDone
+
+    starts = []
+    for row in before:
+        program = row.program
+        slots = [instance.copy for instance in row.copies if instance.node == host]
+        if (
+            slots
+            and program
+            and program.is_wanted
+            and not (program.everywhere or program.task.once)
+        ):
+            starts.append(Start(row.name, slots=() if program.keyed else slots))
+    if starts:
+        until_all_over(context, starts)
+    if failed := [start for start in starts if start.error is not None]:
+        names = ", ".join(start.name for start in failed)
+        lines = [str(start.error) for start in failed]
+        lines.append(f"{host} is empty, but these programs do not work elsewhere yet: {names}")
+        raise NotDone("\n".join(lines), f"muster undrain {host} lets it take programs again")
 
 
 def _undrain(args: argparse.Namespace, context: Context) -> int:

@@ -36,25 +36,6 @@ _STATES: Final = {
     "failed": "bad",
 }
 
-_OPTIONS: Final = {
-    "environment": "env",
-    "secrets": "secret",
-    "memory_bytes_max": "memory",
-    "cpus_max": "cpus",
-    "mounts": "needs-mount",
-    "stop_within_s": "stop-after",
-    "start_within_s": "start-within",
-    "limit_s": "time-limit",
-    "delay_s": "random-delay",
-    "waits": "if-running",
-    "like_cron": "like-cron",
-    "may_overlap": "when-alone",
-    "labels": "label",
-    "ports": "port",
-    "container": "image",
-}
-"""Fields of a program that have other names than their options."""
-
 NOTE_SHOWN: Final = 100
 """Characters of a note in a table. A longer one also stands whole below it."""
 
@@ -85,11 +66,12 @@ def programs(result: ProgramsResult) -> list[Block]:
         for instance in row.copies
     )
     long_notes = [
-        f"{name}: {instance.note}"
+        f"{name}: {_reworded(instance)}"
         for name, instance, note in notes
         if instance.note and len(note) > NOTE_SHOWN
     ]
-    return [*held, table, *dict.fromkeys(long_notes)]
+    rollouts = [f"{row.name}: {note}" for row in result.programs if (note := _rollout_note(row))]
+    return [*held, table, *dict.fromkeys(long_notes), *rollouts]
 
 
 def programs_here(result: ProgramsResult) -> list[Block]:
@@ -105,9 +87,9 @@ def programs_here(result: ProgramsResult) -> list[Block]:
 
 
 def _lines(row: ProgramRow, *, has_many: bool) -> list[list[str]]:
-    what = _what(row.program)
+    summary = what(row.program)
     if not row.copies:
-        return [[row.name, *(["-"] if has_many else []), _state(row.state), "-", "-", what, ""]]
+        return [[row.name, *(["-"] if has_many else []), _state(row.state), "-", "-", summary, ""]]
     is_class = row.program is not None and row.program.keyed
     return [
         [
@@ -116,7 +98,7 @@ def _lines(row: ProgramRow, *, has_many: bool) -> list[list[str]]:
             _state(_shown_state(instance.state, instance.note)),
             instance.node or "-",
             "-" if instance.age_s is None else duration(instance.age_s),
-            what,
+            summary,
             _short(_note(row, instance), NOTE_SHOWN),
         ]
         for instance in ([_as_one(row)] if is_class else row.copies)
@@ -154,7 +136,7 @@ def _state(word: str) -> str:
     return Styled(word, _STATES.get(word, ""))
 
 
-def _what(program: Program | None) -> str:
+def what(program: Program | None) -> str:
     """The command, image, unit, members or address of a program, in a few words."""
     if program is None:
         return "(removed)"
@@ -162,8 +144,8 @@ def _what(program: Program | None) -> str:
     agent = f"agent {task.agent.module}" if task.agent is not None else ""
     names = ", ".join(task.member_names)
     image = (task.container.image,) if task.container is not None else ()
-    what = shlex.join((*image, *task.command)) or task.unit or names or agent or task.address
-    return _short(what, VALUE_SHOWN)
+    text = shlex.join((*image, *task.command)) or task.unit or names or agent or task.address
+    return _short(text, VALUE_SHOWN)
 
 
 def _short(text: str, length: int) -> str:
@@ -172,7 +154,7 @@ def _short(text: str, length: int) -> str:
 
 def _note(row: ProgramRow, instance: InstanceRow) -> str:
     """Why an instance does not run, its next run, and how it ended last."""
-    notes = [instance.note]
+    notes = [_reworded(instance)]
     if row.next_wall is not None:
         notes.append(f"next run {moment(row.next_wall)}")
     elif row.program is not None and row.program.is_paused:
@@ -184,6 +166,35 @@ def _note(row: ProgramRow, instance: InstanceRow) -> str:
             f"{how} on {instance.ended.node} {age(max(0.0, time.time() - instance.ended.wall))}"
         )
     return "; ".join(filter(None, notes))
+
+
+def _reworded(instance: InstanceRow) -> str:
+    """The note of an instance. Progress reads as such, whatever release has written it."""
+    if not instance.note:
+        return ""
+    from muster_protocol.scheduler.progress_notes import reworded
+
+    return reworded(instance.note, pulling=instance.pulling)
+
+
+def _rollout_note(row: ProgramRow) -> str:
+    """A trial, a failed rollout or a rollback. The notes of its instances say enough about a
+    program's first version, and about a restart."""
+    rollout = row.rollout
+    if rollout is None or not rollout.is_new or row.program is None or not row.program.is_wanted:
+        return ""
+    version = f"version {rollout.number}"
+    if rollout.state == "trial":
+        gate = "; it gets its address and name once it is healthy" if rollout.is_gated else ""
+        return f"{version} is on trial{gate}"
+    parts = [f"{version} has failed: {rollout.why}", rollout.note]
+    if rollout.state == "rolled-back":
+        parts.insert(1, f"it was rolled back to version {rollout.good}")
+    elif rollout.state != "failed":
+        return ""
+    elif rollout.good:
+        parts.append(f"muster rollback {row.name} returns to version {rollout.good}")
+    return "; ".join(filter(None, parts))
 
 
 def end(ended: EndedRow) -> str:
@@ -200,34 +211,22 @@ def moment(wall: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(wall))
 
 
-def progress(result: ProgramsResult, host: str = "") -> str:
-    """The line of progress while a command waits: for instances on this host, or for all."""
-    instances = [
-        (r, instance)
-        for r in result.programs
-        for instance in r.copies
-        if host in ("", instance.node)
-    ]
-    parts = []
-    for row, instance in instances:
-        if instance.state in ("starting", "stopping", "waiting") or len(instances) == 1:
-            where = f" on {instance.node}" if instance.node else ""
-            note = f" ({instance.note})" if instance.note else ""
-            parts.append(f"{row.name} is {instance.state}{where}{note}")
-    return ", ".join(parts)
+def nodes(row: ProgramRow) -> str:
+    """The hosts on which a program runs."""
+    return ", ".join(instance.node for instance in row.copies if instance.state == "running")
 
 
 def up(result: ProgramsResult) -> list[Block]:
     """Where a program runs."""
     (row,) = result.programs
-    nodes = ", ".join(instance.node for instance in row.copies if instance.state == "running")
+    hosts = nodes(row)
     notes = [
-        f"instance {_slot(row, instance)} waits: {instance.note}"
+        f"instance {_slot(row, instance)} waits: {_reworded(instance)}"
         for instance in row.copies
         if not instance.node
     ]
     is_address = row.program is not None and row.program.task.where
-    text = f"{_what(row.program)} is on {nodes}" if is_address else f"{row.name} runs on {nodes}"
+    text = f"{what(row.program)} is on {hosts}" if is_address else f"{row.name} runs on {hosts}"
     return [Styled(text, "good"), *notes]
 
 
@@ -253,11 +252,11 @@ NO_CAPACITY: Final = "it lacks the memory: only if no other host can run it"
 def explain(result: ExplainResult) -> list[Block]:
     """Every host with its score, or why it is excluded."""
     row = result.program
-    nodes = {instance.node for instance in row.copies if instance.node}
+    hosts = {instance.node for instance in row.copies if instance.node}
     rows = []
     for choice in result.choices:
         score = f"{choice.score:.2f}"
-        if choice.name in nodes:
+        if choice.name in hosts:
             rows.append([choice.name, score, "it runs here"])
         elif choice.why_not:
             rows.append([choice.name, "-", choice.why_not])
@@ -269,8 +268,8 @@ def explain(result: ExplainResult) -> list[Block]:
     ):  # the note of a refused instance says the same
         notes.append(result.note)
     lines = [
-        f"{row.name} is {_shown_state(row.state, '; '.join(notes))}: {_what(row.program)}",
-        *dict.fromkeys(filter(None, notes)),
+        f"{row.name} is {_shown_state(row.state, '; '.join(notes))}: {what(row.program)}",
+        *dict.fromkeys(filter(None, [*notes, _rollout_note(row)])),
     ]
     table = Table(["NODE", "SCORE", "WHY"], rows, right=("SCORE",))
     return [*lines, "", table] if rows else [*lines, "no host runs programs"]
@@ -285,23 +284,32 @@ def planned(result: ApplyResult) -> list[Block]:
     """The changes that a file will make."""
     same = [step.name for step in result.programs if step.outcome == "unchanged"]
     return [
-        *(_step(step) for step in result.programs if step.name not in same),
+        *(line for step in result.programs if step.name not in same for line in _step(step)),
         *(f"remove {name}" for name in result.removed),
         *([f"unchanged: {', '.join(same)}"] if same else []),
         *([f"not in the file: {', '.join(result.kept)}; see --prune"] if result.kept else []),
     ]
 
 
-def _step(step: PutResult) -> str:
-    if step.changes:
-        return f"change {step.name}{_changes(step)}"
-    return f"{'create' if step.outcome == 'created' else 'start'} {step.name}"
+def _step(step: PutResult) -> list[str]:
+    """What happens to one program. A daemon of an earlier release names only the fields."""
+    from muster.scheduler.commands.differences import differences
+
+    if not step.changes:
+        return [f"{'create' if step.outcome == 'created' else 'start'} {step.name}"]
+    lines = differences(step.before, step.after, step.changes) if step.before and step.after else []
+    if not lines:
+        return [f"change {step.name}{_changes(step)}"]
+    head = f"change {step.name}{' (it restarts)' if step.restarts else ''}:"
+    return [head, *(f"  {line}" for line in lines)]
 
 
 def _changes(result: PutResult) -> str:
+    from muster.scheduler.commands.differences import option_of
+
     if not result.changes:
         return ""
-    options = (_OPTIONS.get(name, name.replace("_", "-")) for name in result.changes)
+    options = dict.fromkeys(map(option_of, result.changes))
     return f": {', '.join(options)}{' (it restarts)' if result.restarts else ''}"
 
 

@@ -1,16 +1,16 @@
-"""Declare programs: `muster run`, `muster address` and `muster rollback`. `muster apply` declares
-those of a file."""
+"""Declare programs: `muster run` and `muster address`. `muster apply` declares those of a
+file."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from muster.agents.commands import packing
-from muster.control.cli import render
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Misused, values_of
 from muster.scheduler.commands import program_views as views
 from muster.scheduler.commands.declaring import OLD_KEYS, add_options, declared, from_table
+from muster.scheduler.commands.run_options import NEWER_KEYS
 from muster_protocol.errors import UsageError
 
 if TYPE_CHECKING:
@@ -36,9 +36,9 @@ muster run --name backup --replace --cron '0 4 * * *' -- /usr/local/bin/backup
 """
 
 RUN_HELP = """
-The command returns when the program has run for 3 s. It fails if the program ends before, and shows
-its last lines. Without --data, all that a program stores must be where it runs.
-docs/programs.md explains the options.
+The command shows its progress, and returns when the program is healthy. Otherwise it shows the
+program's last lines, and ends with exit code 1. Without --data, all that a program stores must be
+where it runs. docs/programs.md explains the options.
 """
 
 
@@ -62,7 +62,7 @@ def _run(args: argparse.Namespace, context: Context) -> int:
     if not name:
         why = packing.why_no_code(args.command)
         raise UsageError(why or "give the program a name: muster run --name NAME -- COMMAND")
-    _refuse_late_options(args)
+    _refuse_late_options(args, context)
     fields = declared(name, args, context)  # this may read a secret from the input
     refuse_input(context)
     return _declare(args, context, fields)
@@ -90,12 +90,16 @@ def _agent_name(args: argparse.Namespace) -> str:
     return str(args.module).replace(":", ".").rpartition(".")[2].lower()
 
 
-def _refuse_late_options(args: argparse.Namespace) -> None:
+def _refuse_late_options(args: argparse.Namespace, context: Context) -> None:
     """Errors: Misused if the command has an option of ours, unless `--` comes before it."""
     ours = {f"--{name}" for name in (*values_of(args), *OLD_KEYS) if name != "command"}
     argv = [word.partition("=")[0] for word in args.command]
-    late = next((word for word in argv if word in ours or word == "--"), "--")
-    if late != "--":
+    for late in (word for word in argv if word in ours or word == "--"):
+        if late == "--":
+            return
+        if late.removeprefix("--") in NEWER_KEYS:
+            context.terminal.note(f"{late} comes after the command, so {argv[0]} gets it")
+            continue
         raise Misused(
             f"{late} comes after the command, so {argv[0]} would get it",
             f"write it before the command, or -- before {argv[0]} if it belongs there",
@@ -135,46 +139,14 @@ def _address(args: argparse.Namespace, context: Context) -> int:
     return _declare(args, context, declared(name, from_table(options), context))
 
 
-# --- muster rollback ------------------------------------------------------------------------------
-
-ROLLBACK_EXAMPLES = """
-muster run counter.py --replace       # a new version, which turns out to be bad
-muster rollback counter               # the earlier one, with the state that it had
-"""
-
-ROLLBACK_HELP = """
-The agent loses all changes since its new version runs. To see them first: muster state show NAME
-Agents with keys keep their newest states.
-"""
-
-
-ROLLBACK_TIMEOUT_S: Final = 30.0
-"""Besides the time in which the agent stops. The cluster needs 12 s if its host is dead."""
-
-
-def _rollback_arguments(parser: Parser) -> None:
-    parser.add_argument("name", metavar="NAME", help="an agent")
-    parser.epilog = ROLLBACK_HELP
-
-
-def _rollback(args: argparse.Namespace, context: Context) -> int:
-    from muster.agents.commands.stopping import stop_after_s
-    from muster.scheduler.commands.waiting import until_up
-
-    timeout_s = ROLLBACK_TIMEOUT_S + stop_after_s(context, args.name)
-    result = context.client.call("programs.rollback", timeout_s=timeout_s, name=args.name)
-    until_up(context, args.name)
-    context.show(result, render.done)
-    return Exit.OK
-
-
 # --- storing a program, and waiting for it --------------------------------------------------------
 
 
 def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any]) -> int:
     """Store a program, and wait until it runs. `args`: `replace` and `detach`."""
     from muster.client.errors import Conflict
-    from muster.scheduler.commands.waiting import ask_hosts
+    from muster.scheduler.commands.verdicts import rollout_number
+    from muster.scheduler.commands.waiting import ask_hosts, ask_patiently
 
     name = fields["name"]
     program = fields["program"]
@@ -193,15 +165,16 @@ def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any])
         context.show(ask_hosts(context, name), views.explain)
     else:
         if result.outcome == "unchanged":
-            context.ask("programs.explain", name=name)  # so that the hosts check it again
-        return await_start(context, name, program.task)
+            ask_patiently(context, "programs.explain", name=name)  # the hosts check it again
+        return await_start(context, name, program.task, number=rollout_number(result))
     return Exit.OK
 
 
-def await_start(context: Context, name: str, task: Task) -> int:
-    """Wait until a program runs, or until a job has ended. Returns the exit code."""
+def await_start(context: Context, name: str, task: Task, *, number: int | None = 0) -> int:
+    """Wait until a program runs, or until a job has ended. `number`: as in `verdicts.Start`.
+    Returns the exit code."""
     from muster.client.errors import NotQuorate, TimedOut, Unreachable
-    from muster.scheduler.commands import volume_status, waiting
+    from muster.scheduler.commands import verdicts, volume_status, waiting
 
     if task.once:
         try:
@@ -213,9 +186,9 @@ def await_start(context: Context, name: str, task: Task) -> int:
             context.terminal.note(f"{name} may go on, but its output ends here: muster ps {name}")
             raise
     try:
-        context.show(waiting.until_up(context, name), views.up)
+        context.show(verdicts.until_up(context, name, number=number), views.up)
     except waiting.NotDone as error:
-        if task.data:
+        if task.data and error.is_about_hosts:
             volume_status.report_volume(context, name, error)
         raise
     waiting.ask_hosts(context, name)
@@ -254,4 +227,3 @@ def _finish(context: Context, result: ProgramsResult, printer: JobPrinter | None
 
 RUN = Command(_run, RUN_EXAMPLES, _run_arguments)
 ADDRESS = Command(_address, ADDRESS_EXAMPLES, _address_arguments)
-ROLLBACK = Command(_rollback, ROLLBACK_EXAMPLES, _rollback_arguments)

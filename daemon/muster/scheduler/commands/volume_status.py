@@ -147,10 +147,10 @@ def report_volume(context: Context, name: str, error: NotDone | None = None) -> 
     snapshot, and where its first replica is. A large one takes longer than this waits. `error`: why
     it does not start. If several hosts have a directory that it has never used, this gets a
     hint."""
-    from muster.scheduler.commands.waiting import sleep
+    from muster.scheduler.commands.waiting import ask_patiently, sleep
 
     for _ in range(1 if error else FIRST_REPLICA_POLLS):
-        result = context.ask("programs.data", name=name)
+        result = ask_patiently(context, "programs.data", name=name)
         (row,) = result.programs
         if not row.rules.copies or current_replicas(row):
             break
@@ -174,25 +174,18 @@ def report_volume(context: Context, name: str, error: NotDone | None = None) -> 
 
 def until_volume_moved(context: Context, name: str, to: str) -> None:
     """Wait until the volume of a program that does not run is on that host. Errors: NotDone."""
-    from muster.scheduler.commands.waiting import NotDone, until
-    from muster_protocol.scheduler.hand_over import DATA_FIRST
+    from muster.scheduler.commands.verdicts import not_moved
+    from muster.scheduler.commands.waiting import ask_patiently, instances_of, until
 
     def classify(result: ProgramsResult) -> Progress:
-        (row,) = context.ask("programs.data", name=name).programs
-        instances = [instance for program in result.programs for instance in program.copies]
-        if row.home == to or any(instance.node == to for instance in instances):
-            return "done"
-        return "busy" if any(DATA_FIRST in instance.note for instance in instances) else "quiet"
+        (row,) = ask_patiently(context, "programs.data", name=name).programs
+        return "done" if row.home == to or any(instances_of(result, to)) else "quiet"
 
     result, has_moved = until(context, classify, name)
     if not has_moved:
-        why = next(
-            (instance.note for row in result.programs for instance in row.copies if instance.note),
-            "",
-        )
-        raise NotDone(
-            f"{name} has not moved: {why or 'no host has answered'}", f"muster data {name}"
-        )
+        error = not_moved(name, to, result)
+        error.hint = f"muster data {name}"
+        raise error
 
 
 def report_arrival(context: Context, row: DataRow) -> None:

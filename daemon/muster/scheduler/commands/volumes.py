@@ -45,6 +45,7 @@ def _arguments(parser: Parser) -> None:
 
 def _run(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.run import await_start
+    from muster.scheduler.commands.waiting import ask_patiently
 
     if args.verb in ("export", "import"):
         return data_files.run(args, context)
@@ -66,8 +67,8 @@ def _run(args: argparse.Namespace, context: Context) -> int:
         return Exit.FAILED
     context.ask("programs.explain", name=name)  # so that the hosts inspect their volumes again
     context.ask("programs.use", name=name, node=node)
-    (row,) = context.ask("programs.list", name=name).programs
-    return await_start(context, name, row.program.task)
+    (row,) = ask_patiently(context, "programs.list", name=name).programs
+    return await_start(context, name, row.program.task, number=None)
 
 
 DATA = Command(_run, EXAMPLES, _arguments)

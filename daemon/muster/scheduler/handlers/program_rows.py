@@ -77,6 +77,7 @@ class ProgramRows:
         self._instances: dict[str, list[InstanceView]] = collections.defaultdict(list)
         for instance in overview.instances:
             self._instances[instance.name].append(instance)
+        self._leaving = frozenset(overview.leaving)
         self._names = node.names()
         self._members = {member.id: member for member in node.members()}
         self._wall = node.clock.wall()
@@ -260,6 +261,7 @@ class ProgramRows:
             ended=self._ended(place.ended) if place.ended is not None else None,
             note=note,
             is_refused=view.is_refused,
+            is_leaving=view.epoch in self._leaving,
             pulling=list(self._overview.pulling.get(view.name, ())) if note == PULLING else [],
             **(self._copied(view.name) if DATA_FIRST in note else {}),
             **(_metrics(view.state) if view.state is not None and view.epoch else {}),

@@ -19,9 +19,11 @@ from muster.worker.addresses import Addresses
 from muster.worker.admission import CHECK_TIMEOUT_S, REASON_CHARS_MAX, Admission
 from muster.worker.cgroups import Cgroups
 from muster.worker.host_command import Accounts, Commands, ProcessSpec
+from muster.worker.instances import CannotStart
 from muster.worker.processes import Processes
 from muster_protocol.programs.exchange import CheckProgram, Fit
 from muster_protocol.programs.records import AgentCode, Health, Task
+from muster_protocol.scheduler.placement import is_refusal
 
 ME = pwd.getpwuid(os.geteuid()).pw_name
 WhyNot = Callable[..., Awaitable[str]]
@@ -237,3 +239,17 @@ async def test_a_check_that_cannot_be_killed_is_not_repeated(
     mock_clock.jump(2 * CHECK_TIMEOUT_S + 1)
     assert (await admission.check(check)).why_not == "the last check still hangs"
     assert len(asked) == 1
+
+
+async def test_a_lookup_that_times_out_is_no_refusal(tmp_path: Path) -> None:
+    """On a busy host, it would fail the trial of a good version."""
+
+    class Slow(Processes):
+        async def run_short(self, command: ProcessSpec, *, timeout_s: float) -> tuple[int, str]:
+            raise CannotStart(f"{command.argv[0]} did not end within {timeout_s:g} s")
+
+    processes = Slow(clock=TrioClock(), lock=-1, cgroups=None)
+    admission = make_admission(tmp_path, processes, TrioClock())
+    fit = await admission.check(CheckProgram("web", 1, Task(command=("true",))))
+    assert not is_refusal(fit.why_not)
+    assert fit.why_not

@@ -87,19 +87,17 @@ def test_run_shows_why_a_program_did_not_stay_up(at: Muster) -> None:
     assert "muster rm web" in hint
 
 
-def test_run_says_at_once_why_no_host_can_run_a_program(
-    at: Muster, cluster: ProgramsDaemon
-) -> None:
+def test_run_says_soon_why_no_host_can_run_a_program(at: Muster, cluster: ProgramsDaemon) -> None:
     began = cluster.cluster.heap.now
     outcome = at("run", "--name", "web", "--", "missing")
     assert outcome.code == 1
     assert "web waits: no host can run it: there is no program `missing`" in outcome.stderr
-    assert cluster.cluster.heap.now - began < 2.0
+    assert cluster.cluster.heap.now - began < 4.5, "the leader gives the hosts 3 s"
     assert "waiting" in at("ps").out
     corrected = at("run", "--name", "web", "--replace", "--", "serve")
     assert corrected.code == 0, "the old refusal is not meant for it"
     again = at("run", "--name", "web", "--replace", "--", "missing")
-    assert "web runs on as before: no host can run the wanted version" in again.stderr
+    assert "web runs on as before: no host can run it: there is no program" in again.stderr
     assert "the new version takes over once a host can run it" in again.stderr
 
 
@@ -124,7 +122,7 @@ def test_run_waits_until_a_host_has_the_image(at: Muster, cluster: ProgramsDaemo
     has_it_at = str(cluster.cluster.heap.now + 60)
     outcome = at("run", "--name", "web", "--", "pulled", has_it_at)
     assert outcome.out.startswith("web runs on h")
-    assert "web: it pulls the image" in outcome.stderr
+    assert outcome.stderr == "muster: web: pulling the image on h0, h1, h2\n"
     assert at("run", "--name", "job", "--cron", "@daily", "--", "pulled", "1e9").code == 0
 
 
@@ -165,14 +163,17 @@ def test_run_says_once_what_only_differs_in_its_numbers(
 
     monkeypatch.setattr(cluster, "overview", with_times)
     cluster.cluster.heap.at(20.0, lambda: cluster.cluster.change(Delete(PROGRAMS + "web")))
-    assert at("run", "--name", "web", "--", "sick").stderr.count(" ms\n") == 1
+    assert at("run", "--name", "web", "--", "sick").stderr.count(" ms)\n") == 1
 
 
 def test_run_says_what_it_waits_for(at: Muster, cluster: ProgramsDaemon) -> None:
     """The model's program never works, and would be waited for."""
     cluster.cluster.heap.at(20.0, lambda: cluster.cluster.change(Delete(PROGRAMS + "web")))
     outcome = at("run", "--name", "web", "--health", "127.0.0.1:80", "--", "sick")
-    assert "muster: web: its health check fails: Connection refused\n" in outcome.stderr
+    assert outcome.stderr.splitlines()[:2] == [
+        "muster: web: waiting for its health check on h0",
+        "muster: web: waiting for its health check on h0 (so far: Connection refused)",
+    ]
 
 
 def test_run_survives_a_moment_without_a_leader(
@@ -828,7 +829,7 @@ def test_a_file_that_is_interrupted_names_what_is_missing(
 ) -> None:
     """Somebody else has declared a program meanwhile, and there is no capacity for the second
     one."""
-    monkeypatch.setattr("muster.scheduler.handlers.programs.PROGRAMS_MAX", 1)
+    monkeypatch.setattr("muster.scheduler.handlers.declarations.PROGRAMS_MAX", 1)
     outcome = at("apply", str(file), "--yes")
     assert outcome.code == 1
     assert "not changed yet: db; repeat this command" in outcome.stderr
@@ -853,11 +854,15 @@ def test_a_file_says_what_restarts(at: Muster, tmp_path: Path) -> None:
     serve(at)
     file = tmp_path / "programs.toml"
     file.write_text("[web]\ncommand = 'serve'\nenv = { A = '1' }\n")
-    assert at("apply", str(file)).out == "change web: env (it restarts)\n"
+    assert at("apply", str(file)).out == "change web (it restarts):\n  env A: added\n"
     file.write_text("[web]\ncommand = 'serve'\nprefer = ['h1']\n")
-    assert at("apply", str(file)).out == "change web: prefer\n"
+    assert at("apply", str(file)).out == "change web:\n  prefer: (none) -> h1\n"
     file.write_text("[web]\ncommand = 'serve'\nemail-to = ['a@example.org']\nstop-after = 9\n")
-    assert at("apply", str(file)).out == "change web: email-to, stop-after (it restarts)\n"
+    assert at("apply", str(file)).out.splitlines() == [
+        "change web (it restarts):",
+        "  stop-after: 5s -> 9s",
+        "  email-to: (none) -> a@example.org",
+    ]
 
 
 def test_a_file_is_shown_and_confirmed_before_it_changes_anything(at: Muster, file: Path) -> None:
@@ -969,3 +974,11 @@ def test_all_mistakes_of_a_file_are_named_at_once(at: Muster, tmp_path: Path) ->
 def test_a_program_waits_for_the_slow_check_of_its_preferred_host(at: Muster) -> None:
     started = at("run", "--name", "web", "--prefer", "h2", "--", "slow", "3", "h2")
     assert started.out == "web runs on h2\n"
+
+
+def test_a_move_waits_for_a_host_that_checks_slowly(at: Muster) -> None:
+    """The daemon waits 8 s for that check, and must not take its absence for a refusal."""
+    assert at("run", "--name", "web", "--prefer", "h0", "--", "slow", "20", "h1").code == 0
+    moved = at("move", "web", "--to", "h1")
+    assert (moved.code, moved.out) == (0, "web runs on h1\n")
+    assert moved.stderr == "muster: web: the hosts check whether they can run it: waiting for h1\n"

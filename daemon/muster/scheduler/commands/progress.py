@@ -1,0 +1,166 @@
+"""What the cluster is doing for a program, and how a command that waits shows it.
+
+A terminal gets one line that changes, with a bar if a total is known. Without a terminal, each
+piece of news is one line on standard error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from muster.control.cli import render
+from muster_protocol.scheduler.overview import SLOW_STOP_S
+from muster_protocol.scheduler.progress_notes import (
+    AWAITS_HEALTH,
+    UNRESPONSIVE,
+    last_health_result,
+    step_of,
+)
+
+if TYPE_CHECKING:
+    from muster.control.cli.context import Context
+    from muster_protocol.control.programs import InstanceRow, ProgramRow
+    from muster_protocol.programs.records import Program
+
+UP_S: Final = 3.0
+"""A program that has run for so long has started. An agent reports by itself when it has."""
+
+ANSWER_TIMEOUT_S: Final = 120.0
+"""How long a command waits for hosts that check a program, or that may be dead. A lease ends after
+12 s, and a check on a host with a load of 60 has taken 30 s."""
+
+WORK_TIMEOUT_S: Final = 600.0
+"""How long it waits for a copy that does not advance, or for a start or a stop, besides the times
+that the program declares. Verifying a large volume takes minutes."""
+
+PULL_TIMEOUT_S: Final = 3_660.0
+"""A worker gives a pull an hour, and reports no progress."""
+
+NEWS_DELAY_S: Final = 1.5
+"""Without a terminal, shorter activities are not worth a line."""
+
+DETAIL_DELAY_S: Final = 15.0
+"""After this time, the user may wonder whether something is wrong, and gets the details."""
+
+
+class Activity(msgspec.Struct, frozen=True, kw_only=True):
+    """Something that is under way for the program `name`.
+
+    `timeout_s`: how long it may take without advancing. `done`, `total`: for a bar; 0 if unknown.
+    `topic`: equal for texts that are one piece of news; "" for the text itself. `is_routine`: it
+    is a part of every start, so only a terminal shows it.
+    """
+
+    name: str
+    text: str
+    timeout_s: float = ANSWER_TIMEOUT_S
+    done: int = 0
+    total: int = 0
+    topic: str = ""
+    detail: str = ""
+    is_routine: bool = False
+
+
+def activities(instances: Iterable[tuple[ProgramRow, InstanceRow]]) -> list[Activity]:
+    """What is under way for these instances, each thing once."""
+    found = (activity_of(row, instance) for row, instance in instances)
+    return list(dict.fromkeys(each for each in found if each is not None))
+
+
+def activity_of(row: ProgramRow, instance: InstanceRow) -> Activity | None:
+    """What is under way for an instance; None if nothing is."""
+    name = row.name
+    node = instance.node
+    if instance.note == UNRESPONSIVE:
+        return Activity(name=name, text=f"{node} does not answer: waiting for the failover")
+    if instance.state == "stopping" or instance.is_leaving:
+        stop_s = row.program.task.stop_within_s if row.program is not None else 0.0
+        limit = f", for up to {render.duration(stop_s)}" if stop_s > SLOW_STOP_S else ""
+        text = f"stopping on {node}{limit}"
+        return Activity(name=name, text=text, timeout_s=WORK_TIMEOUT_S + stop_s)
+    if (noted := _noted(name, instance)) is not None:
+        return noted
+    if row.program is None:
+        return None
+    if instance.state == "starting":
+        return _starting(name, row.program, instance)
+    if instance.state == "waiting" and not instance.note:
+        return Activity(name=name, text="waiting for a host")
+    task = row.program.task
+    is_young = instance.state == "running" and (instance.age_s or 0.0) < UP_S
+    if is_young and not (task.once or task.agent):
+        return Activity(name=name, text=f"watching its first seconds on {node}", is_routine=True)
+    return None
+
+
+def _noted(name: str, instance: InstanceRow) -> Activity | None:
+    """The activity that the note of an instance reports."""
+    size = instance.volume_bytes
+    step = step_of(instance.note, pulling=instance.pulling, size_bytes=size)
+    if step is None:
+        return None
+    if step.kind == "check":
+        return Activity(name=name, text=step.text)
+    timeout_s = PULL_TIMEOUT_S if step.kind == "pull" else WORK_TIMEOUT_S
+    total = size if instance.missing_bytes else 0  # else the sender has not begun, or verifies
+    done = max(0, total - instance.missing_bytes)
+    return Activity(
+        name=name, text=step.text, timeout_s=timeout_s, done=done, total=total, topic=step.kind
+    )
+
+
+def _starting(name: str, program: Program, instance: InstanceRow) -> Activity:
+    checks = [task.health for task in (program.task, *program.task.members) if task.health]
+    declared_s = program.healthy_within_s + sum(
+        check.start_period_s + check.failures * (check.every_s + check.within_s) for check in checks
+    )
+    result = last_health_result(instance.note)
+    return Activity(
+        name=name,
+        text=f"{AWAITS_HEALTH if checks else 'starting'} on {instance.node}",
+        timeout_s=WORK_TIMEOUT_S + declared_s,
+        detail=f"so far: {result}" if result else "",
+    )
+
+
+class Reporter:
+    """Shows the activities of one wait. With `--json`, it shows nothing."""
+
+    def __init__(self, context: Context) -> None:
+        self._terminal = context.terminal
+        self._is_silent = context.as_json
+        self._since: dict[tuple[str, str], float] = {}
+        """When each present activity began."""
+        self._reported: set[tuple[str, str, bool]] = set()
+
+    def show(self, current: Sequence[Activity], *, now: float) -> None:
+        """These are all activities now."""
+        if self._is_silent:
+            return
+        self._since = {_key(each): self._since.get(_key(each), now) for each in current}
+        parts = []
+        for each in current:
+            age_s = now - self._since[_key(each)]
+            has_detail = bool(each.detail) and age_s >= DETAIL_DELAY_S
+            text = f"{each.text} ({each.detail})" if has_detail else each.text
+            line = f"{each.name}: {text}" if each.name else text
+            parts.append(line)
+            news = (*_key(each), has_detail)
+            is_news = age_s >= NEWS_DELAY_S and not each.is_routine and news not in self._reported
+            if is_news and not self._terminal.is_terminal:
+                self._reported.add(news)
+                self._terminal.note(line)
+        counted = next((each for each in current if each.total), None)
+        bar = f"{render.bar(counted.done, counted.total)} " if counted is not None else ""
+        self._terminal.progress(bar + "; ".join(parts))
+
+    def clear(self) -> None:
+        """Remove the line of progress."""
+        self._terminal.progress("")
+
+
+def _key(activity: Activity) -> tuple[str, str]:
+    return activity.name, activity.topic or activity.text

@@ -1,0 +1,326 @@
+"""Waits for programs that start or move, and turns the outcome into the command's verdict.
+
+If the command has made a new version, the leader judges it (`RolloutRow`). After that, in all other
+cases, and in a cluster without rollouts, the command's own rule applies: each instance has to run
+for `UP_S`, and the first failure ends the wait.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from muster.client.errors import RequestError
+from muster.scheduler.commands import program_views as views
+from muster.scheduler.commands import waiting
+from muster.scheduler.commands.progress import UP_S, Activity, Reporter, activities
+from muster.scheduler.commands.waiting import NotDone, Progress, Stall
+from muster_protocol.scheduler.progress_notes import UNRESPONSIVE
+
+if TYPE_CHECKING:
+    from muster.control.cli.context import Context
+    from muster_protocol.control.programs import (
+        InstanceRow,
+        ProgramRow,
+        ProgramsResult,
+        PutResult,
+        RolloutRow,
+    )
+    from muster_protocol.programs.records import Program
+
+LINES: Final = 10
+"""Lines of its output that explain why a program has failed."""
+
+LINES_SEARCHED: Final = 500
+"""They are among so many. After a rollback, the good version may have written more since."""
+
+
+class Start:
+    """The wait for one program. Once `is_over`, `error` is None if the program runs."""
+
+    def __init__(self, name: str, *, number: int | None = 0, slots: Collection[str] = ()) -> None:
+        """`number`: the declaration whose rollout this command has begun; None for the one that is
+        under way; 0 if it has begun none. `slots`: only these instances count, and all of them have
+        to run."""
+        self.name = name
+        self.is_over = False
+        self.error: NotDone | None = None
+        self._number = number
+        self._version = 0
+        self._slots = slots
+        self._stall = Stall()
+        self._rolled_back: NotDone | None = None
+        """Why the new version has failed, while the good one starts again."""
+
+    def update(self, context: Context, row: ProgramRow | None) -> list[Activity]:
+        """Take the program's newest state. Returns what is under way for it."""
+        try:
+            current = self._follow(context, row)
+        except NotDone as error:
+            self._end(error)
+            return []
+        if current is None:
+            self._end(None, row)
+        return current or []
+
+    def _end(self, error: NotDone | None, row: ProgramRow | None = None) -> None:
+        self.is_over = True
+        self.error = error
+        if self._rolled_back is None:
+            return
+        outcome = f"the rollback has not brought it back: {error}"
+        if row is not None and row.program is not None:
+            outcome = f"{self.name} runs version {row.program.number} again on {views.nodes(row)}"
+        hint = error.hint if error is not None else self._rolled_back.hint
+        self.error = NotDone(f"{self._rolled_back}\n{outcome}", hint)
+
+    def _follow(self, context: Context, row: ProgramRow | None) -> list[Activity] | None:
+        """What is under way; None once the program runs. Errors: NotDone."""
+        if row is None or row.program is None:
+            raise NotDone(f"{self.name} was removed", "")
+        if not row.program.is_wanted:
+            raise NotDone(f"somebody has stopped {self.name}", f"muster start {self.name}")
+        rollout = self._own_rollout(row, row.program)
+        if rollout is None or rollout.state == "healthy":  # a declaration may also add instances
+            self._number = 0
+            return self._by_own_rule(context, row)
+        if rollout.state == "trial":
+            return self._on_trial(row, rollout)
+        error = _failed_rollout(context, row, rollout)
+        if rollout.state != "rolled-back":
+            raise error
+        self._rolled_back = error
+        self._number = 0
+        self._stall = Stall()
+        return self._by_own_rule(context, row)
+
+    def _own_rollout(self, row: ProgramRow, program: Program) -> RolloutRow | None:
+        """The rollout that this command has begun. Errors: NotDone if another one has replaced
+        it."""
+        rollout = row.rollout
+        if self._number is None:
+            self._number = rollout.number if rollout is not None else 0
+        if rollout is None or not self._number:
+            return None
+        if program.version == self._version:  # a later declaration may need no new instances
+            self._number = program.number
+        if rollout.number == self._number:
+            self._version = program.version if program.number == self._number else 0
+            return rollout
+        declared = program.number
+        if declared == self._number:  # the row is about an earlier failure
+            return None
+        what = f"somebody has replaced version {self._number} of {self.name} by version {declared}"
+        raise NotDone(f"{what} before its verdict", f"muster history {self.name}")
+
+    def _on_trial(self, row: ProgramRow, rollout: RolloutRow) -> list[Activity]:
+        """Errors: NotDone if the trial does not get on."""
+        current = activities((row, instance) for instance in row.copies)
+        if current or any(_is_coming(row, instance) for instance in row.copies):
+            current = [_count(row, is_new=rollout.is_new), *current]
+        if self._stall.is_too_long(current, now=waiting.now()):
+            raise waiting.stalled(current) or waiting.waits(self.name, [row])
+        return current
+
+    def _by_own_rule(self, context: Context, row: ProgramRow) -> list[Activity] | None:
+        """Without `slots`, some instances may go on waiting for a host. Errors: NotDone if one has
+        failed, or none runs."""
+        instances = [each for each in row.copies if not self._slots or each.copy in self._slots]
+        for instance in instances:
+            if instance.failures and not instance.node and _is_new(row, instance):
+                raise _has_ended(context, row, instance)
+        others = [instance for instance in instances if not is_up(row, instance)]
+        if instances and not others:
+            return None
+        current = activities((row, instance) for instance in others)
+        if not self._slots and (current or any(_is_coming(row, each) for each in others)):
+            is_new = any(each.node and not _is_new(row, each) for each in instances)
+            current = [_count(row, is_new=is_new), *current]
+        is_hopeless = others and all(waiting.is_refused(row, each) for each in others)
+        if not (is_hopeless or self._stall.is_too_long(current, now=waiting.now())):
+            if self._rolled_back is None:
+                return current
+            return [
+                Activity(name=self.name, text="rolling back to the last good version"),
+                *current,
+            ]
+        if not is_hopeless and (error := waiting.stalled(current)):
+            raise error
+        if self._slots or len(others) == len(instances):
+            raise waiting.waits(self.name, [replace(row, copies=others)])
+        return None
+
+
+def rollout_number(result: PutResult) -> int:
+    """The `number` of `Start` after this declaration."""
+    return 0 if result.outcome == "unchanged" else result.number
+
+
+def until_all_over(context: Context, starts: Sequence[Start]) -> ProgramsResult:
+    """Follow these programs together, so that none fails unnoticed while another one takes long.
+    Returns the last answer."""
+    name = starts[0].name if len(starts) == 1 else ""
+    reporter = Reporter(context)
+    try:
+        while True:
+            result: ProgramsResult = waiting.ask_patiently(
+                context, "programs.list", reporter, name=name
+            )
+            rows = {row.name: row for row in result.programs}
+            pending = [start for start in starts if not start.is_over]
+            current = [
+                activity
+                for start in pending
+                for activity in start.update(context, rows.get(start.name))
+            ]
+            if all(start.is_over for start in starts):
+                return result
+            if failed := [start.name for start in starts if start.error is not None]:
+                text = f"not running as declared: {', '.join(failed)}; waiting for the others"
+                current.insert(0, Activity(name="", text=text))
+            reporter.show(current, now=waiting.now())
+            waiting.sleep(result)
+    finally:
+        reporter.clear()
+
+
+def until_up(context: Context, name: str, *, number: int | None = 0) -> ProgramsResult:
+    """Wait until a program runs. `number`: as in `Start`. Errors: NotDone."""
+    start = Start(name, number=number)
+    result = until_all_over(context, [start])
+    if start.error is not None:
+        raise start.error
+    return result
+
+
+def until_moved(context: Context, name: str, to: str) -> None:
+    """Wait until an instance runs on that node. Errors: NotDone if it does not go there, or fails
+    there."""
+    first_epochs: dict[str, int] = {}
+
+    def classify(result: ProgramsResult) -> Progress:
+        for row, instance in waiting.instances_of(result):
+            if instance.node == to and is_up(row, instance):
+                return "done"
+            ended = instance.ended
+            first = first_epochs.setdefault(instance.copy, ended.epoch if ended else 0)
+            has_run_there = ended is not None and ended.node == to and ended.epoch > first
+            if has_run_there and instance.failures and not instance.node:
+                raise _has_ended(context, row, instance)
+        return "quiet"
+
+    result, has_moved = waiting.until(context, classify, name)
+    if not has_moved:
+        raise not_moved(name, to, result)
+
+
+def not_moved(name: str, to: str, result: ProgramsResult) -> NotDone:
+    """The error for a move that does not get on."""
+    if not result.programs:
+        return waiting.waits(name, result.programs)
+    instances = list(waiting.instances_of(result))
+    if error := waiting.stalled(activities(instances)):
+        return error
+    notes = [instance.note for _, instance in instances if instance.note]
+    if not notes:
+        return NotDone(f"{name} has not moved to {to}", f"muster moves {name} shows why")
+    hint = f"it still moves if that ends within a minute: muster explain {name}"
+    return NotDone(f"{name} has not moved: {notes[0]}", hint)
+
+
+def is_up(row: ProgramRow, instance: InstanceRow) -> bool:
+    """Whether an instance runs the present version, and has done so for long enough."""
+    if instance.state != "running" or row.program is None or not _is_new(row, instance):
+        return False
+    if instance.note == UNRESPONSIVE:
+        return False
+    return row.program.task.agent is not None or (instance.age_s or 0.0) >= UP_S
+
+
+def _is_new(row: ProgramRow, instance: InstanceRow) -> bool:
+    """Whether this instance runs, or ran, the program's present version."""
+    return row.program is not None and instance.version == row.program.version
+
+
+def _is_coming(row: ProgramRow, instance: InstanceRow) -> bool:
+    """Whether an instance has a host, and nothing keeps the present version from it."""
+    return bool(instance.node) and not waiting.is_refused(row, instance)
+
+
+def _count(row: ProgramRow, *, is_new: bool) -> Activity:
+    """How many instances are up. `is_new`: they replace another version."""
+    total = len(row.copies)
+    done = sum(is_up(row, instance) for instance in row.copies)
+    if total == 1 or (row.program is not None and row.program.keyed):
+        text = "waiting for the leader's verdict" if done == total else "starting"
+        return Activity(name=row.name, text=text, is_routine=True)
+    text = f"{done} of {total} instances run{' the new version' if is_new else ''}"
+    return Activity(name=row.name, text=text, done=done, total=total, is_routine=not is_new)
+
+
+def _has_ended(context: Context, row: ProgramRow, instance: InstanceRow) -> NotDone:
+    """The error for an instance that has ended, with the last lines of its output."""
+    name = row.name
+    ended = instance.ended
+    assert ended is not None
+    lines = [
+        f"{name} did not stay up on {ended.node}: {views.end(ended)}",
+        *_last_lines(context, name, instance.copy, ended.epoch),
+    ]
+    if count := _earlier_count(row):
+        back = f"muster rollback {name}" if row.rollout is not None else "declare that again"
+        lines.append(f"{count} of its instances keep the earlier version: to go back, {back}")
+    return NotDone("\n".join(lines), _after_failure(name))
+
+
+def _failed_rollout(context: Context, row: ProgramRow, rollout: RolloutRow) -> NotDone:
+    """The error for a version that the leader has found to fail."""
+    name = row.name
+    ends = [each.ended for each in row.copies if each.ended and each.ended.epoch == rollout.epoch]
+    is_rolled_back = rollout.state == "rolled-back"
+    what = f"version {rollout.number} of {name}" if rollout.is_new else name
+    hint = _after_failure(name)
+    if ends and ends[0].why != rollout.why and not is_rolled_back:
+        first = f"{what} did not stay up on {ends[0].node}: {views.end(ends[0])}"
+    elif rollout.epoch or is_rolled_back:
+        where = f" on {rollout.node}" if rollout.epoch else ""
+        first = f"{what} has failed{where}: {rollout.why}"
+    else:
+        refusal = waiting.waits(name, [row], rollout.why)
+        first = str(refusal)
+        hint = refusal.hint
+    lines = [first]
+    if rollout.epoch:
+        lines += _last_lines(context, name, rollout.copy, rollout.epoch)
+    if is_rolled_back:
+        lines.append(f"{name} was rolled back to version {rollout.good}")
+        hint = f"muster history {name} {rollout.number} shows what the failed version changes"
+    elif rollout.epoch and (count := _earlier_count(row)):
+        lines.append(f"{count} of its instances keep the earlier version")
+    if rollout.note:
+        lines.append(rollout.note)
+    if not is_rolled_back and rollout.good not in (0, rollout.number):
+        hint = f"muster rollback {name} returns to version {rollout.good}; {hint}"
+    return NotDone("\n".join(lines), hint, is_about_hosts=not rollout.epoch)
+
+
+def _earlier_count(row: ProgramRow) -> int:
+    return sum(bool(each.node) and not _is_new(row, each) for each in row.copies)
+
+
+def _after_failure(name: str) -> str:
+    again = f"muster run --replace changes it, muster restart {name} tries again"
+    return f"{again}, muster rm {name} gives up"
+
+
+def _last_lines(context: Context, name: str, slot: str, epoch: int) -> list[str]:
+    """The end of one run's output, indented."""
+    try:
+        items = context.items(
+            "programs.logs", name=name, copy=slot, last=LINES_SEARCHED, quiet=True
+        )
+        return [f"  {item.text}" for item in items if item.epoch == epoch][-LINES:]
+    except RequestError as error:  # the verdict matters more
+        return [f"its last lines are not available now: {error}"]

@@ -1,0 +1,68 @@
+"""New versions, their verdicts and rollbacks, as the commands report them on real hosts."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+
+import pytest
+
+from muster.node.commands.local_cluster import LocalCluster, LocalNode, wait_for
+from testkit.daemons import muster, with_workers
+
+pytestmark = [pytest.mark.integration, pytest.mark.thorough]
+
+GOOD = "exec sleep 1000"
+CRASHING = "echo no such table; exit 3"
+
+
+@pytest.fixture
+def host(make_cluster: Callable[..., LocalCluster]) -> LocalNode:
+    return with_workers(make_cluster(1))
+
+
+def declare(host: LocalNode, script: str, *options: str, code: int = 0) -> str:
+    argv = ("run", "--name", "web", "--replace", *options, "--", "sh", "-c", script)
+    return muster(host, *argv, code=code)
+
+
+def results(host: LocalNode) -> tuple[int, list[str]]:
+    """The present version, and how each one has ended."""
+    history = json.loads(muster(host, "history", "web", "--json"))
+    return history["current"], [each["state"] for each in history["declarations"]]
+
+
+def test_a_version_that_crashes_stays_until_somebody_rolls_it_back(host: LocalNode) -> None:
+    assert declare(host, GOOD).endswith(f"web runs on {host.name}\n")
+    said = declare(host, CRASHING, code=1)
+    for part in ("exit code 3", "no such table", "muster rollback web returns to version 1"):
+        assert part in said
+    assert "version 2 has failed" in muster(host, "ps")
+    muster(host, "rollback", "web")
+    assert "running" in muster(host, "ps")
+    assert results(host) == (1, ["healthy", "failed"])
+    assert f"'{GOOD}' -> sh -c '{CRASHING}'" in muster(host, "history", "web", "2")
+
+
+def test_the_leader_rolls_back_a_version_that_crashes_or_never_gets_healthy(
+    host: LocalNode,
+) -> None:
+    declare(host, GOOD)
+    crashed = declare(host, CRASHING, "--on-failure", "rollback", code=1)
+    options = ("--on-failure", "rollback", "--health", "false", "--healthy-within", "2s")
+    late = declare(host, f"echo still migrating; {GOOD}", *options, code=1)
+    assert "no such table" in crashed
+    assert "not healthy within 2 s" in late
+    assert "still migrating" in late
+    for said in (crashed, late):
+        assert f"web runs version 1 again on {host.name}" in said
+    assert results(host) == (1, ["healthy", "rolled-back", "rolled-back"])
+
+
+def test_a_schedule_runs_its_earlier_command_after_a_rollback(host: LocalNode) -> None:
+    for word in ("first", "second"):
+        declare(host, f"echo {word}", "--cron", "@daily")
+    muster(host, "rollback", "web")
+    muster(host, "start", "web")
+    logged = wait_for(lambda: muster(host, "logs", "-q", "web"), 20.0, "no run")
+    assert logged == "first\n"
