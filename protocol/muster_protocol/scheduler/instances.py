@@ -130,7 +130,11 @@ def freed(program: Program, place: Place, ended: InstanceEnd, *, lived_s: float 
 
 
 def _check_grace_s(task: Task) -> float:
-    """How long a service may run until its health check ends it, although it has never worked."""
+    """How long a service may run until its health check ends it, although it has never worked.
+    For a group: until a member that restarts alone has failed too often."""
+    alone = [_check_grace_s(member) for member in task.members if member.restarts_alone]
+    if alone:
+        return FAILURES_MAX * (STABLE_S + max(alone) + BACKOFF_S_MAX / 2)
     health = task.health
     if health is None:
         return 0.0
