@@ -67,7 +67,7 @@ def main(name: str = "", full: str = "", *options: str) -> int:
     if {"-h", "--help"} & set(options):
         return run(command(name, options, is_full=True))
     rows = []
-    for each in [name] if name else TESTS:
+    for each in [name] if name else [key for key, test in TESTS.items() if not test.is_by_name]:
         began = time.monotonic()
         rows.append((each, outcome(each, options, is_full=full == "1"), time.monotonic() - began))
     print()

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -17,15 +19,18 @@ CANNOT_RUN: Final = 77
 
 
 class Acceptance(NamedTuple):
-    """`short`: the options of the short form; the full form has none. `packages`: Debian's."""
+    """`short`: the options of the short form; the full form has none. `packages`: Debian's.
+    `is_by_name`: it runs only if it is named, because `make test-all` has its short form."""
 
     short: str = ""
     needs_root: bool = False
     packages: tuple[str, ...] = ()
+    is_by_name: bool = False
 
 
 TESTS: Final = {
     "noise": Acceptance(),
+    "compose": Acceptance("--seeds 100", is_by_name=True),
     "orders": Acceptance("--orders 30 --kills 3"),
     "jobs": Acceptance("--jobs 1500 --faults 2"),
     "shared": Acceptance("--minutes 0.25 --idle 0", True, ("iproute2", "libfaketime")),
@@ -64,6 +69,18 @@ def search_path() -> str:
     return os.pathsep.join([os.environ.get("PATH", os.defpath), *map(str, newest)])
 
 
+@functools.cache
+def docker_compose() -> str | None:
+    """Compose in version 2 or later. Debian 12 has only version 1, so `.ci/run` installs
+    another."""
+    path = os.pathsep.join(["/usr/local/libexec/muster-tests", search_path()])
+    program = shutil.which("docker-compose", path=path)
+    if program is None:
+        return None
+    version = subprocess.run([program, "version", "--short"], capture_output=True, text=True)
+    return None if version.stdout.startswith("1.") else program
+
+
 def is_installed(package: str) -> bool:
     if package == wall_clock.PACKAGE:
         return wall_clock.library() is not None
@@ -79,6 +96,8 @@ def lacking(name: str) -> str:
         return f"needs `apt-get install {' '.join(absent)}`"
     if test.needs_root and not can_make_namespaces():
         return "needs network namespaces and bridges"
+    if name == "compose" and docker_compose() is None:
+        return "needs docker-compose in version 2 or later, such as conda-forge's"
     if name == "health" and not any(os.access(f"{top}/cgroup.procs", os.W_OK) for top in MOUNTS):
         return "needs control groups of version 2"
     return ""

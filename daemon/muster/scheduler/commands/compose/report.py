@@ -1,0 +1,75 @@
+"""What an import has found: refusals, and differences from Compose."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Final
+
+from muster.base.config.text_files import read_text
+from muster_protocol.errors import MusterError, UsageError
+
+FILE_BYTES_MAX: Final = 1024 * 1024
+"""The largest compose file or file of variables. A declaration has 64 KiB."""
+
+WORK_MAX: Final = 8 * 1024 * 1024
+"""Characters that one import may read and expand. Aliases, variables and includes can each make
+gigabytes of a few lines."""
+
+
+class TooLarge(MusterError):
+    """It ends the import at once, unlike a refusal."""
+
+
+class Report:
+    """Collects the findings, so that the user gets all of them at once."""
+
+    def __init__(self) -> None:
+        self._refusals: dict[str, None] = {}
+        self._notes: dict[str, dict[str, None]] = {}
+        self._work = 0
+
+    def refuse(self, where: str, why: str) -> None:
+        """`where`: the service and the key, such as "db: ports"."""
+        self._refusals[f"{where}: {why}"] = None
+
+    @contextlib.contextmanager
+    def at(self, where: str) -> Iterator[None]:
+        """Keep an error as a refusal, and go on after the block."""
+        try:
+            yield
+        except UsageError as error:
+            self.refuse(where, str(error))
+
+    def end_if_refused(self) -> None:
+        """Errors: UsageError with a line for each refusal."""
+        if self._refusals:
+            raise UsageError("\n".join(self._refusals))
+
+    def note(self, text: str, service: str = "") -> None:
+        """Services with the same note share a line."""
+        self._notes.setdefault(text, {})[service] = None
+
+    @property
+    def notes(self) -> list[str]:
+        return [
+            f"{', '.join(services)}: {text}" if any(services) else text
+            for text, services in self._notes.items()
+        ]
+
+    def spend(self, characters: int) -> None:
+        """Errors: TooLarge."""
+        self._work += characters
+        if self._work > WORK_MAX:
+            raise TooLarge(f"its aliases, variables and files expand to over {WORK_MAX >> 20} MiB")
+
+    def read(self, path: str) -> str:
+        """The text of a file. Errors: UsageError; TooLarge."""
+        if "\0" in path:
+            raise UsageError(f"{path!r} is no name of a file")
+        try:
+            text = read_text(path, bytes_max=FILE_BYTES_MAX)
+        except OSError as error:
+            raise UsageError(f"{path}: {error.strerror}") from error
+        self.spend(len(text) + 1024)  # also bounds the number of files
+        return text

@@ -1,0 +1,334 @@
+"""`muster import-compose` must read a project as Docker Compose does, or refuse it with a reason.
+
+The judge compares the printed TOML with `docker-compose config`, key by key. It shares no code with
+the importer, and starts no container. Each folder of DIR is a project with a compose.yaml. Without
+DIR, the projects are generated from seeds. It fails if one is misread, or if less than 80 % are
+taken.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import subprocess
+import sys
+import tempfile
+import tomllib
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from acceptance.catalog import docker_compose, require
+from testkit.commandline import muster
+from testkit.compose_projects import write_project
+
+SHARE_MIN = 0.8
+SHELL = {"HOME": "/home/judge", "FROM_SHELL": "the shell's", "EMPTY_IN_SHELL": ""}
+UNIT_S = {"h": 3600, "m": 60, "s": 1, "ms": 1e-3, "µs": 1e-6}
+
+SAME = {
+    "user": "user",
+    "working_dir": "directory",
+    "hostname": "hostname",
+    "init": "init",
+    "read_only": "read-only",
+    "stop_signal": "stop-signal",
+    "command": "command",
+}
+SAME_SETS = {"cap_add": "cap-add", "cap_drop": "cap-drop", "security_opt": "security-opt"}
+WITHOUT_EFFECT = ("expose", "profiles")
+
+Table = dict[str, Any]
+Comparison = tuple[str, object, object]
+"""What is compared, Compose's value, and muster's."""
+
+
+class Verdict(NamedTuple):
+    """`outcome`: taken, refused, misread, or invalid if Compose itself rejects the project."""
+
+    outcome: str
+    lines: list[str]
+
+
+def reference(project: Path) -> Table | str:
+    """The project as Compose reads it, or its error."""
+    argv = [str(docker_compose()), "config", "--format", "json"]
+    done = subprocess.run(argv, cwd=project, env=SHELL, capture_output=True, text=True, timeout=60)
+    if done.returncode:
+        return done.stderr.strip().splitlines()[-1]
+    return json.loads(done.stdout.replace("$$", "$"))  # it escapes its output
+
+
+def judge(project: Path) -> Verdict:
+    expected = reference(project)
+    outcome = muster("import-compose", str(project / "compose.yaml"), environ=SHELL)
+    reasons = outcome.stderr.splitlines()
+    if outcome.code and (outcome.code != 2 or outcome.stdout or not reasons):
+        return Verdict("misread", [f"exit code {outcome.code}, and no clean refusal", *reasons])
+    if isinstance(expected, str):
+        return Verdict("invalid", [expected, *(reasons if outcome.code else ["muster takes it"])])
+    if outcome.code:
+        return Verdict("refused", reasons)
+    wrong = differences(project, expected, outcome.out)
+    return Verdict("misread" if wrong else "taken", wrong)
+
+
+def differences(project: Path, expected: Table, text: str) -> list[str]:
+    """Where the declaration `text` is not what Compose has read."""
+    return [
+        f"{what}: Compose has {theirs!r}, muster {ours!r}"
+        for what, theirs, ours in Comparer(project, expected, text).all()
+        if theirs != ours
+    ]
+
+
+def seconds(text: str) -> float:
+    parts = re.findall(r"([\d.]+)([a-zµ]+)", text)
+    return round(sum(float(amount) * UNIT_S[unit] for amount, unit in parts), 6)
+
+
+def size(text: str | None) -> int:
+    return int(float(text[:-1]) * 1024 ** ("KMG".index(text[-1]) + 1)) if text else 0
+
+
+def full_image(name: str) -> str:
+    parts = name.split("/")
+    if len(parts) == 1 or not re.search(r"[.:]|^localhost$", parts[0]):
+        parts.insert(0, "docker.io")
+    if parts[0] == "docker.io" and len(parts) == 2:
+        parts.insert(1, "library")
+    return "/".join(parts)
+
+
+def single_ports(text: str) -> list[tuple[str, str, int, str]]:
+    mapping, _, protocol = text.partition("/")
+    *address, outside, inside = mapping.rsplit(":", 2)
+    ends = [[int(end) for end in each.split("-")] for each in (outside, inside)]
+    pairs = zip(*(range(each[0], each[-1] + 1) for each in ends), strict=True)
+    return [("".join(address).strip("[]"), str(a), b, protocol or "tcp") for a, b in pairs]
+
+
+class Comparer:
+    """Takes each key out of both sides as it compares it. What remains must be in the notes."""
+
+    def __init__(self, project: Path, expected: Table, text: str) -> None:
+        self.project = project
+        self.expected = expected
+        ((self.name, self.group),) = tomllib.loads(text).items()
+        self.members = {member["name"]: member for member in self.group["members"]}
+        self.head = text.partition("\n\n")[0]
+        self.notes = [
+            " ".join(each.split()) for each in self.head.replace("\n#", "\n").split("\n - ")
+        ]
+        self.places: set[tuple[str, str]] = set()
+        """Each source of Compose, with its path in the data directory."""
+
+    def is_noted(self, service: str, word: str) -> bool:
+        lines = (note.partition(": ") for note in self.notes)
+        return any(service in who.split(", ") and word in what for who, _, what in lines)
+
+    def all(self) -> Iterator[Comparison]:
+        services = self.expected["services"]
+        yield "name", self.expected["name"], self.name
+        yield "network", "private", self.group["network"]
+        yield "services", sorted(services), sorted(self.members)
+        for name in sorted(services.keys() & self.members.keys()):
+            service = {key: value for key, value in services[name].items() if value is not None}
+            member = dict(self.members[name])
+            parts = self.names, self.plain, self.limits, self.health, self.mounts, self.order
+            for part in (*parts, self.rest):
+                for what, theirs, ours in part(name, service, member):
+                    yield f"{name}: {what}", theirs, ours
+        sources, paths = ({pair[side] for pair in self.places} for side in (0, 1))
+        yield "one folder for each source", (len(self.places),) * 2, (len(sources), len(paths))
+        for source, path in sorted(self.places):
+            for other, other_path in sorted(self.places):
+                nested = other.startswith(f"{source}/"), other_path.startswith(f"{path}/")
+                yield f"{other} is in {source}", *nested
+        networks = {each for service in services.values() for each in service["networks"]}
+        yield "merged networks are noted", len(networks) > 1, "are one now" in " ".join(self.notes)
+
+    def plain(self, _name: str, service: Table, member: Table) -> Iterator[Comparison]:
+        yield "image", full_image(service.pop("image")), member.pop("image")
+        yield "entrypoint", service.pop("entrypoint", None), member.pop("entrypoint", None)
+        for theirs, ours in SAME.items():
+            yield theirs, service.pop(theirs, None) or None, member.pop(ours, None)
+        for theirs, ours in SAME_SETS.items():
+            yield theirs, set(service.pop(theirs, ())), set(member.pop(ours, ()))
+        variables = service.pop("environment", {})
+        env = member.pop("env", {})
+        for variable in sorted(variables.keys() | env.keys()):
+            yield f"${variable}", variables.get(variable), env.get(variable)
+        ports = {
+            (each.get("host_ip", ""), each.get("published"), each["target"], each["protocol"])
+            for each in service.pop("ports", ())
+        }
+        texts = member.pop("port", {}).values()
+        yield "ports", ports, {port for text in texts for port in single_ports(text)}
+
+    def names(self, name: str, service: Table, member: Table) -> Iterator[Comparison]:
+        names = {name, service.pop("container_name", name)}
+        if not self.is_noted(name, "`hostname`"):
+            names.add(service.get("hostname", name))
+        for network in service.pop("networks").values():
+            names.update((network or {}).get("aliases", ()))
+            yield "options of a network", set(), set(network or ()) - {"aliases"}
+        for other in self.expected["services"].values():
+            links = (link.split(":") for link in other.get("links", ()))
+            names.update(link[-1] for link in links if link[0] == name)
+        service.pop("links", None)
+        yield "names", names, {member.pop("name"), *member.pop("alias", ())}
+
+    def limits(self, name: str, service: Table, member: Table) -> Iterator[Comparison]:
+        deploy = service.pop("deploy", {})
+        resources = deploy.get("resources", {})
+        limits = resources.get("limits", {})
+        memory = service.pop("mem_limit", limits.get("memory", 0))
+        yield "memory", int(memory), size(member.pop("memory", None))
+        yield "cpus", float(service.pop("cpus", limits.get("cpus", 0))), member.pop("cpus", 0)
+        yield "pids", service.pop("pids_limit", limits.get("pids", 0)), member.pop("pids-limit", 0)
+        yield "shm_size", int(service.pop("shm_size", 0)), size(member.pop("shm-size", None))
+        yield "replicas", deploy.get("replicas", 1), 1
+        for key, value in (deploy | resources).items():
+            if value and key not in ("resources", "limits", "replicas"):
+                yield f"deploy.{key} is noted", True, self.is_noted(name, key)
+        grace = service.pop("stop_grace_period", "10s")
+        yield "stop_grace_period", seconds(grace), seconds(member.pop("stop-after"))
+        ulimits = {
+            f"{key}={each}:{each}"
+            if isinstance(each, int)
+            else f"{key}={each.get('soft', 0)}:{each.get('hard', 0)}"
+            for key, each in service.pop("ulimits", {}).items()
+        }
+        yield "ulimits", ulimits, set(member.pop("ulimit", ()))
+
+    def health(self, name: str, service: Table, member: Table) -> Iterator[Comparison]:
+        check = service.pop("healthcheck", {})
+        kind, *words = check.get("test", [""])
+        if not check or check.get("disable") or kind == "NONE":
+            return
+        if not kind or member.get("once"):
+            yield "an ignored check is noted", True, self.is_noted(name, "`healthcheck` is ignored")
+            return
+        command = ["/bin/sh", "-c", *words] if kind == "CMD-SHELL" else words
+        yield "health", {"command": command}, member.pop("health", None)
+        for key in ("interval", "timeout"):
+            yield key, seconds(check.get(key, "30s")), seconds(member.pop(f"health-{key}", ""))
+        yield "retries", check.get("retries", 3), member.pop("health-failures", None)
+        period_s = max(60, seconds(check.get("start_period", "")))
+        yield "start_period", period_s, seconds(member.pop("health-start-period", "60s"))
+        yield "restarts by a check are noted", True, self.is_noted(name, "`healthcheck`")
+
+    def mounts(self, name: str, service: Table, member: Table) -> Iterator[Comparison]:
+        wanted = service.pop("volumes", [])
+        for section, directory in (("secrets", "/run/secrets"), ("configs", "/")):
+            for each in service.pop(section, ()):
+                source = self.expected[section][each["source"]]["file"]
+                target = os.path.join(directory, each.get("target", each["source"]))
+                wanted.append(
+                    {"type": "bind", "source": source, "target": target, "read_only": True}
+                )
+        tmpfs = set(service.pop("tmpfs", ()))
+        for each in [each for each in wanted if each["type"] == "tmpfs"]:
+            wanted.remove(each)
+            given = each.get("tmpfs", {})
+            options = [f"size={given['size']}"] if "size" in given else []
+            options += [f"mode={given['mode']:o}"] if "mode" in given else []
+            tmpfs.add(f"{each['target']}:{','.join(options)}".rstrip(":"))
+        yield "tmpfs", tmpfs, set(member.pop("tmpfs", ()))
+        entries = [
+            (key, *each.split(":")) for key in ("file", "volume") for each in member.pop(key, ())
+        ]
+        targets = [os.path.normpath(each["target"]) for each in wanted]
+        yield "mounts", sorted(targets), sorted(entry[2] for entry in entries)
+        for key, source, target, *options in entries:
+            if target in targets:
+                mount = wanted[targets.index(target)]
+                for what, theirs, ours in self.mount(name, mount, key, source, "".join(options)):
+                    yield f"{target}: {what}", theirs, ours
+
+    def mount(
+        self, name: str, mount: Table, key: str, source: str, options: str
+    ) -> Iterator[Comparison]:
+        is_read_only = mount.get("read_only", False)
+        if key == "file":
+            yield "source", mount["source"], os.path.normpath(self.project / source)
+            is_noted = Path(mount["source"]).is_file() and self.is_noted(
+                name, f"{source} is read-only"
+            )
+            yield "it is read-only, or that is noted", True, is_read_only or is_noted
+            return
+        yield "read-only", is_read_only, "ro" in options.split(",")
+        if source == mount.get("source") and source.startswith("/"):
+            yield "a path of the host is read-only", True, is_read_only
+            return
+        is_filled = mount["type"] == "volume" and not mount.get("volume", {}).get("nocopy")
+        yield "the image fills it", is_filled, "/" not in source
+        path = os.path.join(self.group["data"], source)
+        yield "it moves", True, path.startswith(f"{self.group['data']}/")
+        origin = mount.get("source", mount["target"])
+        self.places.add((origin if "source" in mount else f"{name}:{origin}", path))
+        if mount["type"] == "volume" and "source" in mount:
+            origin = f" {self.expected['volumes'][origin]['name']})"
+        copies = [line for line in self.head.splitlines() if line.rstrip("'").endswith(path)]
+        yield "a command copies it", True, any(origin in line for line in copies)
+
+    def order(self, name: str, service: Table, member: Table) -> Iterator[Comparison]:
+        order = list(self.members)
+        for other in service.pop("depends_on", {}).keys() & self.members.keys():
+            yield f"it starts after {other}", True, order.index(other) < order.index(name)
+        conditions = {
+            other["depends_on"][name]["condition"]
+            for other in self.expected["services"].values()
+            if name in other.get("depends_on", ())
+        }
+        restart = service.pop("restart", "")
+        is_once = member.pop("once", False)
+        if restart != "no" or conditions:
+            yield "once", "service_completed_successfully" in conditions, is_once
+        yield "restart", None if is_once else "alone", member.pop("restart", None)
+        if is_once or restart not in ("always", "unless-stopped"):
+            yield "restart is noted", True, self.is_noted(name, "`restart`")
+        awaits = member.pop("await-health", True)
+        if "health" in self.members[name] and name != order[-1]:
+            yield "await-health", "service_healthy" in conditions, awaits
+        elif "service_healthy" in conditions:
+            yield "the missing check is noted", True, self.is_noted(name, "`depends_on`")
+
+    def rest(self, name: str, service: Table, member: Table) -> Iterator[Comparison]:
+        for key in service:
+            if key not in WITHOUT_EFFECT and not key.startswith("x-"):
+                yield f"{key} is noted", True, self.is_noted(name, f"`{key}`")
+        yield "other keys", {}, member
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("directory", nargs="?", type=Path, metavar="DIR")
+    parser.add_argument("--seeds", type=int, default=1000, help="generate so many projects")
+    parser.add_argument("--start", type=int, default=0, help="the first seed")
+    args = parser.parse_args()
+    require("compose")
+    outcomes: Counter[str] = Counter()
+    with tempfile.TemporaryDirectory() as scratch:
+        if args.directory:
+            projects = sorted(each.parent for each in args.directory.glob("*/compose.yaml"))
+        else:
+            seeds = range(args.start, args.start + args.seeds)
+            projects = [write_project(Path(scratch), seed) for seed in seeds]
+        for project in projects:
+            verdict = judge(project.resolve())
+            outcomes[verdict.outcome] += 1
+            if args.directory or verdict.outcome != "taken":
+                print(f"{project.name}: {verdict.outcome}", *verdict.lines, sep="\n    ")
+    names = ("taken", "refused", "misread", "invalid")
+    print(f"{len(projects)} projects:", ", ".join(f"{outcomes[name]} {name}" for name in names))
+    is_enough = outcomes["taken"] >= max(1, SHARE_MIN * len(projects))
+    return 0 if is_enough and not outcomes["misread"] else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
