@@ -44,10 +44,12 @@ nav:
       - First cluster: docs/operating/first-cluster.md
   - Run programs:
       - Services: docs/programs.md
+      - Deployments: docs/deployments.md
       - Placement: docs/placement.md
       - Jobs: docs/jobs.md
       - Containers: docs/containers.md
       - Groups: docs/groups.md
+      - Compose files: docs/compose.md
       - Volumes: docs/data.md
       - DNS names: docs/names.md
       - Resolvers and proxies: docs/operating/resolvers.md

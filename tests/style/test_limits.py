@@ -172,7 +172,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
     "Programs": {
         "programs in a cluster": [protocol("programs.records:PROGRAMS_MAX")],
         "instances of a program": [protocol("programs.records:REPLICAS_MAX")],
-        "declaration with its secret files": [protocol("programs.declare:DECLARATION_BYTES_MAX")],
+        "declaration with its configuration files and secrets": [protocol("programs.declare:DECLARATION_BYTES_MAX")],
         "entries in each list of `[worker]`": [
             *{field(WorkerSection, name).max_length
               for name in ("users", "units", "images", "data", "addresses")},
@@ -188,6 +188,12 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
                               protocol("scheduler.instances:STABLE_S")],
         "rollout without a health check": [protocol("scheduler.rollout:MIN_HEALTHY_S"),
                                            protocol("scheduler.instances:STABLE_S")],
+        "trial of a new version": [protocol("programs.rollouts:HEALTHY_TIMEOUT_S")],
+        "an instance leaves DNS before it is stopped": [
+            protocol("scheduler.withdrawals:WITHDRAWAL_S")],
+        "wait for a host that keeps the snapshot for a rollback": [
+            protocol("scheduler.trials:NO_KEEPER_TIMEOUT_S")],
+        "declarations in the history": [protocol("programs.history:DECLARATIONS_MAX")],
         "unit that was stopped by hand": [daemon("worker.units:RESTART_GRACE_S")],
         "pull of an image": [daemon("worker.containers:PULL_TIMEOUT_S")],
         "output kept on a host": [TWO_FILES, daemon("worker.logs:FILE_BYTES_MAX"),

@@ -34,6 +34,7 @@ from muster.runtime.agent import Agent
 from muster.runtime.supervisor import AgentSpec
 from muster.scheduler.fencing import fence_host
 from muster.scheduler.ports import SendToWorker
+from muster_protocol.agents.state import has_saved
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.effects import Effect, Emit, Notify
@@ -350,7 +351,9 @@ class ProgramLeader(Agent):
                     now=self._clock.now(),
                     strategy=settings.placement,
                     boot_s=settings.hosts_boot_within_s,
-                    trials=Trials(self._node.cluster_version, leadership.read),
+                    trials=Trials(
+                        self._node.cluster_version, functools.partial(has_saved, leadership.read)
+                    ),
                 )
                 self._term = _Term(leadership, director)
                 self._send = {}

@@ -52,6 +52,7 @@ from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.limits import TRANSACTION_BYTES_MAX, TRANSACTION_MAX, VALUE_BYTES_MAX
 from muster_protocol.programs.agent_names import instance_of, key_of
 from muster_protocol.programs.records import APART, STATES, entries_of, place_key
+from muster_protocol.scheduler.stored import items
 from muster_protocol.store.commands import (
     Command,
     Condition,
@@ -286,3 +287,12 @@ def _wakes_at(entry: KeyValue, wall: float) -> float | None:
         return 0.0
     times = [0.0 if timer.due_wall >= NEVER else timer.due_wall for timer in plans.timers]
     return min(times, default=entry.wall + CALL_S_MAX)
+
+
+def has_saved(read: Callable[[Operation], StoreResult], name: str, code: str) -> bool:
+    """Whether any agent of the program `name` has a state from this code (`AgentCode.identity`)."""
+    for item in items(read, STATES + name):
+        is_own = item.key.removeprefix(STATES).partition("/")[0] == name
+        if is_own and SAVED_STATES.decode(item.value).code == code:
+            return True
+    return False

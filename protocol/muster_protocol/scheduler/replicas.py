@@ -171,12 +171,10 @@ class Replicas:
             report = self._report(place, instance[0])
             changes += self._store_newest(instance[0], entry.revision, place, report)
             self._note_failure(instance[0], entry, report)
-            is_trial = self._stored.is_gated(instance)  # the replicas stay as they are
-            to = (
-                ()
-                if is_trial
-                else self._choose_receivers(instance, program.record, report, now=now)
-            )
+            is_trial = self._stored.is_gated(instance)
+            to = tuple[NodeId, ...]()
+            if not is_trial:  # else the replicas keep the snapshot from before
+                to = self._choose_receivers(instance, program.record, report, now=now)
             self.orders[entry.revision] = DataOrder(
                 to=to,
                 every_s=program.record.data.every_s,

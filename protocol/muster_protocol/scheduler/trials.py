@@ -22,7 +22,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from muster_protocol.agents.state import SAVED_STATES
 from muster_protocol.programs import rollouts
 from muster_protocol.programs.exchange import InstanceState, Phase
 from muster_protocol.programs.loading import TOO_SLOW
@@ -30,7 +29,6 @@ from muster_protocol.programs.records import (
     PROGRAMS,
     ROLLOUTS,
     ROLLOUTS_SINCE,
-    STATES,
     InstanceEnd,
     Program,
     record_bytes,
@@ -41,10 +39,8 @@ from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.overview import RolloutView
 from muster_protocol.scheduler.placement import Choice, explained, is_refusal
 from muster_protocol.scheduler.rollout import min_healthy_s
-from muster_protocol.scheduler.secret_files import Read
-from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms, items
+from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.store.commands import Condition, Delete, Put, Transaction
-from muster_protocol.store.registry import Registry
 from muster_protocol.types import NodeId
 
 UP_S: Final = 3.0
@@ -63,11 +59,14 @@ ROLLOUT_FAILED: Final = "cluster.rollout.failed"
 class Trials:
     """The trials that one leader follows, in one term."""
 
-    def __init__(self, cluster_version: Callable[[], int] = int, read: Read | None = None) -> None:
-        """`read`: from the store, for the states of agents. Without arguments, there are no
-        trials."""
+    def __init__(
+        self,
+        cluster_version: Callable[[], int] = lambda: 0,
+        has_saved: Callable[[str, str], bool] = lambda _name, _code: False,
+    ) -> None:
+        """`has_saved`: see `agents.state.has_saved`. Without arguments, there are no trials."""
         self._cluster_version = cluster_version
-        self._read = read or Registry().read
+        self._has_saved = has_saved
         self._obstacles: dict[tuple[str, int, float], float] = {}
         """Since when a version cannot start, by name, version and the timeout of that obstacle."""
 
@@ -162,11 +161,8 @@ class Trials:
             return "an instance of the new version takes calls"
         if good.task.agent is not None and good.task.agent.identity == code.identity:
             return ""
-        for item in items(self._read, STATES + trial.name):
-            is_own = item.key.removeprefix(STATES).partition("/")[0] == trial.name
-            if is_own and SAVED_STATES.decode(item.value).code == code.identity:
-                return "the new version has saved a state"
-        return ""
+        has_saved = self._has_saved(trial.name, code.identity)
+        return "the new version has saved a state" if has_saved else ""
 
 
 def stale_rollouts(stored: StoredPrograms) -> list[PlannedChange]:

@@ -13,9 +13,11 @@ import abc
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, Protocol
 
 from muster.store.disaster_recovery import REVISIONS_SKIPPED
+from muster_protocol.agents.state import has_saved
 from muster_protocol.effects import DeadlineReached, Effect
 from muster_protocol.programs import exchange
 from muster_protocol.programs.records import (
@@ -404,7 +406,7 @@ class ProgramCluster(WorkerHosts):
         self.depose()
         rate = 1 + self._drift * self.rng.choice(DRIFTS)
         wall_offset_s = self.rng.uniform(-self._wall_error_s, self._wall_error_s)
-        trials = Trials(lambda: self.registry.version, self.registry.read)
+        trials = Trials(lambda: self.registry.version, partial(has_saved, self.registry.read))
         director = Director(now=self.heap.now * rate, boot_s=BOOT_S, trials=trials)
         leader = Leader(director, self.stored(), rate, wall_offset_s, host or self.hosts[0])
         self.leaders = [old for old in self.leaders if old.ends_at > self.heap.now] + [leader]
