@@ -149,6 +149,12 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
 OVERVIEWS: Final[Decoder[Overview]] = Decoder(Overview)
 
 
+def is_gated(overview: Overview, name: str) -> bool:
+    """Whether a program's version is on trial, and its replicas keep the snapshot from before."""
+    rollout = overview.rollouts.get(name)
+    return rollout is not None and rollout.is_gated
+
+
 def unfenced(overview: Overview) -> dict[NodeId, list[InstanceView]]:
     """The instances that wait until an unresponsive host is fenced, by its node."""
     waiting: dict[NodeId, list[InstanceView]] = {}

@@ -26,7 +26,7 @@ from muster_protocol.errors import Refused, UsageError
 from muster_protocol.membership.member import resolve_member
 from muster_protocol.programs.records import DataRules
 from muster_protocol.scheduler.export_source import Sources, sources
-from muster_protocol.scheduler.overview import DataView, Overview
+from muster_protocol.scheduler.overview import DataView, Overview, is_gated
 from muster_protocol.types import NodeId
 from muster_protocol.volumes import archives as a
 
@@ -120,11 +120,15 @@ class VolumeHandlers(Handlers[ProgramHandlerContext]):
         has_one_host = len(program.on or overview.hosts) == 1
         if has_one_host or not (program.data or DataRules()).copies:
             return False
+        if is_gated(overview, name):
+            return True  # the kept snapshot has all that clients have written
         try:
             methods = DataHandlers(self._node, self._audit)
             await methods.programs_sync(ProgramParams(name=name), caller)
         except Refused:
             overview = await self._overview(name)
+            if is_gated(overview, name):
+                return True
             hosts = overview.data.get(name, DataView()).hosts
             here = hosts.get(NodeId(place_of(overview, name).node))
             if here is None or here.problem:

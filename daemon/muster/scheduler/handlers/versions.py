@@ -35,7 +35,7 @@ from muster_protocol.programs.records import (
 )
 from muster_protocol.programs.rollouts import ROLLOUT_RECORDS, Rollout
 from muster_protocol.scheduler.secret_files import NONCE_BYTES, seal, unseal
-from muster_protocol.store.commands import Condition, Delete, Put, Transacted, Transaction
+from muster_protocol.store.commands import Condition, Delete, Put, Rejected, Transacted, Transaction
 
 if TYPE_CHECKING:
     from muster.control.requests import Caller
@@ -157,14 +157,16 @@ class Versions:
         has changed the program since `read`."""
         key = PROGRAMS + self._name
         value = record_bytes(program)
-        if declaration is None or not self.has_history:
-            return await self._records.write(key, value, expected=self._revision)
-        condition = Condition(key, "revision", "=", self._revision)
-        changes = (Put(key, value), *self._history_changes(declaration))
-        result = await self._records.execute(Transaction((condition,), changes))
-        if not isinstance(result, Transacted):
-            raise as_error(result, key)
-        return result.succeeded
+        if declaration is not None and self.has_history:
+            condition = Condition(key, "revision", "=", self._revision)
+            changes = (Put(key, value), *self._history_changes(declaration))
+            result = await self._records.execute(Transaction((condition,), changes))
+            if isinstance(result, Transacted):
+                return result.succeeded
+            # A full store still takes a small change of a program. Its history then lacks the user.
+            if not (isinstance(result, Rejected) and result.is_full):
+                raise as_error(result, key)
+        return await self._records.write(key, value, expected=self._revision)
 
     def _history_changes(self, declaration: Declaration) -> list[Put | Delete]:
         number = declaration.program.number

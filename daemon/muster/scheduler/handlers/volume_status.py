@@ -9,7 +9,7 @@ from muster_protocol.control.programs import DataRow, HostDataRow
 from muster_protocol.errors import Refused
 from muster_protocol.programs.exchange import HostData, SentReplica
 from muster_protocol.programs.records import LIVE, DataRules, NewestReplica, Place, VolumeVersion
-from muster_protocol.scheduler.overview import DataView, Overview
+from muster_protocol.scheduler.overview import DataView, Overview, is_gated
 from muster_protocol.types import NodeId
 from muster_protocol.volumes.start_rules import KnownData, Lost, is_lost
 
@@ -105,6 +105,7 @@ def _host(node: str, data: HostData | None, sent: SentReplica | None, lost: Lost
 def is_replicated(overview: Overview, name: str, *, waited_s: float) -> bool:
     """Whether another host has all that the program had written when somebody last asked the leader
     for a snapshot. Errors: Refused if that cannot be."""
+    _refuse_trial(overview, name)
     place = place_of(overview, name)
     view = overview.data.get(name, DataView())
     if not place.session:
@@ -124,6 +125,13 @@ def is_replicated(overview: Overview, name: str, *, waited_s: float) -> bool:
     return 0 < view.asked <= here.asked
 
 
+def _refuse_trial(overview: Overview, name: str) -> None:
+    """Errors: Refused if the replicas keep the snapshot for a rollback."""
+    if is_gated(overview, name):
+        why = "its replicas keep the snapshot from before until the verdict"
+        raise Refused("conflict", f"a new version of {name} is on trial, and {why}")
+
+
 def synced_message(overview: Overview, name: str) -> str:
     """What is safe, once `is_replicated`."""
     view = overview.data.get(name, DataView())
@@ -136,6 +144,7 @@ def synced_message(overview: Overview, name: str) -> str:
 def is_verified(overview: Overview, name: str, *, waited_s: float) -> bool:
     """Whether all replicas were scrubbed since somebody last asked the leader for that. Errors:
     Refused if that cannot be."""
+    _refuse_trial(overview, name)
     place = place_of(overview, name)
     view = overview.data.get(name, DataView())
     if not place.session:

@@ -291,3 +291,13 @@ async def test_a_removed_program_leaves_no_record(daemon):
     await daemon.ask("programs.remove", name="web")
     daemon.run(5.0)
     assert [key for key in daemon.cluster.registry.capture().keys if "web" in key] == []
+
+
+async def test_a_full_store_takes_a_deployment_and_its_rollback(daemon):
+    await deploy(daemon, "one", on_failure="rollback")
+    daemon.cluster.change(Put("ballast", bytes(100_000)))
+    registry = daemon.cluster.registry
+    registry.store_bytes_max = registry.store_bytes
+    await deploy(daemon, *CRASHES, on_failure="rollback")
+    found = await row(daemon)
+    assert (found.rollout.state, found.program.task.command) == ("rolled-back", ("one",))
