@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -82,7 +83,7 @@ class Host:
         return [
             *self.podman.known(),
             *(name for name in networks if name != "podman"),
-            *(line for line in lines if line.startswith("podman") or "-j DNAT" in line),
+            *(line for line in lines if re.search(r"podman|veth|10\.89\.|muster-", line)),
             *self.run("ls", f"{self.directory}/memory/files").split(),
             *(scope / "cgroup.procs").read_text().split(),
         ]
@@ -184,6 +185,32 @@ def test_a_dead_worker_leaves_no_network(host: Host, scope: Path) -> None:
     host.group.mkdir()
     assert len(host.leftovers(scope)) >= 6
     host.start().until(lambda renew: renew.is_new)
+    wait_for(lambda: not host.leftovers(scope), WAIT_TIMEOUT_S, "all is removed")
+
+
+SLOW_IPTABLES = """\
+#!/bin/sh
+{0} "$@" || exit
+case "$*" in *" -A NETAVARK-HOSTPORT-DNAT "*) touch {1}/connecting; sleep {2};; esac
+"""
+
+
+@pytest.mark.parametrize(("delay_s", "stop_within_s"), [(100, 0.1), (0.3, 10.0)])
+def test_a_stop_while_podman_connects_a_container_leaves_nothing_behind(
+    host: Host, scope: Path, delay_s: float, stop_within_s: float
+) -> None:
+    """A kill leaves a bridge and rules of which Podman knows nothing. A signal waits."""
+    script = SLOW_IPTABLES.format(shutil.which("iptables"), host.directory, delay_s)
+    (host.directory / "iptables").write_text(script)
+    (host.directory / "iptables").chmod(0o755)
+    container = Container(image=IMAGE, publish=("8080:80",), init=True, stop_signal="SIGUSR1")
+    app = replace(member("app", "sleep 1000", container), stop_within_s=stop_within_s)
+    leader = host.start()
+    leader.order(RunInstance("shop", "0", 7, 1, Task(members=(app,), has_network=True)))
+    leader.state(7, Phase.RUNNING)
+    wait_for((host.directory / "connecting").exists, WAIT_TIMEOUT_S, "netavark adds its rules")
+    leader.order(StopInstance("shop", "0", 7))
+    assert leader.state(7, Phase.ENDED).age_s < 5, "a signal was lost"
     wait_for(lambda: not host.leftovers(scope), WAIT_TIMEOUT_S, "all is removed")
 
 

@@ -27,7 +27,7 @@ from muster.worker.container_options import (
 )
 from muster.worker.host_command import Accounts, Commands, ProcessSpec, volume_variables
 from muster.worker.instances import NOT_STARTED, CannotStart
-from muster.worker.leftovers import LABEL, REMOVE
+from muster.worker.leftovers import LABEL
 from muster.worker.networks import Networks
 from muster.worker.podman import Podman, last_line
 from muster_protocol.programs.exchange import PULLING, RunInstance
@@ -46,6 +46,9 @@ RUN: Final = (
     "--sdnotify=ignore",  # the worker's socket is not for programs
     "--http-proxy=false",  # nor is its proxy, whose address may have a password
 )
+
+PAYLOAD: Final = "libpod-payload-*"
+"""The control group of the container itself."""
 
 INSPECT: Final = (
     "signal={{.Config.StopSignal}};\nuser={{.Config.User}};\n"
@@ -160,9 +163,10 @@ class Containers:
                     cpus_max=run.task.cpus_max,
                     pass_fds=(file.fileno(),),
                     stop_signal=chosen or self._images[container.image].stop_signal,
+                    payload=PAYLOAD,
                 )
             finally:
-                self.podman.remove_soon(name, *REMOVE, name)
+                self.podman.remove_container(name)
 
 
 def _image(output: str) -> Image:

@@ -114,6 +114,9 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Its standard error. Without one, it is the same as its output."""
     stop_signal: int = 0
     """Asks the command itself to stop, which then ends its other processes. 0: all get SIGTERM."""
+    payload: str = ""
+    """A pattern for a control group below its own. It passes `stop_signal` on only once a program
+    runs there."""
     is_tagged: bool = True
     """False: processes that leave its control group are not its own, and keep running
     (`process_tags`)."""

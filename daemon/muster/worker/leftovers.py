@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from muster.worker import systemctl
+from muster.worker.network_removal import remove_networks
 from muster_protocol.errors import LocalError
 
 RUNTIME: Final = Path("/run/muster-worker")
@@ -74,28 +75,21 @@ def remove_containers() -> None:
     networks. Blocks."""
     if shutil.which("podman") is None:
         return
-    ours = f"--filter=label={LABEL}"
     try:
-        if _podman(*REMOVE, ours):
-            _podman("network", "prune", "--force", ours)
+        for _ in range(REMOVE_ATTEMPTS):
+            removed = subprocess.run(  # noqa: S603 (our own argv)
+                ["podman", *REMOVE, f"--filter=label={LABEL}"],  # noqa: S607 (each host has its own)
+                capture_output=True,
+                text=True,
+                timeout=PODMAN_TIMEOUT_S,
+                check=False,
+            )
+            if not removed.returncode:
+                remove_networks(f"label={LABEL}")
+                return
+        print(removed.stderr, end="", file=sys.stderr)
     except subprocess.TimeoutExpired as error:
         print(error, file=sys.stderr)
-
-
-def _podman(*argv: str) -> bool:
-    """Whether one of several attempts succeeds. Errors: subprocess.TimeoutExpired."""
-    for _ in range(REMOVE_ATTEMPTS):
-        done = subprocess.run(  # noqa: S603 (our own argv)
-            ["podman", *argv],  # noqa: S607 (each host has its own)
-            capture_output=True,
-            text=True,
-            timeout=PODMAN_TIMEOUT_S,
-            check=False,
-        )
-        if not done.returncode:
-            return True
-    print(done.stderr, end="", file=sys.stderr)
-    return False
 
 
 def unmount_all(directory: Path) -> None:

@@ -16,11 +16,15 @@ import os
 import re
 import shutil
 from collections.abc import AsyncIterator, Sequence
+from functools import partial
 from typing import Final
+
+import trio
 
 from muster.worker.container_options import container_name
 from muster.worker.instances import CannotStart
 from muster.worker.leftovers import LABEL
+from muster.worker.network_removal import remove_networks
 from muster.worker.podman import Podman, last_line
 from muster_protocol.programs.exchange import RunInstance
 from muster_protocol.programs.records import Task
@@ -76,7 +80,7 @@ class Networks:
         create = ("network", "create", "--opt=isolate=true", f"--label={LABEL}={run.name}", name)
         code, _ = await podman.ask(*create)
         if code:  # the removal of the last one may have failed
-            await podman.ask(*_remove(name))
+            await self._remove(run)
             await podman.demand(*create, what="create its network")
         inspect = ("network", "inspect", f"--format={INSPECT}", name)
         output = await podman.demand(*inspect, what="inspect its network")
@@ -95,13 +99,13 @@ class Networks:
         try:
             yield
         finally:
-            members = [container_name(run.name, run.slot, each) for each in run.task.member_names]
-            self._podman.remove_soon(key, *_remove(name), after=members)
+            self._podman.remove_soon(key, partial(self._remove, run))
 
-
-def _remove(name: str) -> tuple[str, ...]:
-    """With `--force`, a network that is missing is no error."""
-    return ("network", "rm", "--force", "--time=0", name)
+    async def _remove(self, run: RunInstance) -> None:
+        for member in run.task.member_names:
+            await self._podman.removed(container_name(run.name, run.slot, member))
+        name = container_name(run.name, run.slot).replace(".", r"\.")
+        await trio.to_thread.run_sync(remove_networks, f"label={LABEL}", f"name=^{name}$")
 
 
 def member_options(

@@ -12,7 +12,7 @@ left.
 from __future__ import annotations
 
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +20,7 @@ import trio
 
 from muster.worker.host_command import Accounts, ProcessSpec
 from muster.worker.instances import NOT_STARTED, CannotStart
-from muster.worker.leftovers import PODMAN_TIMEOUT_S, REMOVE_ATTEMPTS
+from muster.worker.leftovers import PODMAN_TIMEOUT_S, REMOVE, REMOVE_ATTEMPTS
 from muster.worker.processes import Processes
 
 PODMAN: Final = "podman"
@@ -78,24 +78,29 @@ class Podman:
             raise CannotStart(f"cannot {what}: {last_line(code, output)}")
         return output
 
-    def remove_soon(self, key: str, *argv: str, after: Sequence[str] = ()) -> None:
-        """Run a command that removes something, once the removals `after` are done. `key`: names
-        this removal."""
+    def remove_container(self, name: str) -> None:
+        """Remove a container in the background."""
+
+        async def remove() -> None:
+            for _ in range(REMOVE_ATTEMPTS):
+                code, _ = await self.ask(*REMOVE, name)
+                if not code:
+                    return
+
+        self.remove_soon(name, remove)
+
+    def remove_soon(self, key: str, remove: Callable[[], Awaitable[None]]) -> None:
+        """Remove something in the background. `key`: for `removed`."""
         self._removing[key] = trio.Event()
-        self.nursery.start_soon(self._remove, key, argv, after)
+        self.nursery.start_soon(self._remove, key, remove)
 
     async def removed(self, key: str) -> None:
         """Wait until no removal of this name is under way."""
         while key in self._removing:
             await self._removing[key].wait()
 
-    async def _remove(self, key: str, argv: Sequence[str], after: Sequence[str]) -> None:
-        for earlier in after:
-            await self.removed(earlier)
-        for _ in range(REMOVE_ATTEMPTS):
-            code, _ = await self.ask(*argv)
-            if not code:
-                break
+    async def _remove(self, key: str, remove: Callable[[], Awaitable[None]]) -> None:
+        await remove()
         self._removing.pop(key).set()
 
 

@@ -14,6 +14,7 @@ a subreaper when the *thread* ends that started it.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
 import os
@@ -22,11 +23,12 @@ import shlex
 import signal
 import subprocess
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Final
 
 import trio
 
-from muster.base.process_tree import Source
+from muster.base.process_tree import Source, processes_in
 from muster.base.subreaper_start import ENV, become_subreaper, under_subreaper
 from muster.base.world import Clock
 from muster.worker.cgroups import MOUNTS, Cgroups
@@ -38,6 +40,11 @@ STRAGGLER_TIMEOUT_S: Final = 1.0
 
 CLEANUP_TIMEOUT_S: Final = 10.0
 """The same for a command that ends them itself, as Podman does."""
+
+PAYLOAD_TIMEOUT_S: Final = 10.0
+"""For so long after its start, a command's stop signal waits for its `ProcessSpec.payload`."""
+
+PAYLOAD_POLL_INTERVAL_S: Final = 0.05
 
 IN_BACKGROUND: Final = (
     "it went on in the background, and was ended: start it in the foreground, so that muster sees "
@@ -181,6 +188,9 @@ class _CgroupTree:
     def __init__(self, command: ProcessSpec, output: int, cgroups: Cgroups, clock: Clock) -> None:
         self._clock = clock
         self._stop_signal = command.stop_signal
+        self._payload = command.payload
+        self._payload_deadline = clock.now() + PAYLOAD_TIMEOUT_S
+        self._must_signal = trio.Event()
         self._group = cgroups.make(
             command.name,
             memory_bytes=command.memory_bytes_max,
@@ -203,7 +213,22 @@ class _CgroupTree:
 
     async def first_ended(self) -> int:
         """Wait for the end of the command itself. Returns its exit code, or minus the signal."""
-        return await _ended(self._process)
+        if not self._payload:
+            return await _ended(self._process)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._signal_when_ready)
+            code = await _ended(self._process)
+            nursery.cancel_scope.cancel()
+        return code
+
+    async def _signal_when_ready(self) -> None:
+        """Too early, the signal would end Podman in the middle of its work."""
+        await self._must_signal.wait()
+        with self._clock.move_on_at(self._payload_deadline):
+            while not any(map(_runs_program, self._group.path.glob(self._payload))):
+                await self._clock.sleep(PAYLOAD_POLL_INTERVAL_S)
+            await self._clock.sleep(PAYLOAD_POLL_INTERVAL_S)  # Podman learns of that, too
+        self._process.send_signal(self._stop_signal)
 
     async def all_ended(self) -> None:
         """Wait until no process is left."""
@@ -212,6 +237,8 @@ class _CgroupTree:
     def ask_to_stop(self) -> None:
         if self._stop_signal == signal.SIGKILL:  # the command could not pass it on
             self._group.kill()
+        elif self._payload:
+            self._must_signal.set()
         elif self._stop_signal:
             self._process.send_signal(self._stop_signal)
         else:
@@ -266,6 +293,14 @@ class _SubreaperTree:
 
 
 ProcessTree = _CgroupTree | _SubreaperTree
+
+
+def _runs_program(group: Path) -> bool:
+    """Whether a container's control group has more than the process with which runc starts it."""
+    with contextlib.suppress(OSError):  # one has just ended
+        names = (Path(f"/proc/{pid}/comm").read_bytes() for pid in processes_in(group))
+        return any(not name.startswith(b"runc:") for name in names)
+    return False
 
 
 def _argv(command: ProcessSpec) -> tuple[str, ...]:

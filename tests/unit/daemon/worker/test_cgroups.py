@@ -59,3 +59,12 @@ async def test_a_command_ends_when_it_needs_more_memory_than_it_may(
     ended = await running.wait()
     assert (ended.code, ended.why) == (-signal.SIGKILL, "it needed more than its 50 MiB of memory")
     await running.output.aclose()
+
+
+def test_a_member_has_its_limits_below_its_parent(cgroups: Cgroups) -> None:
+    if "memory" not in cgroups.limits:
+        pytest.skip("control groups of version 2 do not limit memory")
+    parent = cgroups.make_parent("shop")
+    member = cgroups.make("shop", memory_bytes=2**26, parent=parent.path)
+    assert (member.path / "memory.max").read_text() == f"{2**26}\n"
+    assert (parent.path / "memory.oom.group").read_text() == "0\n", "the others run on"

@@ -1,0 +1,80 @@
+"""Removes the Podman networks of groups, once their containers are gone. All functions block.
+
+netavark deletes a network's bridge and firewall rules with its last container. But if Podman was
+killed while it connected a container, it has no record of that. The bridge then stays, and so may a
+rule that sends a published port nowhere. So what is left of them is deleted first, while no other
+network can get this subnet.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import json
+import re
+import shlex
+import socket
+import subprocess
+import sys
+from collections.abc import Sequence
+from typing import Any, Final
+
+TIMEOUT_S: Final = 10.0
+"""For each command. On a busy disk, Podman usually takes 1 s."""
+
+
+def remove_networks(*filters: str) -> None:
+    """Remove the networks that match all these filters of Podman. Errors go to standard error."""
+    listing = _run("podman", "network", "ls", "--format=json", *(f"--filter={x}" for x in filters))
+    for network in json.loads(listing or "[]"):
+        if _exists(network.get("network_interface", "")):
+            _sweep(network)
+        _run("podman", "network", "rm", "--force", "--time=0", network["name"])
+
+
+def _exists(interface: str) -> bool:
+    try:
+        socket.if_nametoindex(interface)
+    except OSError:
+        return False
+    return True
+
+
+def _sweep(network: dict[str, Any]) -> None:
+    """Delete the rules of a network, and its bridge with all that is connected to it."""
+    bridge = network["network_interface"]
+    subnets = [ipaddress.ip_network(each["subnet"]) for each in network.get("subnets", ())]
+    for table in ("nat", "filter"):
+        iptables = ("iptables", "--wait", "--table", table)
+        for rule in _run(*iptables, "--list-rules").splitlines():
+            if is_rule_of(rule, network["name"], bridge, subnets):
+                _run(*iptables, "--delete", *shlex.split(rule)[1:])
+    ports = json.loads(_run("ip", "-json", "link", "show", "master", bridge) or "[]")
+    for interface in (*(port["ifname"] for port in ports if port), bridge):
+        _run("ip", "link", "delete", interface)
+
+
+def is_rule_of(
+    rule: str,
+    name: str,
+    bridge: str,
+    subnets: Sequence[ipaddress.IPv4Network | ipaddress.IPv6Network],
+) -> bool:
+    """Whether netavark has made this line of `iptables --list-rules` for a network."""
+    if re.match(r"-A (NETAVARK|POSTROUTING -s \S+ -j NETAVARK)", rule) is None:
+        return False
+    addresses = map(ipaddress.ip_address, re.findall(r"(?<= )\d+\.\d+\.\d+\.\d+(?=[/:]| |$)", rule))
+    is_inside = any(address in subnet for address in addresses for subnet in subnets)
+    return is_inside or bridge in rule.split() or f"name: {name} id: " in rule
+
+
+def _run(*argv: str) -> str:
+    """The output of a command; "" if it fails."""
+    try:
+        done = subprocess.run(  # noqa: S603 (our own argv)
+            argv, capture_output=True, text=True, timeout=TIMEOUT_S, check=True
+        )
+    except (OSError, subprocess.SubprocessError) as error:
+        why = error.stderr.strip() if isinstance(error, subprocess.CalledProcessError) else error
+        sys.stderr.write(f"{argv[0]}: {why}\n")
+        return ""
+    return done.stdout
