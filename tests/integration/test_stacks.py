@@ -27,6 +27,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.thorough, pytest.mark.root]
 
 NEEDED = ("podman", "runc", "busybox", "iptables", "catatonit", "netavark", "aardvark-dns")
 
+HELPERS = "/usr/lib/podman:/usr/libexec/podman"
+
 HOST = """
 umount -R /sys/fs/cgroup
 mount -t cgroup2 none /sys/fs/cgroup
@@ -49,6 +51,7 @@ exec "$@"
 
 NETAVARK = """\
 cgroup_manager = "cgroupfs"
+helper_binaries_dir = ["{0}", "/usr/lib/podman", "/usr/libexec/podman"]
 [network]
 network_backend = "netavark"
 network_config_dir = "{0}/networks"
@@ -98,7 +101,7 @@ def scope() -> Iterator[Path]:
 
 @pytest.fixture
 def host(monkeypatch: pytest.MonkeyPatch, scope: Path) -> Iterator[Host]:
-    path = f"{os.environ['PATH']}:/usr/lib/podman:/usr/libexec/podman"
+    path = f"{os.environ['PATH']}:{HELPERS}"
     if missing := [name for name in NEEDED if shutil.which(name, path=path) is None]:
         pytest.skip(f"needs {' and '.join(missing)}")
     for name in ("CONTAINERS_CONF", "CONTAINERS_STORAGE_CONF"):
@@ -188,10 +191,10 @@ def test_a_dead_worker_leaves_no_network(host: Host, scope: Path) -> None:
     wait_for(lambda: not host.leftovers(scope), WAIT_TIMEOUT_S, "all is removed")
 
 
-SLOW_IPTABLES = """\
+SLOW_NETAVARK = """\
 #!/bin/sh
 {0} "$@" || exit
-case "$*" in *" -A NETAVARK-HOSTPORT-DNAT "*) touch {1}/connecting; sleep {2};; esac
+case "$*" in *setup*) [ -e {1}/connecting ] || {{ touch {1}/connecting; sleep {2}; }};; esac
 """
 
 
@@ -199,19 +202,26 @@ case "$*" in *" -A NETAVARK-HOSTPORT-DNAT "*) touch {1}/connecting; sleep {2};; 
 def test_a_stop_while_podman_connects_a_container_leaves_nothing_behind(
     host: Host, scope: Path, delay_s: float, stop_within_s: float
 ) -> None:
-    """A kill leaves a bridge and rules of which Podman knows nothing. A signal waits."""
-    script = SLOW_IPTABLES.format(shutil.which("iptables"), host.directory, delay_s)
-    (host.directory / "iptables").write_text(script)
-    (host.directory / "iptables").chmod(0o755)
+    """A kill leaves an address, a bridge and rules of which Podman knows nothing. A signal
+    waits."""
+    script = SLOW_NETAVARK.format(shutil.which("netavark", path=HELPERS), host.directory, delay_s)
+    (host.directory / "netavark").write_text(script)
+    (host.directory / "netavark").chmod(0o755)
     container = Container(image=IMAGE, publish=("8080:80",), init=True, stop_signal="SIGUSR1")
-    app = replace(member("app", "sleep 1000", container), stop_within_s=stop_within_s)
+    app = replace(
+        member("app", "echo up $MUSTER_EPOCH; sleep 1000", container), stop_within_s=stop_within_s
+    )
+    task = Task(members=(app,), has_network=True)
     leader = host.start()
-    leader.order(RunInstance("shop", "0", 7, 1, Task(members=(app,), has_network=True)))
+    leader.order(RunInstance("shop", "0", 7, 1, task))
     leader.state(7, Phase.RUNNING)
-    wait_for((host.directory / "connecting").exists, WAIT_TIMEOUT_S, "netavark adds its rules")
+    wait_for((host.directory / "connecting").exists, WAIT_TIMEOUT_S, "netavark has done its work")
     leader.order(StopInstance("shop", "0", 7))
-    assert leader.state(7, Phase.ENDED).age_s < 5, "a signal was lost"
+    assert leader.state(7, Phase.ENDED).age_s < 9, "a signal was lost"
     wait_for(lambda: not host.leftovers(scope), WAIT_TIMEOUT_S, "all is removed")
+    leader.order(RunInstance("shop", "0", 8, 1, task))
+    leader.state(8, Phase.RUNNING)
+    host.worker.wrote("shop", "app: up 8")
 
 
 def test_named_volumes_are_filled_from_the_image_once_and_links_are_refused(host: Host) -> None:

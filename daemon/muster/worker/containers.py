@@ -166,7 +166,7 @@ class Containers:
                     payload=PAYLOAD,
                 )
             finally:
-                self.podman.remove_container(name)
+                self.podman.remove_soon(name)
 
 
 def _image(output: str) -> Image:

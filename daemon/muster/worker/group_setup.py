@@ -73,8 +73,8 @@ class GroupSetup:
                         variables=volume_variables(task, below=self._commands.data_below),
                     )
                 if task.has_network:
-                    await cleanup.enter_async_context(networks.kept(run))
-                    shared = replace(shared, networks=await networks.create(run))
+                    options = await cleanup.enter_async_context(networks.of(run))
+                    shared = replace(shared, networks=options)
             if instance.preparing.cancelled_caught:
                 raise CannotStart(STOPPED_EARLY)
             yield shared

@@ -1,25 +1,32 @@
 """Removes the Podman networks of groups, once their containers are gone. All functions block.
 
 netavark deletes a network's bridge and firewall rules with its last container. But if Podman was
-killed while it connected a container, it has no record of that. The bridge then stays, and so may a
-rule that sends a published port nowhere. So what is left of them is deleted first, while no other
-network can get this subnet.
+killed while it connected a container, it has no record of that. The bridge then stays, and so may
+aardvark-dns, and a rule that sends a published port nowhere. So what is left of them is deleted
+first, while no other network can get this subnet.
 """
 
 from __future__ import annotations
 
+import fcntl
 import ipaddress
 import json
+import os
 import re
 import shlex
+import signal
 import socket
 import subprocess
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any, Final
 
 TIMEOUT_S: Final = 10.0
 """For each command. On a busy disk, Podman usually takes 1 s."""
+
+DNS: Final = Path("/run/containers/networks/aardvark-dns")
+"""aardvark-dns serves the networks that have a file there. After SIGHUP, it ends if none has."""
 
 
 def remove_networks(*filters: str) -> None:
@@ -28,6 +35,7 @@ def remove_networks(*filters: str) -> None:
     for network in json.loads(listing or "[]"):
         if _exists(network.get("network_interface", "")):
             _sweep(network)
+        _forget_names(network["name"])
         _run("podman", "network", "rm", "--force", "--time=0", network["name"])
 
 
@@ -45,12 +53,28 @@ def _sweep(network: dict[str, Any]) -> None:
     subnets = [ipaddress.ip_network(each["subnet"]) for each in network.get("subnets", ())]
     for table in ("nat", "filter"):
         iptables = ("iptables", "--wait", "--table", table)
-        for rule in _run(*iptables, "--list-rules").splitlines():
+        for rule in _run(*iptables, "--list-rules").split("\n"):
             if is_rule_of(rule, network["name"], bridge, subnets):
                 _run(*iptables, "--delete", *shlex.split(rule)[1:])
     ports = json.loads(_run("ip", "-json", "link", "show", "master", bridge) or "[]")
     for interface in (*(port["ifname"] for port in ports if port), bridge):
         _run("ip", "link", "delete", interface)
+
+
+def _forget_names(network: str) -> None:
+    if not (DNS / network).exists():
+        return
+    try:
+        with DNS.with_name("aardvark.lock").open("a") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)  # as netavark does
+            (DNS / network).unlink()
+            pid = int((DNS / "aardvark.pid").read_text())
+            if Path(f"/proc/{pid}/comm").read_bytes() == b"aardvark-dns\n":
+                os.kill(pid, signal.SIGHUP)
+    except (FileNotFoundError, ProcessLookupError):
+        return  # it does not run
+    except (OSError, ValueError) as error:
+        sys.stderr.write(f"aardvark-dns: {error}\n")
 
 
 def is_rule_of(

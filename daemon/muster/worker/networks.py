@@ -4,6 +4,9 @@ Each member has a fixed IP address and MAC address while its group runs. So one 
 is found again by those that have resolved its name once, as nginx does. All names are in
 /etc/hosts, also of members that start later. DNS serves the programs with a resolver of their own.
 
+Each start of a group has a network with a new name. If Podman is killed while it connects a
+container, it keeps that address allocated under the network's name until the next boot.
+
 Rejected: a pod, because equal ports collide, and its infra process is outside the worker's control
 group; and CNI, which starts the containers even if it has no DNS.
 """
@@ -12,11 +15,11 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import itertools
 import os
 import re
 import shutil
 from collections.abc import AsyncIterator, Sequence
-from functools import partial
 from typing import Final
 
 import trio
@@ -49,6 +52,7 @@ class Networks:
 
     def __init__(self, podman: Podman) -> None:
         self._podman = podman
+        self._numbers = itertools.count(1)
         self._has_netavark = False
         """Only success is cached: `podman info` is slow, and each group is checked often."""
 
@@ -70,41 +74,32 @@ class Networks:
             return ""
         return f"its network needs DNS: {INSTALL}"
 
-    async def create(self, run: RunInstance) -> list[tuple[str, ...]]:
-        """Create the network of a group, inside `kept`. Returns the options of `podman run` for
-        each member. Errors: CannotStart."""
+    @contextlib.asynccontextmanager
+    async def of(self, run: RunInstance) -> AsyncIterator[list[tuple[str, ...]]]:
+        """A new network for a group, which is removed after this block. Gives the options of
+        `podman run` for each member. Errors: CannotStart."""
         if why := await self.why_not():
             raise CannotStart(why)
-        podman = self._podman
-        name = container_name(run.name, run.slot)
-        create = ("network", "create", "--opt=isolate=true", f"--label={LABEL}={run.name}", name)
-        code, _ = await podman.ask(*create)
-        if code:  # the removal of the last one may have failed
-            await self._remove(run)
-            await podman.demand(*create, what="create its network")
+        name = container_name(run.name, run.slot, f"{run.epoch}_{next(self._numbers)}")
+        try:
+            yield member_options(run.task, name, await self._create(name, run.name))
+        finally:
+            self._podman.nursery.start_soon(self._remove, name, run)
+
+    async def _create(self, name: str, program: str) -> ipaddress.IPv4Network:
+        """Errors: CannotStart."""
+        create = ("network", "create", "--opt=isolate=true", f"--label={LABEL}={program}", name)
+        await self._podman.demand(*create, what="create its network")
         inspect = ("network", "inspect", f"--format={INSPECT}", name)
-        output = await podman.demand(*inspect, what="inspect its network")
+        output = await self._podman.demand(*inspect, what="inspect its network")
         found = re.search(r"dns=true subnet=([0-9./]+);", output)
         if found is None:
             raise CannotStart(f"its network has no DNS, or no IPv4 subnet: {last_line(0, output)}")
-        return member_options(run.task, name, ipaddress.IPv4Network(found[1]))
+        return ipaddress.IPv4Network(found[1])
 
-    @contextlib.asynccontextmanager
-    async def kept(self, run: RunInstance) -> AsyncIterator[None]:
-        """Wait until the group's former network is gone, and remove its new one after this
-        block."""
-        name = container_name(run.name, run.slot)
-        key = f"network {name}"
-        await self._podman.removed(key)
-        try:
-            yield
-        finally:
-            self._podman.remove_soon(key, partial(self._remove, run))
-
-    async def _remove(self, run: RunInstance) -> None:
+    async def _remove(self, name: str, run: RunInstance) -> None:
         for member in run.task.member_names:
             await self._podman.removed(container_name(run.name, run.slot, member))
-        name = container_name(run.name, run.slot).replace(".", r"\.")
         await trio.to_thread.run_sync(remove_networks, f"label={LABEL}", f"name=^{name}$")
 
 

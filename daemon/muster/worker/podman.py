@@ -1,4 +1,4 @@
-"""Runs short commands of Podman, and removes containers and networks in the background.
+"""Runs short commands of Podman, and removes containers in the background.
 
 Podman's commands get no process tag: the first one starts `aardvark-dns`, which serves all
 containers of the host, and ends with the last one.
@@ -12,7 +12,7 @@ left.
 from __future__ import annotations
 
 import shutil
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -78,30 +78,22 @@ class Podman:
             raise CannotStart(f"cannot {what}: {last_line(code, output)}")
         return output
 
-    def remove_container(self, name: str) -> None:
+    def remove_soon(self, name: str) -> None:
         """Remove a container in the background."""
+        self._removing[name] = trio.Event()
+        self.nursery.start_soon(self._remove, name)
 
-        async def remove() -> None:
-            for _ in range(REMOVE_ATTEMPTS):
-                code, _ = await self.ask(*REMOVE, name)
-                if not code:
-                    return
+    async def removed(self, name: str) -> None:
+        """Wait until no removal of this container is under way."""
+        while name in self._removing:
+            await self._removing[name].wait()
 
-        self.remove_soon(name, remove)
-
-    def remove_soon(self, key: str, remove: Callable[[], Awaitable[None]]) -> None:
-        """Remove something in the background. `key`: for `removed`."""
-        self._removing[key] = trio.Event()
-        self.nursery.start_soon(self._remove, key, remove)
-
-    async def removed(self, key: str) -> None:
-        """Wait until no removal of this name is under way."""
-        while key in self._removing:
-            await self._removing[key].wait()
-
-    async def _remove(self, key: str, remove: Callable[[], Awaitable[None]]) -> None:
-        await remove()
-        self._removing.pop(key).set()
+    async def _remove(self, name: str) -> None:
+        for _ in range(REMOVE_ATTEMPTS):
+            code, _ = await self.ask(*REMOVE, name)
+            if not code:
+                break
+        self._removing.pop(name).set()
 
 
 def last_line(code: int, output: str) -> str:
