@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
+from muster.scheduler.commands.option_values import shell
 from muster_protocol.programs.records import (
     AgentCode,
     ConfigFile,
@@ -144,7 +145,7 @@ def _of_health(old: Health, new: Health) -> Iterator[str]:
 
 def _check(health: Health) -> str:
     """A health check as users write it, without the password in its URL."""
-    return re.sub("//[^/]*@", "//***@", health.target) or _shown("command", health.command)
+    return re.sub("//[^/]*@", "//***@", health.target) or _shown("where", health.command)
 
 
 def _by_name(
@@ -208,12 +209,10 @@ def _shown(field: str, value: Any) -> str:
         return "0"
     if not value:
         return NONE
+    if field == "where" and value == shell(value[-1]):  # users write one text for a shell
+        return str(value[-1])
     if field in ("command", "where", "entrypoint"):
-        return (
-            str(value[2])
-            if value[:2] == ("/bin/sh", "-c") and field == "where"
-            else shlex.join(value)
-        )
+        return shlex.join(value)
     if field.endswith("_s"):
         return _in_units(value, _SPANS, "s")
     if "_bytes" in field:

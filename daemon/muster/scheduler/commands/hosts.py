@@ -254,7 +254,6 @@ def _undrain_arguments(parser: Parser) -> None:
 
 def _drain(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.volume_status import current_replicas, data_of
-    from muster.scheduler.commands.waiting import until_empty
 
     host = context.ask("info", node=args.node).member.name
     listed = context.ask("programs.list")
@@ -281,36 +280,42 @@ def _drain(args: argparse.Namespace, context: Context) -> int:
     if bound:
         context.terminal.note(f"when {host} is back: muster start {' '.join(bound)}")
         context.terminal.note(f"to run it elsewhere, first: muster move {bound[0]} --to HOST")
-    until_empty(context, host)
-    _until_working(context, host, [row for row in listed.programs if row.name not in bound])
+    _until_drained(context, host, [row for row in listed.programs if row.name not in bound])
     context.show(DoneResult(message=f"{host} is empty"), render.done)
     return Exit.OK
 
 
-def _until_working(context: Context, host: str, before: list[ProgramRow]) -> None:
-    """Wait until the services that have left a host work on others. `before`: the programs before
-    the drain. Errors: NotDone, which names those that do not."""
+def _until_drained(context: Context, host: str, before: list[ProgramRow]) -> None:
+    """Wait until a host is empty, and its services work on others. `before`: the programs before
+    the drain. Errors: NotDone, which names those that stay, and those that do not work."""
+    from muster.scheduler.commands import waiting
     from muster.scheduler.commands.verdicts import Start, until_all_over
-    from muster.scheduler.commands.waiting import NotDone
 
+    stuck = None
+    staying: set[str] = set()
+    try:
+        waiting.until_empty(context, host)
+    except waiting.NotDone as error:
+        stuck = error
+        listed = waiting.ask_patiently(context, "programs.list")
+        staying = {row.name for row, _ in waiting.instances_of(listed, host)}
     starts = []
     for row in before:
         program = row.program
         slots = [instance.copy for instance in row.copies if instance.node == host]
-        if (
-            slots
-            and program
-            and program.is_wanted
-            and not (program.everywhere or program.task.once)
-        ):
+        if not slots or row.name in staying or program is None or not program.is_wanted:
+            continue
+        if not (program.everywhere or program.task.once):
             starts.append(Start(row.name, slots=() if program.keyed else slots))
     if starts:
         until_all_over(context, starts)
-    if failed := [start for start in starts if start.error is not None]:
-        names = ", ".join(start.name for start in failed)
-        lines = [str(start.error) for start in failed]
-        lines.append(f"{host} is empty, but these programs do not work elsewhere yet: {names}")
-        raise NotDone("\n".join(lines), f"muster undrain {host} lets it take programs again")
+    lines = [str(start.error) for start in starts if start.error is not None]
+    if names := ", ".join(start.name for start in starts if start.error is not None):
+        lines.append(f"these programs have left {host}, but do not work elsewhere yet: {names}")
+    if stuck is not None:
+        raise waiting.NotDone("\n".join([*lines, str(stuck)]), stuck.hint)
+    if lines:
+        raise waiting.NotDone("\n".join(lines), f"muster undrain {host} lets it take them again")
 
 
 def _undrain(args: argparse.Namespace, context: Context) -> int:

@@ -178,7 +178,7 @@ def until_all_over(context: Context, starts: Sequence[Start]) -> ProgramsResult:
             if all(start.is_over for start in starts):
                 return result
             if failed := [start.name for start in starts if start.error is not None]:
-                text = f"not running as declared: {', '.join(failed)}; waiting for the others"
+                text = f"failed: {', '.join(failed)}; the details follow when the others are done"
                 current.insert(0, Activity(name="", text=text))
             reporter.show(current, now=waiting.now())
             waiting.sleep(result)

@@ -210,16 +210,18 @@ def end_each(context: Context, method: str, names: list[str], done: Callable[[st
 
 
 def until_empty(context: Context, host: str) -> None:
-    """Wait until this host has no instance left. Errors: NotDone if some do not leave it."""
+    """Wait until this host has no instance left. Errors: NotDone if some do not leave it; the other
+    services have left by then."""
     reported: list[str] = []
 
     def classify(result: ProgramsResult) -> Progress:
         left = list(instances_of(result, host))
         if not left:
             return "done"
-        if any(is_refused(*each) for each in left):
-            return "refused"
         jobs = {row.name: row for row, _ in left if row.program and row.program.task.once}
+        if any(is_refused(*each) for each in left):
+            is_over = all(row.name in jobs or is_refused(row, each) for row, each in left)
+            return "refused" if is_over else "quiet"
         if len(jobs) == len(left) and not reported:
             names = ", ".join(jobs)
             reported.append(names)
@@ -232,12 +234,11 @@ def until_empty(context: Context, host: str) -> None:
     if is_empty:
         return
     left = list(instances_of(result, host))
-    refused = [each for each in left if is_refused(*each)]
-    if not refused and (error := stalled(activities(left))):
+    is_hopeless = any(is_refused(*each) for each in left)
+    if not is_hopeless and (error := stalled(activities(left))):
         raise error
     lines = [
-        f"{row.name} stays on {host}: {instance.note or instance.state}"
-        for row, instance in refused or left
+        f"{row.name} stays on {host}: {instance.note or instance.state}" for row, instance in left
     ]
     hint = f"{host} stays drained, and is emptied as soon as possible; muster stop ends them"
     raise NotDone("\n".join(lines), hint)

@@ -681,6 +681,16 @@ def test_a_drain_returns_when_the_host_is_empty(at: Muster, cluster: ProgramsDae
     assert "the host is drained" in at("explain", "web").out
 
 
+def test_a_drain_that_fails_has_moved_the_other_programs(at: Muster) -> None:
+    serve(at, "web", "--prefer", "h1")
+    serve(at, "db", "--on", "h1")
+    stuck = at("drain", "h1")
+    assert (stuck.code, "db stays on h1" in stuck.stderr, "web" in stuck.stderr) == (1, True, False)
+    (instance,) = at("ps", "web", "--json").json["programs"][0]["copies"]
+    assert instance["node"] != "h1"
+    assert instance["age_s"] >= 3.0
+
+
 @pytest.mark.parametrize(
     ("answer", "options", "code"),
     [(b"n\n", [], 1), (b"y\n", [], 0), (b"", ["--yes"], 0), (None, [], 0)],
