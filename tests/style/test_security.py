@@ -130,7 +130,18 @@ def test_the_page_names_every_file_that_unpacks_or_starts_a_shell() -> None:
 
 
 def test_nothing_evaluates_text() -> None:
-    assert files_that(evaluates) == set()
+    """PyYAML's loaders can make objects. The one module that imports it only takes its events."""
+    reader = "scheduler/commands/compose/yaml_files.py"
+    assert files_that(evaluates) == {reader}
+    text = (ROOT / "daemon/muster" / reader).read_text(encoding="utf-8")
+    assert [ast.unparse(node) for node in ast.walk(ast.parse(text)) if evaluates(node)] == [
+        "import yaml"
+    ]
+    used = set(re.findall(r"(?<!tag:)\byaml\.(\w+)", text))
+    assert {name for name in used if not name.endswith(("Event", "Error"))} == {
+        "parse",
+        "BaseLoader",
+    }
 
 
 @pytest.mark.parametrize(

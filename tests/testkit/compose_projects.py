@@ -155,7 +155,9 @@ def service(rng: random.Random, number: int, *, is_first: bool) -> str:
             {str(each).split(":")[0]: each for each in rng.sample(VOLUMES, 4)}.values()
         ),
         "command": rng.choice((" ".join(words), words)),
-        "env_file": rng.choice(("a.env", ["b.env", "a.env"], [{"path": "no", "required": False}])),
+        "env_file": rng.choice(
+            ("a.env", ["b.env", "a.env", "b.env"], [{"path": "no", "required": False}])
+        ),
         "container_name": f"box{port}",
         "hostname": f"host{port}.example.org",
     }

@@ -54,7 +54,7 @@ def run(args: argparse.Namespace, context: Context) -> int:
         project = load(args.files, args.env_file, context.environ, report)
         name = project.name if args.name is None else args.name
         if not project.name:
-            raise UsageError("the name of its directory is no name for a project: set `name`")
+            raise UsageError("the project has no name with a-z or 0-9: set `name` in the file")
         data = posixpath.normpath(args.data or f"/srv/{name}")
         stack = stack_of(project, context, report, name=name, data=data, profiles=args.profile)
     except TooLarge as error:

@@ -141,9 +141,11 @@ class _Loader:
         if isinstance(value, Tagged):
             self._report.refuse(where, f"{value.tag} is for the value of a key, not for an item")
             return ""
-        with self._report.at(where):
+        try:
             return value and interpolated(value, self._variables, self._report)
-        return None
+        except UsageError as error:
+            self._report.refuse(where, str(error))
+            return None
 
     def _included(self, entry: Any, by: str) -> dict[str, Any]:
         entry = {"path": entry} if isinstance(entry, str) else entry
@@ -163,15 +165,9 @@ class _Loader:
         directory = self._paths.absolute(given.get("project_directory", os.path.dirname(files[0])))
         variables = _variables(directory, env_files, self._variables, self._report)
         loader = _Loader(Paths(directory, self._paths.home), variables, self._report, including)
-        model = loader.model(
+        return loader.model(
             [(file, document) for file in files for document in documents(file, self._report)]
         )
-        for service in model["services"].values():
-            environment = service.get("environment", {})
-            environment |= {
-                name: variables.get(name) for name, value in environment.items() if value is None
-            }
-        return model
 
     def _normalized(self, document: dict[str, Any], file: str) -> dict[str, Any]:
         known = (*SECTIONS, "version", "name", "include")
@@ -193,16 +189,20 @@ class _Loader:
         service = {}
         for key, value in entry.items():
             with self._report.at(f"{name}: {key}"):
+                if key == "environment":
+                    service[key] = _environment(value, self._variables)
+                    continue
                 normalize = NORMAL_FORMS.get(key)
                 service[key] = normalize(value, self._paths) if normalize else value
         return service
 
 
-def _environment(value: Any, _paths: Paths) -> dict[str, Any]:
+def _environment(value: Any, variables: Mapping[str, str]) -> dict[str, Any]:
+    """Only in a list does a name without a value see the `.env` of an included project."""
     if isinstance(value, dict):
         return value
     pairs = (values.text(each).partition("=") for each in values.sequence(value))
-    return {name: text if has_value else None for name, has_value, text in pairs}
+    return {name: text if has_value else variables.get(name) for name, has_value, text in pairs}
 
 
 def _env_files(value: Any, paths: Paths) -> list[dict[str, Any]]:
@@ -242,7 +242,6 @@ def _granted(value: Any, directory: str) -> dict[str, Any]:
 
 
 NORMAL_FORMS: Final[Mapping[str, Callable[[Any, Paths], Any]]] = {
-    "environment": _environment,
     "env_file": _env_files,
     "depends_on": _dependencies,
     "networks": _networks,

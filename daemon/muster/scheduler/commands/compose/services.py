@@ -230,7 +230,7 @@ class Service:
         outer = {name: values.typed(value) for name, value in own.items() if value is not None}
         outer |= self._project.variables
         found = self.table.setdefault("env", {})
-        for entry in entries:
+        for entry in {each["path"]: each for each in entries}.values():  # at its first place
             if entry.get("format") not in (None, "raw"):
                 raise UsageError("format: expected raw")
             if values.flag(entry.get("required", "true")) or os.path.exists(entry["path"]):

@@ -102,6 +102,8 @@ def read_env_file(
     """Add the variables of a file to those of earlier files. In its values, those of `outer` win.
     `is_raw`: quotes and $ mean nothing. Errors: UsageError, with the line; TooLarge."""
     text = report.read(path)
+    if "\r" in text.rstrip() and "\n" not in text:
+        raise UsageError(f"{path}: its lines end with carriage returns alone: save it with LF")
     known = ChainMap(outer, into)  # type: ignore[arg-type]  # nothing is written through it
     at = 0
     while (at := _end(IGNORED, text, at)) < len(text):

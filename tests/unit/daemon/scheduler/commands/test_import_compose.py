@@ -87,6 +87,18 @@ def test_a_number_gets_composes_value_and_a_note(imported: Importer) -> None:
         assert f"# - {note}" in outcome.out
 
 
+def test_an_env_file_that_is_named_twice_counts_at_its_first_place(imported: Importer) -> None:
+    text = "services: {a: {image: a, env_file: [one, two, one]}}"
+    assert members(imported(text, files={"one": "V=1", "two": "V=2"}))["a"]["env"] == {"V": "2"}
+
+
+def test_only_a_list_takes_variables_from_an_included_env_file(imported: Importer) -> None:
+    part = "services: {a: {image: a, environment: [V]}, b: {image: b, environment: {V: }}}"
+    files = {"part/compose.yaml": part, "part/.env": "V=1"}
+    found = members(imported("include: [part/compose.yaml]", files=files))
+    assert [member.get("env") for member in found.values()] == [{"V": "1"}, None]
+
+
 def test_options_choose_files_variables_profiles_and_names(imported: Importer) -> None:
     text = """
     services:
@@ -212,6 +224,7 @@ SERVICE = "services: {a: {image: a}}\n"
         ("a: b\n\tc: d", "", "compose.yaml:2: not valid YAML"),
         ("a: !!python/object b", "", "the tag !!python/object is not supported"),
         (SERVICE, "A=1\nB='open", ".env:2: its ' is not closed"),
+        (SERVICE, "# old\rA=1\r", "its lines end with carriage returns"),
         ("", "", "it has no services"),
     ],
     ids=lambda value: value[:12],
@@ -244,7 +257,7 @@ ODD = (
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", range(int(os.environ.get("COMPOSE_SEEDS", "40"))))
+@pytest.mark.parametrize("seed", range(100))
 def test_a_value_of_the_wrong_kind_is_taken_or_refused(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     file = write_project(tmp_path, seed) / "compose.yaml"
