@@ -39,6 +39,11 @@ TESTS: Final = {
         True,
         ("iproute2", "e2fsprogs", "mount", "postgresql", "redis-server"),
     ),
+    "rollouts": Acceptance(
+        "--only one/daemon/migrates,three/daemon/migrates",
+        True,
+        ("iproute2", "e2fsprogs", "mount", "haproxy"),
+    ),
     "group": Acceptance("--faults 3", True, ("iproute2", "debootstrap", "systemd-container")),
     "health": Acceptance(
         "--fast --only clock,packets,cpu",

@@ -62,7 +62,7 @@ class Host:
         self.node = node
         self.number = number
         self.is_up = False
-        self._network = network
+        self.lan = network
         self._group = group
         self._device = ""
 
@@ -81,17 +81,18 @@ class Host:
 
     def boot(self) -> None:
         """Start the daemon and the worker."""
-        self._network.heal(self.number)
-        inside = self._network.prefix(self.number)
-        for module in (DAEMON, WORKER):
-            group = f"{self._group.name}/{module}"
-            prefix = (*inside, "sh", "-ec", ENTER, "sh", group, self._device)
-            started = launch(module, self.node.config_path, environ=UNDER_SYSTEMD, prefix=prefix)
-            if module == DAEMON:
-                self.node.process = started
-            else:
-                self.node.worker = started
+        self.lan.heal(self.number)
+        self.start_daemon()
+        self.node.worker = self._launch(WORKER)
         self.is_up = True
+
+    def start_daemon(self) -> None:
+        self.node.process = self._launch(DAEMON)
+
+    def _launch(self, module: str) -> subprocess.Popen[bytes]:
+        group = f"{self._group.name}/{module}"
+        prefix = (*self.lan.prefix(self.number), "sh", "-ec", ENTER, "sh", group, self._device)
+        return launch(module, self.node.config_path, environ=UNDER_SYSTEMD, prefix=prefix)
 
     @property
     def disk(self) -> Path:
@@ -126,14 +127,14 @@ class Host:
 
     def cut_off(self) -> None:
         """All packets from and to the host vanish."""
-        self._network.cut(self.number)
+        self.lan.cut(self.number)
 
     def reconnect(self) -> None:
-        self._network.heal(self.number)
+        self.lan.heal(self.number)
 
     def network(self) -> contextlib.AbstractContextManager[None]:
         """Let this thread open its sockets on this host."""
-        return self._network.at(self.number)
+        return self.lan.at(self.number)
 
 
 @contextlib.contextmanager
