@@ -180,7 +180,12 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "time between SIGTERM and SIGKILL": [daemon("scheduler.commands.declaring:STOP_TIMEOUT_S"),
             daemon("scheduler.commands.declaring:UNIT_STOP_TIMEOUT_S")],
         "health check": [Health().every_s, Health().within_s, Health().failures],
-        "`muster run` waits for a command to stay up": [daemon("scheduler.commands.progress:UP_S")],
+        "`muster run` waits for a command to stay up": [protocol("programs.rollouts:UP_S")],
+        "a command waits for a leader, or for hosts that check or may be dead": [
+            daemon("scheduler.commands.waiting:LEADER_TIMEOUT_S"),
+            daemon("scheduler.commands.progress:ANSWER_TIMEOUT_S")],
+        "a command waits for a start, a stop, or a copy that does not advance": [
+            daemon("scheduler.commands.progress:WORK_TIMEOUT_S")],
         "grace period for the start": [protocol("programs.records:START_GRACE_S")],
         "restart backoff": [protocol("scheduler.instances:BACKOFF_S_MAX")],
         "failures in a row": [protocol("scheduler.instances:FAILURES_PER_HOST"),

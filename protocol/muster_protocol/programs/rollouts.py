@@ -33,6 +33,9 @@ from muster_protocol.programs.records import (
 )
 from muster_protocol.types import UInt
 
+UP_S: Final = 3.0
+"""A program that has run for so long has started. An agent reports by itself when it has."""
+
 HEALTHY_TIMEOUT_S: Final = 300.0
 """The default of `Program.healthy_within_s`, as Nomad's `healthy_deadline`."""
 

@@ -481,9 +481,11 @@ class Director:
         choices = self._explain(ask.explain, program.record, hosts, now) if program else ()
         # If a program, a drain or a host's answer has changed since the newest decision, what that
         # decision found about refused instances may be wrong by now.
-        refused = self._refused if self._refusal_facts(stored) == self._refused_on else ()
+        is_current = self._refusal_facts(stored) == self._refused_on
+        is_complete = stored.sessions.keys() <= self.worker_sessions.workers.keys()
+        refused = self._refused if is_current and is_complete else ()
         notes = self.notes
-        if stored.sessions.keys() <= self.worker_sessions.workers.keys():  # a new leader waits
+        if is_complete:  # a new leader waits
             no_other_host = no_other_host_notes(stored, hosts) if len(names) > 1 else {}
             notes = {**no_other_host, **notes, **no_host_notes(stored, hosts, notes)}
         return Overview(
@@ -512,6 +514,7 @@ class Director:
             agents={name: count(STATES + name) for name in sorted(self._held_in(stored).classes)},
             fences={NodeId(node): entry.record for node, entry in stored.fences.items()},
             rollouts=self._trials.views(stored),
+            is_complete=is_complete,
             pulling=pulling_hosts(stored, hosts, notes),
             leaving=self._leaving_epochs,
         )
@@ -525,7 +528,8 @@ class Director:
             and not stored.is_gated((view.name, view.slot))
         ]
         unheard = stored.sessions.keys() - self.worker_sessions.workers.keys()
-        return named_programs(programs, views, unheard)
+        in_rollout = [name for name, entry in stored.rollouts.items() if entry.record.is_open]
+        return named_programs(programs, views, unheard, in_rollout)
 
     def _explain(self, name: str, program: Program, hosts: Hosts, now: float) -> tuple[Choice, ...]:
         """Evaluate all hosts for a user, by answers that are not older than the request."""

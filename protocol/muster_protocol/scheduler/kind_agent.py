@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from muster_protocol.programs.loading import BLOCKED, STILL_HANGS, TOO_SLOW
+from muster_protocol.programs.loading import BLOCKED, TOO_SLOW
 from muster_protocol.programs.records import Place, Program, StoredRecord
 from muster_protocol.scheduler import rollout
 from muster_protocol.scheduler.decision import Decision, HostSearch
@@ -86,7 +86,7 @@ def _must_stop_first(place: Place, choices: list[Choice]) -> bool:
 def _is_verdict(hosts: Hosts, name: str, program: Program) -> bool:
     """Whether the hosts refuse this version itself. Hosts that an operator has excluded, or that
     are too slow to answer, say nothing about it."""
-    is_slow = any(why in (TOO_SLOW, STILL_HANGS) for why in hosts.refusals(name, program))
+    is_slow = TOO_SLOW in hosts.refusals(name, program)
     return not is_slow and hosts.unwanted(program) is None
 
 

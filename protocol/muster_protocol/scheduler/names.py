@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import collections
 import re
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -48,17 +48,22 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 def named_programs(
-    programs: Mapping[str, Program], instances: Iterable[InstanceView], unheard: Container[str] = ()
+    programs: Mapping[str, Program],
+    instances: Sequence[InstanceView],
+    unheard: Container[str] = (),
+    in_rollout: Collection[str] = (),
 ) -> dict[str, NamedProgram]:
     """The leader's view, for clients. Jobs serve none. `unheard`: sessions that have not reported
     to a new leader yet. Their instances count as working, as they most likely did for the last
-    one."""
+    one. That does not hold for the newest instance of a program `in_rollout`, if it has others."""
+    doubtful = _newest_epochs(instances, in_rollout)
     programs = {name: program for name, program in programs.items() if not program.task.once}
     nodes: dict[str, dict[NodeId, None]] = collections.defaultdict(dict)
     for instance in instances:
         is_unreported = instance.state is None and instance.place.session in unheard
+        is_presumed = is_unreported and instance.epoch not in doubtful
         is_running = instance.state is not None and instance.state.phase is Phase.RUNNING
-        if instance.epoch and (is_unreported or is_running):
+        if instance.epoch and (is_presumed or is_running):
             nodes[instance.name][NodeId(instance.place.node)] = None
     label_counts = collections.Counter(map(label, programs))
     return {
@@ -71,6 +76,14 @@ def named_programs(
         )
         for name, program in sorted(programs.items())
     }
+
+
+def _newest_epochs(instances: Sequence[InstanceView], names: Collection[str]) -> list[int]:
+    """The epoch of the newest instance of each of these programs that has several."""
+    held = [
+        [each.epoch for each in instances if each.name == name and each.epoch] for name in names
+    ]
+    return [max(epochs) for epochs in held if len(epochs) > 1]
 
 
 def label(name: str) -> str:

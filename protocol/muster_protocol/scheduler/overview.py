@@ -144,6 +144,8 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """For each program that waits for its image: the names of the hosts that pull it."""
     leaving: tuple[UInt, ...] = ()
     """The epochs of the instances that have to end on their host."""
+    is_complete: bool = True
+    """False while a new leader has not heard from each worker."""
 
 
 OVERVIEWS: Final[Decoder[Overview]] = Decoder(Overview)

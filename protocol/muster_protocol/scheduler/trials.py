@@ -33,7 +33,7 @@ from muster_protocol.programs.records import (
     Program,
     record_bytes,
 )
-from muster_protocol.programs.rollouts import Failure, Rollout, Verdict
+from muster_protocol.programs.rollouts import UP_S, Failure, Rollout, Verdict
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.overview import RolloutView
@@ -42,9 +42,6 @@ from muster_protocol.scheduler.rollout import min_healthy_s
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.store.commands import Condition, Delete, Put, Transaction
 from muster_protocol.types import NodeId
-
-UP_S: Final = 3.0
-"""A program that has run for so long has started. An agent reports by itself when it has."""
 
 REFUSAL_TIMEOUT_S: Final = 3.0
 """How long the hosts refuse a version until it has failed. Not all answer at the same time."""

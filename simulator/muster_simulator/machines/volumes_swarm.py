@@ -155,7 +155,16 @@ class VolumesRun(ProgramsRun):
     """One run. `run` raises Violated for a violated invariant."""
 
     programs = PROGRAMS
-    changes = ("toggle", "version", "remove", "move", "move", "move", "drain", "undrain")
+    changes: tuple[str, ...] = (
+        "toggle",
+        "version",
+        "remove",
+        "move",
+        "move",
+        "move",
+        "drain",
+        "undrain",
+    )
     cluster: VolumesCluster
 
     def __init__(self, options: ProgramsOptions) -> None:

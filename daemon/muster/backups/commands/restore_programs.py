@@ -22,9 +22,9 @@ from muster.control.cli import render
 from muster.control.cli.context import Exit
 from muster.scheduler.commands import program_views, waiting
 from muster.scheduler.commands.data_transfer import REPLY_TIMEOUT_S, send_archive
-from muster.scheduler.commands.progress import UP_S
 from muster.store.commands.contents import listed, programs_of
 from muster_protocol.errors import LocalError, UsageError
+from muster_protocol.programs.rollouts import UP_S
 from muster_protocol.volumes.import_hosts import choose_host
 
 if TYPE_CHECKING:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from muster.control.cli import render
+from muster_protocol.programs.rollouts import UP_S
 from muster_protocol.scheduler.overview import SLOW_STOP_S
 from muster_protocol.scheduler.progress_notes import (
     AWAITS_HEALTH,
@@ -24,9 +25,6 @@ if TYPE_CHECKING:
     from muster.control.cli.context import Context
     from muster_protocol.control.programs import InstanceRow, ProgramRow
     from muster_protocol.programs.records import Program
-
-UP_S: Final = 3.0
-"""A program that has run for so long has started. An agent reports by itself when it has."""
 
 ANSWER_TIMEOUT_S: Final = 120.0
 """How long a command waits for hosts that check a program, or that may be dead. A lease ends after

@@ -15,8 +15,9 @@ from msgspec.structs import replace
 from muster.client.errors import RequestError
 from muster.scheduler.commands import program_views as views
 from muster.scheduler.commands import waiting
-from muster.scheduler.commands.progress import UP_S, Activity, Reporter, activities
+from muster.scheduler.commands.progress import Activity, Reporter, activities
 from muster.scheduler.commands.waiting import NotDone, Progress, Stall
+from muster_protocol.programs.rollouts import UP_S
 from muster_protocol.scheduler.progress_notes import UNRESPONSIVE
 
 if TYPE_CHECKING:
@@ -118,7 +119,8 @@ class Start:
     def _on_trial(self, row: ProgramRow, rollout: RolloutRow) -> list[Activity]:
         """Errors: NotDone if the trial does not get on."""
         current = activities((row, instance) for instance in row.copies)
-        if current or any(_is_coming(row, instance) for instance in row.copies):
+        is_coming = any(_is_coming(row, instance) for instance in row.copies)
+        if current or is_coming or rollout.good:  # the leader may still roll it back
             current = [_count(row, is_new=rollout.is_new), *current]
         if self._stall.is_too_long(current, now=waiting.now()):
             raise waiting.stalled(current) or waiting.waits(self.name, [row])
@@ -230,13 +232,13 @@ def not_moved(name: str, to: str, result: ProgramsResult) -> NotDone:
     return NotDone(f"{name} has not moved: {notes[0]}", hint)
 
 
-def is_up(row: ProgramRow, instance: InstanceRow) -> bool:
+def is_up(row: ProgramRow, instance: InstanceRow, *, min_age_s: float = UP_S) -> bool:
     """Whether an instance runs the present version, and has done so for long enough."""
     if instance.state != "running" or row.program is None or not _is_new(row, instance):
         return False
     if instance.note == UNRESPONSIVE:
         return False
-    return row.program.task.agent is not None or (instance.age_s or 0.0) >= UP_S
+    return row.program.task.agent is not None or (instance.age_s or 0.0) >= min_age_s
 
 
 def _is_new(row: ProgramRow, instance: InstanceRow) -> bool:
@@ -252,7 +254,9 @@ def _is_coming(row: ProgramRow, instance: InstanceRow) -> bool:
 def _count(row: ProgramRow, *, is_new: bool) -> Activity:
     """How many instances are up. `is_new`: they replace another version."""
     total = len(row.copies)
-    done = sum(is_up(row, instance) for instance in row.copies)
+    has_check = row.program is not None and row.program.task.health is not None
+    min_age_s = 0.0 if has_check else UP_S  # a rollout goes on as soon as a check succeeds
+    done = sum(is_up(row, instance, min_age_s=min_age_s) for instance in row.copies)
     if total == 1 or (row.program is not None and row.program.keyed):
         text = "waiting for the leader's verdict" if done == total else "starting"
         return Activity(name=row.name, text=text, is_routine=True)

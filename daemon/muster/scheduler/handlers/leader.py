@@ -45,7 +45,11 @@ class LeaderHandlers(Handlers[ProgramHandlerContext]):
                 raise no_program(name)
             reasons = [c.why_not for c in overview.choices if to in ("", c.name, c.node)]
             within_s = CHECK_TIMEOUT_S if "" in reasons else SLOW_CHECK_TIMEOUT_S
-            if not any(map(is_awaited, reasons)) or self._clock.now() >= began + within_s:
+            is_unheard = "" not in reasons and not overview.is_complete
+            if (
+                not (is_unheard or any(map(is_awaited, reasons)))
+                or self._clock.now() >= began + within_s
+            ):
                 return overview
             await self._clock.sleep(POLL_INTERVAL_S)
 

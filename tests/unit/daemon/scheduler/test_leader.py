@@ -109,6 +109,7 @@ class Site:
             leadership=lambda: self.term,
             alert_program=alerts.on_program_signal,
             store=lambda: store,
+            cluster_version=lambda: 0,
             verdict=lambda: SimpleNamespace(may_act=True),
             cluster_identity=SimpleNamespace(cluster="c" * 32),
             names=lambda: NAMES,

@@ -23,6 +23,7 @@ from muster_protocol.programs.records import (
     Task,
     WorkerSession,
 )
+from muster_protocol.programs.rollouts import Rollout
 from muster_protocol.scheduler.director import EXPLAIN_CHECK_S, Director
 from muster_protocol.scheduler.overview import OverviewRequest
 from muster_protocol.scheduler.placement import UNCHECKED
@@ -244,3 +245,45 @@ def test_only_one_instance_at_a_time_stops_for_a_new_version_while_hosts_answer_
     assert stopped(3.6, *homes) == []
     assert stopped(3.5 + WITHDRAWAL_S, *homes) == ["1"]
     assert stopped(3.6 + WITHDRAWAL_S, *homes) == ["1"]
+
+
+def test_a_new_leader_keeps_the_instance_on_trial_out_of_dns_until_its_host_reports() -> None:
+    """Clients reached a version that had never been healthy."""
+    other = NodeId("2" * 32)
+    old = StoredRecord(7, Place(version=1, node=NODE, session=SESSION))
+    new = StoredRecord(10, Place(version=2, node=other, session="6" * 32))
+    stored = StoredPrograms(
+        programs={"web": StoredRecord(9, Program(task=Task(command=("web",)), version=2))},
+        places={("web", "0"): new, ("web", "1"): old},
+        sessions={**STORED.sessions, "6" * 32: StoredRecord(2, WorkerSession(node=other))},
+    )
+
+    def found(stored: StoredPrograms, state: str) -> tuple[NodeId, ...]:
+        rollouts = {"web": StoredRecord(9, Rollout(version=2, number=2, state=state))}
+        ask = OverviewRequest(names=True)
+        overview = Director(now=0.0).overview(ask, replace(stored, rollouts=rollouts), {}, now=0.1)
+        return overview.names["web"].nodes
+
+    assert found(stored, "trial") == found(stored, "failed") == (NODE,)
+    assert found(stored, "healthy") == (other, NODE)
+    assert found(replace(stored, places={("web", "0"): new}), "trial") == (other,), "no other one"
+
+
+def test_a_new_leader_calls_no_instance_refused_before_all_hosts_have_reported() -> None:
+    """`muster run` said that a rollback had failed, a second before the host with the snapshot
+    reported."""
+    program = Program(task=Task(command=("web",)))
+    stored = replace(STORED, programs={"web": StoredRecord(3, program)})
+    fits = (Fit("web", 1, "there is no program web"),)
+    renew = WorkerRenewal(1, SESSION, False, HostFacts(boot="b"), HostLoad(), fits=fits)
+
+    def is_refused(stored: StoredPrograms) -> bool:
+        director = Director(now=0.0)
+        director.worker_sessions.receive(NODE, renew, 2.0)
+        director.decide(stored, {NODE: "n1"}, now=2.0, wall=0.0)
+        (view,) = director.overview(OverviewRequest(), stored, {NODE: "n1"}, now=2.0).instances
+        return view.is_refused
+
+    assert is_refused(stored)
+    unheard = {"6" * 32: StoredRecord(2, WorkerSession(node=NodeId("2" * 32)))}
+    assert not is_refused(replace(stored, sessions={**stored.sessions, **unheard}))

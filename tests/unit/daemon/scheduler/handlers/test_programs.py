@@ -782,3 +782,13 @@ async def test_use_names_the_host_that_may_still_run_a_program(
     monkeypatch.setattr(daemon, "overview", overview)
     with pytest.raises(Refused, match="may still run on ffffffff, which does not answer yet"):
         await daemon.ask("programs.use", name="wiki", node="h0")
+
+
+async def test_a_move_waits_until_a_new_leader_has_heard_of_its_target(daemon: ProgramsDaemon):
+    await put(daemon)
+    daemon.run(10.0)
+    (instance,) = (await row(daemon)).copies
+    target = "h1" if instance.node != "h1" else "h2"
+    daemon.cluster.elect()
+    result = await daemon.ask("programs.move", name="web", to=target)
+    assert result.message == f"web moves to {target}"
