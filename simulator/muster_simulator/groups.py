@@ -12,7 +12,7 @@ from typing import Final
 
 import trio
 
-from muster.worker.group import Group, Member
+from muster.worker.group import Group, Member, Shared
 from muster.worker.instances import ExitStatus
 from muster_protocol.programs.exchange import HealthChecked, Killed, RunInstance
 from muster_simulator.checkers.violated import Violated
@@ -36,7 +36,14 @@ class SimGroup:
         rng: random.Random,
         report: Callable[[HealthChecked | Killed], object],
     ) -> None:
-        self.group = Group(run, run_member=self._run_member, report=self._on_report, clock=clock)
+        self.group = Group(
+            run,
+            Shared(),
+            run_member=self._run_member,
+            report=self._on_report,
+            note=lambda _: None,
+            clock=clock,
+        )
         self.scope = trio.CancelScope()
         """Cancelled when the worker ends, and all its processes with it."""
         self._run = run
