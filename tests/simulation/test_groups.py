@@ -41,4 +41,4 @@ async def test_a_group_holds_whenever_it_has_to_stop(seed: int, autojump_clock: 
 async def test_a_member_that_starts_too_early_is_a_violation() -> None:
     group = SimGroup(RUN, clock=SimClock(), rng=random.Random(1), report=str)
     with pytest.raises(Violated, match="web of shop starts after"):
-        await group._run_member(Member(RUN, "web", group.group))
+        await group._run_member(Member(RUN, RUN.task.member_names.index("web"), group.group))
