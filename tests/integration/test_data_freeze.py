@@ -123,6 +123,17 @@ def test_a_pause_that_somebody_ended_counts_as_none(program, tmp_path):
             stack.close()
 
 
+def test_a_program_that_resumes_and_ends_during_its_pause_gives_no_snapshot(program, tmp_path):
+    def end():
+        thaw(program)
+        for pid in processes(program):
+            os.kill(pid, signal.SIGKILL)
+        wait_for(lambda: not processes(program), 5.0, "the program does not end")
+
+    with pytest.raises(UsageError, match="resumed"), frozen(program, tmp_path / "lock"):
+        end()
+
+
 def test_mapped_files_and_outside_writers_are_found(program, tmp_path):
     files = {file.stat().st_ino for file in tmp_path.iterdir() if file.name.isdigit()}
     assert files <= mapped(program)

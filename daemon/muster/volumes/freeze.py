@@ -76,8 +76,10 @@ def frozen(source: Source, lock: Path) -> Iterator[float]:
                             with contextlib.suppress(ProcessLookupError):
                                 os.kill(pid, signal.SIGSTOP)
                     time.sleep(0.0005)  # it takes a few ms, and each one counts
+                had_processes = bool(processes(source))
                 yield began
-                if _running(source):
+                # One that was thawed for its stop may have written, and ended.
+                if _running(source) or (had_processes and not processes(source)):
                     raise UsageError("the program resumed while its volume was read")
             finally:
                 thaw(source)
