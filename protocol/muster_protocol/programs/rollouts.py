@@ -16,6 +16,7 @@ client has been promised anything. Each start after a gated one begins with that
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 from typing import Final, Literal
 
@@ -29,6 +30,7 @@ from muster_protocol.programs.records import (
     Place,
     Program,
     Record,
+    Task,
     Wall,
 )
 from muster_protocol.types import UInt
@@ -209,9 +211,21 @@ def why_no_snapshot(program: Program, before: Program | None, *, hosts: int) -> 
         return "another host has to keep the snapshot, and it may run on one host only"
     if before is not None and before.task.volume != program.task.volume:
         return "the running version has other directories: deploy this one with `on-failure pause`"
+    if _needs_its_address(program.task):
+        return "a version on trial lacks its address: check 127.0.0.1, and publish on all addresses"
     if 0 < rules.max_loss_s < deadline_s(program):
         return (
             f"a version on trial sends no snapshots for up to {deadline_s(program):g} s: lower "
             f"`healthy-within`, or raise `max-loss`, which is {rules.max_loss_s:g} s"
         )
     return ""
+
+
+def _needs_its_address(task: Task) -> bool:
+    """Whether a health check or a published port names the program's floating address."""
+    address = task.address.partition("/")[0]
+    texts: list[str] = []
+    for each in (task, *task.members):
+        texts += each.container.publish if each.container is not None else ()
+        texts += (each.health.target, *each.health.command) if each.health is not None else ()
+    return bool(address) and address in re.findall(r"[\d.]{7,}|(?<=\[)[\da-f:]+", " ".join(texts))

@@ -204,6 +204,16 @@ async def test_the_option_is_refused_if_no_snapshot_can_be_kept(daemon, fields, 
         await deploy(daemon, "one", task=DATA, on_failure="rollback", **fields)
 
 
+async def test_the_option_is_refused_if_the_health_check_needs_the_floating_address(daemon):
+    def task(host):
+        return {**DATA, "address": "192.0.2.10/24", "health": Health(target=f"http://{host}:80/")}
+
+    with pytest.raises(UsageError, match="lacks its address"):
+        await deploy(daemon, "one", task=task("192.0.2.10"), on_failure="rollback")
+    result = await deploy(daemon, "one", task=task("192.0.2.100"), on_failure="rollback", for_s=0)
+    assert result.outcome == "created"
+
+
 async def test_the_option_is_refused_for_a_version_with_other_directories(daemon):
     await deploy(daemon, "one", for_s=0.0)
     with pytest.raises(UsageError, match="other directories"):
