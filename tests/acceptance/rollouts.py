@@ -55,8 +55,8 @@ RESTART_S: Final = 1.5
 """How long a killed daemon stays away."""
 
 DEAD_S: Final = 15.0
-"""A dead host boots once the rollout is over, or after this time: a rollback waits for the host
-that keeps its snapshot."""
+"""A dead host boots once the rollout is over. The leader's boots after this time at the latest,
+because it may keep the snapshot for which a rollback waits."""
 
 SETUPS: Final = {"one": "1", "three": "3, HAProxy"}
 VERSIONS: Final = {
@@ -226,7 +226,8 @@ class Bench:
             victim.start_daemon()
             return
         victim.cut_power()
-        if not becomes_true(lambda: command.poll() is not None and self.client.is_served(), DEAD_S):
+        dead_s = DEAD_S if case.fault == "leader" else TIMEOUT_S
+        if not becomes_true(lambda: command.poll() is not None and self.client.is_served(), dead_s):
             print(f"({victim.name} boots before the rollout is over)", file=sys.stderr)
         victim.boot()
 
@@ -324,6 +325,12 @@ class Row(NamedTuple):
     deployment: Deployment
     entries: list[Entry]
     wrong: list[str]
+
+    @property
+    def position(self) -> tuple[int, ...]:
+        """In the table."""
+        columns = zip((SETUPS, FAULTS, VERSIONS), self.case, strict=True)
+        return tuple(list(names).index(name) for names, name in columns)
 
     def __str__(self) -> str:
         cells = [
@@ -444,6 +451,7 @@ def main() -> int:
     except KeyboardInterrupt:
         return 128 + signal.SIGINT
     finally:
+        rows.sort(key=lambda row: row.position)
         print("| instances | new version | fault | failed requests | outage | exit code | wrong |\n"
               "|---|---|---|---:|---:|---:|---|", *rows, sep="\n")  # fmt: skip
     return 1 if any(row.wrong for row in rows) else 0
