@@ -9,7 +9,9 @@ from msgspec.structs import replace
 
 from muster_protocol.programs import declare, records
 from muster_protocol.scheduler.overview import OverviewRequest
+from muster_protocol.scheduler.problems import problems_of_programs
 from muster_protocol.store.commands import Put
+from muster_protocol.types import Severity
 from muster_protocol.volumes.start_rules import KEEPS_SNAPSHOT, LOST_MAX
 from muster_simulator.machines.programs import CLUSTER
 from muster_simulator.machines.rollouts_swarm import (
@@ -71,11 +73,14 @@ class Story:
         (node,) = self.cluster.stored().places["wiki", "0"].record.origin.kept_on
         return next(host for host in self.cluster.hosts if host.node == node)
 
+    def overview(self, **asked):
+        cluster = self.cluster
+        request = OverviewRequest(**asked)
+        director = cluster.leader.director
+        return director.overview(request, cluster.stored(), cluster.names, now=cluster.heap.now)
+
     def names(self):
-        director = self.cluster.leader.director
-        request = OverviewRequest(names=True)
-        overview = director.overview(request, self.cluster.stored(), {}, now=self.cluster.heap.now)
-        return overview.names["wiki"].nodes
+        return self.overview(names=True).names["wiki"].nodes
 
 
 def test_a_failed_version_leaves_its_data_aside_and_the_good_one_has_all_of_its_own():
@@ -86,6 +91,8 @@ def test_a_failed_version_leaves_its_data_aside_and_the_good_one_has_all_of_its_
     story.run(30.0, lambda: story.code == 0)
     assert kept & ~story.cluster.disks[story.host.node]["wiki"].writes == 0
     assert "set aside on" in story.rollout.failure.note
+    (problem,) = problems_of_programs(story.overview(), wall=story.cluster.heap.now)
+    assert (problem.severity, "the failed version 2" in problem.text) == (Severity.INFO, True)
     story.run(20.0)
     assert story.cluster.aside[tried_on] & ~kept
     assert story.cluster.disks[tried_on]["wiki"].mark.term == max(story.cluster.epochs)

@@ -22,6 +22,7 @@ from muster_protocol.programs.loading import is_loading
 from muster_protocol.programs.records import DataRules, Fence, Origin, Program
 from muster_protocol.programs.schedule import NEXT_WAITS, NOT_DUE, TOO_LONG, next_run, run_due
 from muster_protocol.scheduler.instances import (
+    CLOCK_SKEW_S,
     FAILURES_MAX,
     STABLE_S,
     has_failed,
@@ -96,7 +97,7 @@ def problems_of_programs(
                 by_subject[f"data:{instance.name}"] = [
                     *_of_obstacles(program, instance, view),
                     *_of_replicas(program, instance, view, names, wall),
-                    *_of_lost_changes(program, instance, view, names),
+                    *_of_lost_changes(program, instance, overview, names),
                 ]
     for node, instances in unfenced(overview).items():
         last = overview.fences.get(node)
@@ -309,13 +310,13 @@ def _of_replicas(
 
 
 def _of_lost_changes(
-    program: Program, instance: InstanceView, view: DataView, names: Mapping[NodeId, str]
+    program: Program, instance: InstanceView, overview: Overview, names: Mapping[NodeId, str]
 ) -> Iterator[Problem]:
     """Changes that only one host has. They stay in their place until a replica replaces them."""
     name = instance.name
     origin = instance.place.origin or Origin()
     stranded = list[tuple[float, NodeId, str]]()
-    for node, data in view.hosts.items():
+    for node, data in overview.data[name].hosts.items():
         stranded += [(each.wall, node, each.path) for each in data.aside if each.wall]
         has_edits = (
             data.edits and data.is_original and instance.epoch and node != instance.place.node
@@ -324,7 +325,12 @@ def _of_lost_changes(
             stranded.append((data.wall, node, program.task.data))
     if stranded:
         until, node, path = max(stranded)
-        text = f"{names.get(node, node[:8])} keeps changes of {name} that no other host has, "
+        host = names.get(node, node[:8])
+        text = f"{host} keeps changes of {name} that no other host has, "
+        severity = Severity.WARNING
+        if len(stranded) == 1 and (number := _rolled_back_on(overview, name, node, until)):
+            text = f"{host} keeps what the failed version {number} of {name} has written, "
+            severity = Severity.INFO  # the alert about the rollback has said so
         if node == origin.node and origin.base < origin.before:
             text += f"from {_local(origin.wall)} "
         text += f"until {_local(until)}: {path}"
@@ -334,7 +340,17 @@ def _of_lost_changes(
             next_step = (
                 "fetch what you need from it; muster keeps it aside before it uses that host"
             )
-        yield Problem(f"data:{name}", "", Severity.WARNING, text, next_step, until)
+        yield Problem(f"data:{name}", "", severity, text, next_step, until)
+
+
+def _rolled_back_on(overview: Overview, name: str, node: NodeId, wall: float) -> int:
+    """The declaration that has just been rolled back, if it ran on this node until `wall`."""
+    rollout = overview.rollouts.get(name)
+    failure = rollout.failure if rollout is not None else None
+    if rollout is None or failure is None or failure.number == rollout.number:
+        return 0
+    is_its_data = failure.epoch and failure.node == node and wall <= failure.wall + CLOCK_SKEW_S
+    return failure.number if is_its_data else 0
 
 
 def _local(wall: float) -> str:

@@ -327,14 +327,18 @@ class _Trial:
         instance = self.name, "0"
         if not self.decision.stored.is_gated(instance):
             return ""
-        host = self.decision.hosts.name(self.decision.place(instance).node)
-        above, last = posixpath.split(self.program.task.data)
-        walls = self.program.declared_wall, self.decision.wall
-        since, until = map(datetime.fromtimestamp, walls)
+        node = self.decision.place(instance).node
+        host = self.decision.hosts.name(node)
+        directory = self.program.task.data
+        above, last = posixpath.split(directory)
+        where = f"is set aside on {host}, in {posixpath.join(above, f'.{last}.muster')}"
+        if node not in self.decision.hosts:  # only a new replica sets it aside
+            where = f"stays on {host}, which is down, in {directory}"
+        since = datetime.fromtimestamp(self.program.declared_wall)
+        until = datetime.fromtimestamp(self.decision.wall)
         return (
             "its data return to the snapshot from before; what the failed version wrote between "
-            f"{since:%Y-%m-%d %H:%M:%S} and {until:%H:%M:%S} is set aside on {host}, in "
-            f"{posixpath.join(above, f'.{last}.muster')}"
+            f"{since:%Y-%m-%d %H:%M:%S} and {until:%H:%M:%S} {where}"
         )
 
     # --- changes ------------------------------------------------------------------------------
