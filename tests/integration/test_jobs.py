@@ -48,7 +48,7 @@ def test_a_new_health_check_restarts_nothing_whether_it_fails_or_not(first: Loca
     (before,) = copies(first, "web")
     declare("false", code=1)
     (refused,) = copies(first, "web")
-    why = "it keeps its earlier health check: the new one fails: exit code 1"
+    why = "it keeps its earlier health check: the new check fails: exit code 1"
     assert (refused.epoch, refused.note) == (before.epoch, why)
     declare("test -d /")
     (after,) = copies(first, "web")

@@ -144,6 +144,18 @@ def test_a_rollback_waits_for_the_host_with_the_snapshot():
     story.run(50.0)
     assert story.code is None
     assert story.cluster.leader.director.notes["wiki", "0"].endswith(KEEPS_SNAPSHOT)
+    problems = problems_of_programs(story.overview(), wall=story.cluster.heap.now)
+    assert Severity.ERROR in [each.severity for each in problems]
+    story.run(30.0)
+    assert story.code == 0
+
+
+def test_a_version_on_trial_is_rolled_back_on_a_host_that_is_drained():
+    story = Story()
+    story.deploy("hangs")
+    story.cluster.change(
+        Put(records.DRAINS + story.host.node, records.record_bytes(records.Drain()))
+    )
     story.run(30.0)
     assert story.code == 0
 

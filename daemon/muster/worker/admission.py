@@ -131,7 +131,7 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
         if not why and task.health is not None and run_command is not None:
             # A wrong check would restart a service that works.
             failed = await try_once(task.health, self.clock, run_command)
-            which = f"{task.unit} runs, but its health check" if runs_unit else "the new one"
+            which = f"{task.unit} runs, but its health check" if runs_unit else "the new check"
             why = f"{which} fails: {failed}" if failed else ""
         return why, runs_unit
 

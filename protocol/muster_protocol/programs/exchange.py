@@ -59,6 +59,9 @@ NOT_RENEWED: Final = "the cluster did not renew this host's lease"
 CLOSED: Final = "the session of this host was closed"
 """`InstanceState.why` of an instance that had to end because of a failure."""
 
+MEMBER_RESTARTS: Final = "it restarts, because it"
+"""In the `InstanceState.problem` of a group, after the name of a member that has ended."""
+
 VOLUMES_SINCE: Final = 5
 """From this version on, workers know volumes of several directories, and move the volumes of
 stopped programs."""

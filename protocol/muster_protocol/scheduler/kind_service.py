@@ -25,6 +25,8 @@ class Service(Kind):
     def may_replace(
         self, decision: Decision, search: HostSearch, instance: InstanceKey, place: Place
     ) -> bool:
+        if decision.stored.is_gated(instance):
+            return True  # it serves nobody, and no other host has its data
         if not rollout.is_its_turn(decision, search, instance, self.program):
             return False
         return self._has_replacement(decision, search, instance, place)

@@ -219,7 +219,7 @@ def _of_runs(
         if run is not None:
             text += f"; it waits since {_time(since, program)}"
         severity = Severity.WARNING if runs_elsewhere else Severity.ERROR
-        if 0 <= wall - since < waiting_s:
+        if 0 <= wall - since < waiting_s and not instance.note.endswith(KEEPS_SNAPSHOT):
             severity = Severity.INFO
         if instance.is_refused or is_loading(instance.note) or severity is not Severity.INFO:
             yield _problem(instance, severity, text, "muster explain", since)

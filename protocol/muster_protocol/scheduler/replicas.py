@@ -57,6 +57,7 @@ from muster_protocol.volumes.start_rules import SEEN_INTERVAL_S, DataChoice, Kno
 CHOOSE_INTERVAL_S: Final = 2.0
 """How often the leader checks whether other hosts should get the replicas of a program."""
 
+ON_TRIAL: Final = "its new version stays on its host until the verdict"
 OLDER: Final = "its muster-worker is older: restart it"
 UNVERIFIED: Final = "its data were not verified, because one of the hosts has an older release"
 EDITED: Final = "its volume was edited while it was stopped"
@@ -448,6 +449,8 @@ class Replicas:
     def _lacks(self, instance: InstanceKey, place: Place) -> dict[NodeId, str]:
         """Why a running program cannot leave its host for each other one. It only leaves for a host
         that has a replica of this run, so that the last snapshot is small."""
+        if self._stored.is_gated(instance):
+            return dict.fromkeys(self._known.members, ON_TRIAL) | {NodeId(place.node): ""}
         epoch = self._stored.places[instance].revision
         to = self.orders.get(epoch, DataOrder()).to
         lacks = dict.fromkeys(self._known.members, NO_REPLICA) | dict.fromkeys(to, DATA_FIRST)

@@ -23,12 +23,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from muster_protocol.programs import rollouts
-from muster_protocol.programs.exchange import InstanceState, Phase
+from muster_protocol.programs.exchange import MEMBER_RESTARTS, InstanceState, Phase
 from muster_protocol.programs.loading import TOO_SLOW
 from muster_protocol.programs.records import (
     PROGRAMS,
     ROLLOUTS,
     ROLLOUTS_SINCE,
+    START_GRACE_S,
     InstanceEnd,
     Program,
     record_bytes,
@@ -258,13 +259,18 @@ class _Trial:
         """Why an instance of this version has missed the deadline; "" if it has not."""
         state = self.decision.state(instance)
         deadline_s = rollouts.deadline_s(self.program)
+        is_looping = state is not None and MEMBER_RESTARTS in state.problem
+        if is_looping and self.rollout.good is not None and not self.program.healthy_within_s:
+            # It may wait for a slow member. With a good version, none has to create its data first.
+            deadline_s = START_GRACE_S
         is_started = self.decision.place(instance).version == self.program.version
         if state is None or not is_started or state.age_s <= deadline_s:
             return ""
         if state.phase is not Phase.STARTING and not (self.is_up(instance) and self._is_ill(state)):
             return ""
         why = f"it was not healthy within {deadline_s:g} s"
-        return f"{why}: {state.problem}" if state.problem else why
+        check = "its health check fails: " if self.program.task.health is not None else ""
+        return f"{why}: {check}{state.problem}" if state.problem else why
 
     def _why_refused(self, instance: InstanceKey) -> str:
         """Why the version itself is refused: by the host that runs the instance, or by all. Hosts

@@ -62,8 +62,9 @@ from muster_protocol.programs.records import (
     secret_key,
 )
 from muster_protocol.scheduler.balance import Move
-from muster_protocol.scheduler.overview import HostView, InstanceView, Overview, unfenced
+from muster_protocol.scheduler.overview import HostView, InstanceView, Overview, is_gated, unfenced
 from muster_protocol.scheduler.placement import NO_REPLICA, NO_WORKER, is_refusal
+from muster_protocol.scheduler.replicas import ON_TRIAL
 from muster_protocol.scheduler.stored import no_program
 from muster_protocol.types import NodeId
 from muster_protocol.worker.messages import LogsWanted
@@ -221,6 +222,8 @@ class ProgramHandlers(LeaderHandlers):
             return await self._move_volume(overview, params, caller)
         if not program.is_wanted:
             raise Refused("conflict", f"{name} is stopped: muster start {name}")
+        if is_gated(overview, name):
+            raise Refused("conflict", f"{name} cannot move now: {ON_TRIAL}")
         if program.everywhere:
             raise Refused("conflict", f"{name} runs on every host")
         if program.keyed:

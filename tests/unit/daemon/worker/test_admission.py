@@ -189,7 +189,7 @@ async def test_a_new_health_check_is_tried_on_the_instance_that_runs(
             ).why_not
 
         assert await why_not("true", 1) == ""
-        assert await why_not("false", 1) == "the new one fails: exit code 1"
+        assert await why_not("false", 1) == "the new check fails: exit code 1"
         assert await why_not("false", 0) == "", "nothing runs here on which to try it"
 
 

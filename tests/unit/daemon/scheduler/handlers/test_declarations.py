@@ -9,6 +9,7 @@ from muster.base.config.schema import ClusterSection, Config
 from muster_protocol.agents.state import SavedState
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import Refused, UsageError
+from muster_protocol.programs.exchange import MEMBER_RESTARTS, HealthChecked
 from muster_protocol.programs.history import DECLARATIONS_MAX
 from muster_protocol.programs.records import STATES, AgentCode, DataRules, Health, Program, Task
 from muster_protocol.scheduler.overview import OverviewRequest
@@ -95,6 +96,19 @@ async def test_without_the_option_a_failed_version_stays_and_is_a_problem(
     assert result.message == "web returns to version 1"
     daemon.run(20.0)
     assert await problems(daemon) == []
+
+
+@pytest.mark.parametrize(("within_s", "state"), [(0.0, "rolled-back"), (120.0, "trial")])
+async def test_a_member_that_restarts_for_a_minute_fails_its_trial(daemon, within_s, state):
+    await deploy(daemon, "one", on_failure="rollback")
+    await deploy(daemon, "sick", on_failure="rollback", healthy_within_s=within_s, for_s=5.0)
+    ((host, process),) = daemon.cluster.running()
+    why = f"app: {MEMBER_RESTARTS} ended with exit code 1"
+    daemon.cluster._deliver(host, host.machine, HealthChecked(process.epoch, why, may_go_on=True))
+    daemon.run(50.0)
+    assert (await row(daemon)).rollout.state == "trial"
+    daemon.run(15.0)
+    assert (await row(daemon)).rollout.state == state
 
 
 async def test_the_option_alone_rolls_a_failed_version_back(daemon):
