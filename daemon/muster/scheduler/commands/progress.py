@@ -139,25 +139,31 @@ class Reporter:
         if self._is_silent:
             return
         self._since = {_key(each): self._since.get(_key(each), now) for each in current}
-        parts = []
+        parts: dict[str, list[str]] = {}
+        last = {each.name: each for each in current}
         for each in current:
             age_s = now - self._since[_key(each)]
             has_detail = bool(each.detail) and age_s >= DETAIL_DELAY_S
             text = f"{each.text} ({each.detail})" if has_detail else each.text
-            line = f"{each.name}: {text}" if each.name else text
-            parts.append(line)
+            if each.total or not each.is_routine or each is last[each.name]:
+                parts.setdefault(each.name, []).append(text)  # else "starting" beside "stopping"
             news = (*_key(each), has_detail)
             is_news = age_s >= NEWS_DELAY_S and not each.is_routine and news not in self._reported
             if is_news and not self._terminal.is_terminal:
                 self._reported.add(news)
-                self._terminal.note(line)
+                self._terminal.note(_named(each.name, text))
         counted = next((each for each in current if each.total), None)
         bar = f"{render.bar(counted.done, counted.total)} " if counted is not None else ""
-        self._terminal.progress(bar + "; ".join(parts))
+        lines = [_named(name, "; ".join(texts)) for name, texts in parts.items()]
+        self._terminal.progress(bar + "; ".join(lines))
 
     def clear(self) -> None:
         """Remove the line of progress."""
         self._terminal.progress("")
+
+
+def _named(name: str, text: str) -> str:
+    return f"{name}: {text}" if name else text
 
 
 def _key(activity: Activity) -> tuple[str, str]:

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from muster.control.cli.main import run
 from muster.control.cli.render import Terminal
+from muster.scheduler.commands.progress import Activity, Reporter
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.connection import Code
 from muster_protocol.control.methods import InfoResult
@@ -205,6 +206,20 @@ def test_a_terminal_gets_a_bar_that_fits_its_width(at: Muster, daemon: FakeDaemo
     lines = shown.decode().split("\r\x1b[2K")
     assert "[###############-----]  75 % web: copying 4 GiB …" in lines
     assert lines[-1] == "web runs on n2\r\n"
+
+
+def test_a_terminal_gets_each_name_once_and_no_routine_step_beside_another() -> None:
+    lines: list[str] = []
+    terminal = SimpleNamespace(is_terminal=True, progress=lines.append)
+    context: Any = SimpleNamespace(terminal=terminal, as_json=False)
+    current = [
+        Activity(name="shop", text="starting", is_routine=True),
+        Activity(name="shop", text="rolling back"),
+        Activity(name="shop", text="stopping on n1"),
+        Activity(name="web", text="starting", is_routine=True),
+    ]
+    Reporter(context).show(current, now=0.0)
+    assert lines == ["shop: rolling back; stopping on n1; web: starting"]
 
 
 # --- stalls ---------------------------------------------------------------------------------------
