@@ -50,6 +50,7 @@ nav:
       - Containers: docs/containers.md
       - Groups: docs/groups.md
       - Compose files: docs/compose.md
+      - A web stack: docs/stack.md
       - Volumes: docs/data.md
       - DNS names: docs/names.md
       - Resolvers and proxies: docs/operating/resolvers.md

@@ -3,8 +3,9 @@
 This builds two versions of the package and boots Debian 12 in systemd-nspawn. `journey` tests the
 lifecycle of one host with the package, `worker` one that runs programs of the cluster, `data` a
 service that takes its data along, and `cluster` three hosts together. Only `--only` runs `images`,
-three hosts with Podman, and `stack`, in which PostgreSQL and an application fail over. The exit
-code is 0 if all checks pass, 1 if not, and 2 if this machine lacks something.
+three hosts with Podman, `stack`, in which PostgreSQL and an application fail over, and `page`,
+which follows docs/stack.md. The exit code is 0 if all checks pass, 1 if not, and 2 if this machine
+lacks something.
 
 This process creates namespaces (mounts, network, processes) for the containers. So the containers
 do not touch the machine's own interfaces, and end with the process that holds the namespaces. This
@@ -31,6 +32,7 @@ from systemd.data import data
 from systemd.debian_images import programs_tree
 from systemd.images import OPTIONS, PACKAGES, images
 from systemd.journey import journey
+from systemd.page import HOST_NAMES, page
 from systemd.report import Report
 from systemd.stack import stack
 from systemd.trees import cache_directory, debian_tree
@@ -41,13 +43,19 @@ TOOLS: Final = {
     "debootstrap": "debootstrap",
     "systemd-nspawn": "systemd-container",
     "dpkg-deb": "dpkg",
+    "curl": "curl",
     "ip": "iproute2",
     "nsenter": "util-linux",
 }
 """The needed programs, with their Debian packages."""
 
 NAMESPACES: Final = ("--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
-MORE_PACKAGES: Final = {"images": PACKAGES, "stack": stack_hosts.PACKAGES}
+WITH_PODMAN: Final = {"images": images, "stack": stack, "page": page}
+MORE_PACKAGES: Final = {
+    "images": PACKAGES,
+    "stack": stack_hosts.PACKAGES,
+    "page": stack_hosts.PACKAGES,
+}
 """What the hosts of these parts need."""
 
 REVISIONS: Final = ("1", "2")
@@ -92,7 +100,7 @@ def _missing() -> str:
 
 
 def _tree(cache: Path, only: str | None) -> str:
-    if only == "stack":
+    if only in ("stack", "page"):
         programs_tree()  # there is no network later
     return str(debian_tree(cache, *MORE_PACKAGES.get(only or "", ())))
 
@@ -127,7 +135,11 @@ def _inside(tree: Path, work: Path, *, only: str | None) -> int:
     first, second = sorted(work.glob("*.deb"))
 
     def make(numbers: Sequence[int], *options: str) -> list[Container]:
-        hosts[:] = [Container(n, tree=tree, work=work, options=options) for n in numbers]
+        names = HOST_NAMES if only == "page" else [f"n{n}" for n in numbers]
+        hosts[:] = [
+            Container(n, tree=tree, work=work, options=options, name=name)
+            for n, name in zip(numbers, names, strict=True)
+        ]
         return hosts
 
     try:
@@ -144,10 +156,8 @@ def _inside(tree: Path, work: Path, *, only: str | None) -> int:
                 host.close()
         if only in (None, "cluster"):
             cluster(report, make([2, 3, 4]), first)
-        if only == "images":
-            images(report, make([2, 3, 4], *OPTIONS), first)
-        if only == "stack":
-            stack(report, make([2, 3, 4], *OPTIONS), first)
+        if only in WITH_PODMAN:
+            WITH_PODMAN[only](report, make([2, 3, 4], *OPTIONS), first)
     except (Failed, OSError, subprocess.SubprocessError) as error:
         print(f"FAILED: {report.last}: {_describe(error)}", file=sys.stderr)
         for host in hosts:

@@ -54,11 +54,13 @@ def prepare() -> None:
 class Container:
     """One Debian host. Its number is the last part of its address."""
 
-    def __init__(self, number: int, *, tree: Path, work: Path, options: Sequence[str] = ()) -> None:
+    def __init__(
+        self, number: int, *, tree: Path, work: Path, options: Sequence[str] = (), name: str = ""
+    ) -> None:
         """`options`: more for systemd-nspawn."""
         self.number = number
         self._options = options
-        self.name = f"n{number}"
+        self.name = name or f"n{number}"
         self.address = f"{NETWORK}.{number}"
         self.upper = work / self.name / "upper"
         self._root = work / self.name / "root"

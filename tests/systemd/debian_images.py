@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from systemd.cluster import each
 from systemd.containers import Container
 from systemd.trees import cache_directory, debian_tree
 
@@ -76,7 +77,16 @@ APPLICATION: Final = Image(
 )
 """It serves /www, with the scripts in /www/cgi-bin. The declaration brings these files."""
 
-CADDY: Final = Image(f"{REGISTRY}/caddy:2", programs=("/usr/bin/caddy",))
+CADDY: Final = Image(
+    "docker.io/library/caddy:2",
+    programs=("/usr/bin/caddy",),
+    folders={"/data": 0, "/config": 0},
+    changes=(
+        "ENV XDG_DATA_HOME=/data",
+        "ENV XDG_CONFIG_HOME=/config",
+        'CMD ["caddy", "run", "--config", "/etc/caddy/Caddyfile", "--adapter", "caddyfile"]',
+    ),
+)
 
 
 def programs_tree() -> Path:
@@ -89,14 +99,17 @@ def load(hosts: Sequence[Container], image: Image, work: Path) -> None:
     archive = work / "image.tar"
     _write(image, programs_tree(), archive)
     changes = " ".join(f"--change='{line}'" for line in (PATH, *image.changes))
-    for host in hosts:
+
+    def give(host: Container) -> None:
         taken = host.take(archive)
         host.run(f"podman import --quiet {changes} {taken} {image.name} && rm {taken}")
+
+    each(hosts, give)
     archive.unlink()
 
 
 def _write(image: Image, tree: Path, archive: Path) -> None:
-    programs = [_in_tree(tree, "realpath", each).strip() for each in image.programs]
+    programs = [_in_tree(tree, "realpath", path).strip() for path in image.programs]
     needed = _in_tree(tree, "ldd", *programs) if programs else ""
     libraries = sorted(set(re.findall(r"(/\S+) \(0x", needed)))
     with tarfile.open(archive, "w", dereference=True) as tar:

@@ -315,7 +315,7 @@ def is_healthy(host: Container, *, voters: int) -> str:
         return found == ("HEALTHY", voters, voters)
 
     host.until(told, READY_S, f"not healthy with {voters} voters")
-    wanted = re.compile(rf"HEALTHY: leader n\d+, {voters}/{voters} voters, \d+ components")
+    wanted = re.compile(rf"HEALTHY: leader \w+\d+, {voters}/{voters} voters, \d+ components")
     host.until(lambda: wanted.fullmatch(host.property("StatusText")), READY_S, "no such STATUS=")
     return host.property("StatusText")
 

@@ -51,9 +51,11 @@ def set_up_hosts(
     hosts: Sequence[Container],
     package: Path,
     images: Sequence[debian_images.Image],
+    *,
+    allowed: str = ALLOWED,
 ) -> None:
     """Boot the hosts, and make a cluster of them. This process can then reach them, as a client
-    from outside. Errors: Failed."""
+    from outside. `allowed`: the settings of [worker]. Errors: Failed."""
     step = report.step
     work = package.parent
     subprocess.run(["ip", "addr", "add", f"{NETWORK}.1/24", "dev", BRIDGE], check=True)
@@ -62,7 +64,7 @@ def set_up_hosts(
     step("boot three hosts with Podman", lambda: each(hosts, boot))
     step("install the package on each", lambda: each(hosts, lambda host: install(host, package)))
     step("muster init on one, muster join on the others", lambda: set_up(hosts))
-    step("allow images, a volume and an address", lambda: each(hosts, _allow))
+    step("allow what the stack needs", lambda: each(hosts, lambda host: _allow(host, allowed)))
     for image in images:
         step(f"make {image.name}", lambda image=image: debian_images.load(hosts, image, work))
 
@@ -73,9 +75,9 @@ def boot(host: Container) -> None:
     host.run("mount -o remount,noexec /run")
 
 
-def _allow(host: Container) -> None:
+def _allow(host: Container, allowed: str) -> None:
     host.write("/etc/containers/containers.conf", CONTAINERS_CONF)
-    host.write(CONFIG, host.read(CONFIG) + ALLOWED)
+    host.write(CONFIG, host.read(CONFIG) + allowed)
     host.run("systemctl enable --now muster-worker")
 
 

@@ -21,6 +21,7 @@ from muster_protocol.programs.declare import completed
 from muster_protocol.programs.records import ConfigFile, Container, Health, Program, record_bytes
 from testkit.commandline import muster
 from testkit.fake_daemon import FakeDaemon
+from testkit.page_files import BLOCK, write_block
 from testkit.program_cluster import ProgramsDaemon
 
 REQUEST = Decoder(Declared)
@@ -456,3 +457,21 @@ def test_a_damaged_stack_is_refused_with_one_line_or_survives_the_store(
             again = RECORD.decode(record_bytes(program))
             assert completed(again, name="shop", files=(), size=0) == program
         assert why.isprintable(), shop
+
+
+def test_the_stack_of_the_manual_is_imported_and_accepted_with_its_edits(tmp_path: Path) -> None:
+    """tests/systemd/page.py runs it."""
+    page = (Path(__file__).parents[5] / "docs/stack.md").read_text(encoding="utf-8")
+    for kind, block in BLOCK.findall(page):
+        write_block(tmp_path, kind, block)
+        if "muster import-compose" in block:
+            outcome = muster("import-compose", str(tmp_path / "compose.yaml"), "--name", "shop")
+            assert outcome.code == 0, outcome.stderr
+            (tmp_path / "stack.toml").write_text(outcome.out)
+    table = tomllib.loads((tmp_path / "stack.toml").read_text())["shop"]
+    program = sent(from_table(table), tmp_path)
+    app, db, proxy = sorted(program.task.members, key=lambda member: member.name)
+    assert program.on_failure == "rollback"
+    assert all(member.health is not None for member in (db, app, proxy))
+    assert app.environment["DATABASE_URL"] == "postgres://postgres:change-me@db/postgres"
+    assert [file.content for file in proxy.files] == [(tmp_path / "Caddyfile").read_bytes()]
