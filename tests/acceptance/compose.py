@@ -274,6 +274,10 @@ class Comparer:
         if mount["type"] == "volume" and "source" in mount:
             origin = f" {self.expected['volumes'][origin]['name']})"
         copies = [line for line in self.head.splitlines() if line.rstrip("'").endswith(path)]
+        if mount["type"] == "bind" and not os.path.exists(origin):
+            commands = [line.replace("'", "") for line in copies if line.startswith("#   mkdir ")]
+            yield "a command only creates it", [f"#   mkdir -p {path}".replace("'", "")], commands
+            return
         yield "a command copies it", True, any(origin in line for line in copies)
 
     def order(self, name: str, service: Table, member: Table) -> Iterator[Comparison]:
@@ -287,8 +291,7 @@ class Comparer:
         }
         restart = service.pop("restart", "")
         is_once = member.pop("once", False)
-        if restart != "no" or conditions:
-            yield "once", "service_completed_successfully" in conditions, is_once
+        yield "once", "service_completed_successfully" in conditions, is_once
         yield "restart", None if is_once else "alone", member.pop("restart", None)
         if is_once or restart not in ("always", "unless-stopped"):
             yield "restart is noted", True, self.is_noted(name, "`restart`")

@@ -34,7 +34,7 @@ SCALARS = (
 WORDS = ("run", "--a=b", "'c d'", '"e f"', r"g\ h", r'"i\"j"', "''", r"'k\n'", r"l\t", "$$M", "#n")
 
 OPTIONS: dict[str, tuple[Any, ...]] = {
-    "restart": ("always", "unless-stopped", "on-failure:3", "no"),
+    "restart": ("always", "unless-stopped", "on-failure:3", "on-failure"),
     "user": ("999", "app:app"),
     "working_dir": ("/app",),
     "init": (True, False, "true"),

@@ -8,10 +8,17 @@ members therefore start as late as their dependents allow.
 from __future__ import annotations
 
 import re
+from typing import Final
 
 from muster.scheduler.commands.compose.report import Report
 from muster.scheduler.commands.compose.services import COMPLETED, HEALTHY, Service
 from muster_protocol.programs.records import START_GRACE_S
+
+UNCLEAR_END: Final = (
+    '"no" does not tell whether it ends, and a wrong guess would keep the group down. If it keeps '
+    "running, write `restart: always`. If it ends, let another service depend on it with "
+    f"`condition: {COMPLETED}`"
+)
 
 
 def in_start_order(services: list[Service], report: Report) -> list[Service]:
@@ -42,13 +49,13 @@ def _set_kind(service: Service, conditions: list[str], report: Report, *, is_alo
     """`conditions`: those of its dependents. Returns whether the next member waits for it."""
     table = service.table
     serves = is_alone or service.ports or "health" in table or conditions
-    if COMPLETED in conditions or (service.restart == "no" and not serves):
+    if service.restart == "no" and not serves:
+        report.refuse(f"{service.name}: restart", UNCLEAR_END)
+    if COMPLETED in conditions:
         if HEALTHY in conditions:
             report.refuse(f"{service.name}: depends_on", "others wait for its health and its end")
         table["once"] = True
         what = "it runs at each start of the group, which fails if it does"
-        if COMPLETED not in conditions:
-            what += '. If it never ends, write restart = "alone" instead'
         report.note(f"`restart` becomes `once`: {what}", service.name)
         for key in [key for key in table if key.startswith("health")]:
             report.note("`healthcheck` is ignored: the exit code counts", service.name)
@@ -57,13 +64,13 @@ def _set_kind(service: Service, conditions: list[str], report: Report, *, is_alo
     table["restart"] = "alone"
     if service.restart not in ("always", "unless-stopped"):
         what = "it starts again whenever it ends. If it should end, write once = true instead"
-        report.note(f"`restart` is as with `always`: {what}", service.name)
+        report.ask(f"`restart` is as with `always`: {what}", service.name)
     if "health" in table:
         what = f"a failing one restarts the member, after a start period of {START_GRACE_S:.0f} s"
         report.note(f"`healthcheck`: {what} or more. Compose only marks it", service.name)
     elif HEALTHY in conditions:
         what = "`depends_on` cannot wait for the image's own health check: add `health`"
-        report.note(what, service.name)
+        report.ask(what, service.name)
     return "health" in table and HEALTHY in conditions
 
 
@@ -86,4 +93,4 @@ def _note_waiting(awaited: Service, later: list[Service], report: Report) -> Non
     unrelated = [service.name for service in later if service.name not in dependents]
     if unrelated:
         what = f"it holds up {', '.join(unrelated)}, without a `depends_on`"
-        report.note(f"{what}. If it needs one of them, move that member up", awaited.name)
+        report.ask(f"{what}. If it needs one of them, move that member up", awaited.name)

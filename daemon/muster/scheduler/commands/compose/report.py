@@ -27,6 +27,7 @@ class Report:
     def __init__(self) -> None:
         self._refusals: dict[str, None] = {}
         self._notes: dict[str, dict[str, None]] = {}
+        self._decisions: set[str] = set()
         self._work = 0
 
     def refuse(self, where: str, why: str) -> None:
@@ -50,11 +51,17 @@ class Report:
         """Services with the same note share a line."""
         self._notes.setdefault(text, {})[service] = None
 
+    def ask(self, text: str, service: str = "") -> None:
+        """A note that needs a decision of the user."""
+        self._decisions.add(text)
+        self.note(text, service)
+
     @property
     def notes(self) -> list[str]:
+        """Those that need a decision come first."""
+        notes = sorted(self._notes.items(), key=lambda note: note[0] not in self._decisions)
         return [
-            f"{', '.join(services)}: {text}" if any(services) else text
-            for text, services in self._notes.items()
+            f"{', '.join(services)}: {text}" if any(services) else text for text, services in notes
         ]
 
     def spend(self, characters: int) -> None:

@@ -45,6 +45,12 @@ IGNORED: Final = {
 NO_EFFECT: Final = ("expose", "profiles")
 """Members reach all ports of each other, as under Compose. Profiles have chosen the services."""
 
+UNENCRYPTED: Final = (
+    "`secrets` become entries of `file`, which are NOT secret: the cluster stores them "
+    "unencrypted, `--json` shows them, and each user in the container may read them. Instead, "
+    'give the group `secret.NAME = "FILE"`: that is encrypted, and is /run/secrets/NAME inside'
+)
+
 HEALTH_KEYS: Final = ("test", "interval", "timeout", "retries", "start_period", "start_interval")
 
 
@@ -220,7 +226,7 @@ class Service:
     def _build(self, _value: Any) -> None:
         if not self._given.get("image"):
             raise UsageError("each host must pull the same image: build and push it, and name it")
-        self._note("`build` is ignored: each host pulls `image`, so push it first")
+        self._report.ask("`build` is ignored: each host pulls `image`, so push it first", self.name)
 
     def _entrypoint(self, value: Any) -> None:
         self.table["entrypoint"] = values.words(value)
@@ -280,7 +286,8 @@ class Service:
         for port in filter(None, map(published, self.ports)):
             address = ipaddress.ip_address(port.address or "::")
             if not (address.is_loopback or address.is_unspecified):
-                self._note(f"`ports` needs the address {address}: let it move, with `address`")
+                what = f"`ports` needs the address {address}: let it move, with `address`"
+                self._report.ask(what, self.name)
 
     def _granted(self, section: str, sources: dict[str, str]) -> None:
         for target, source in sources.items():
@@ -292,7 +299,10 @@ class Service:
             if not os.path.exists(entry["file"]):
                 raise UsageError(f"{entry['file']} does not exist")
             self.mounts.append(Mount("file", entry["file"], os.path.normpath(target), ("ro",)))
-        self._note(f"`{section}` are plain files that each user in the container may read")
+        if section == "secrets":
+            self._report.ask(UNENCRYPTED, self.name)
+        else:
+            self._note("`configs` are plain files that each user in the container may read")
 
     def _networks(self, given: dict[str, Any]) -> None:
         self.networks = sorted(given)

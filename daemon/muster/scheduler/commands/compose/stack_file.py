@@ -108,7 +108,9 @@ def _suggestions(stack: Stack) -> Iterator[str]:
     yield '# address = "192.0.2.100/24"  # clients follow it to another host'
     if "data" in stack.table:
         yield '# data-from = "NODE"  # the host with the copied data'
-    yield '# on-failure = "rollback"  # undo a new version that does not become healthy'
-    deadline = deadline_s(stack.program)
+    deadline = math.ceil(deadline_s(stack.program))
+    yield "# To undo a new version that does not become healthy, uncomment these lines together:"
+    yield '# on-failure = "rollback"'
+    yield f'# healthy-within = "{deadline}s"  # the longest start; a bad version is down that long'
     if "data" in stack.table and deadline > DataRules().max_loss_s:
-        yield f'# max-loss = "{math.ceil(deadline)}s"  # a rollback needs this: its start is slow'
+        yield f'# max-loss = "{deadline}s"  # at least healthy-within'

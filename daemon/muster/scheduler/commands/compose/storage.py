@@ -24,6 +24,7 @@ from muster.scheduler.commands.compose.project import Project
 from muster.scheduler.commands.compose.report import Report
 from muster.scheduler.commands.compose.services import Service
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.declare import DECLARATION_BYTES_MAX
 from muster_protocol.programs.rules.paths import is_in, overlap
 
 ENGINE_SOCKET: Final = re.compile(r".*/(docker|podman|containerd)\.sock")
@@ -44,6 +45,8 @@ class Storage:
         self.is_used = False
         self._project = project
         self._report = report
+        self._too_large: set[str] = set()
+        """The sources that only their size keeps out of the declaration."""
         self._folders = set(project.model["volumes"])
         self._of_project = self._new_folder("project")
         self._of_host = self._new_folder("host")
@@ -59,7 +62,7 @@ class Storage:
             has_data = any("ro" not in mount.options for mount in service.mounts)
             if DATABASE.fullmatch(service.table["image"]) and not has_data:
                 why = "this database has no volume, so each restart loses its data: add one"
-                self._report.note(why, service.name)
+                self._report.ask(why, service.name)
 
     def _new_folder(self, name: str) -> str:
         while name in self._folders:
@@ -97,6 +100,8 @@ class Storage:
         for source in sorted(costs, key=costs.__getitem__):
             if (left := left - costs[source]) >= 0:
                 chosen.add(source)
+            elif costs[source] < math.inf:
+                self._too_large.add(source)
         return chosen
 
     def _entry(self, service: str, mount: Mount, files: set[str]) -> tuple[str, str]:
@@ -161,7 +166,8 @@ class Storage:
     def _file(self, service: str, mount: Mount) -> str:
         source = self._shown(mount.source)
         if "ro" not in mount.options:
-            self._report.note(f"`volumes`: {source} is read-only now", service)
+            how = "if the service writes it, move it into a directory, and mount that instead"
+            self._report.ask(f"`volumes`: {source} is read-only now: {how}", service)
         if os.path.isdir(mount.source):
             self._report.note(f"`volumes`: {source} has only the files of the last apply", service)
         return source
@@ -186,11 +192,17 @@ class Storage:
         self.is_used = True
         path = os.path.normpath(f"{self.data}/{below}")
         shown = self._shown(source)
-        if not os.path.lexists(source):
-            self._report.note(f"`volumes`: {shown} is not here, and counts as a directory", service)
-        else:
-            what = "is now in the data directory: copy it there, also for a new installation"
-            self._report.note(f"`volumes`: {shown} {what}", service)
+        if not os.path.exists(source):
+            what = f"counts as an empty directory: if the old host has it, copy it to {path}"
+            self._report.ask(f"`volumes`: {shown} is not here, and {what}", service)
+            self.commands[f"mkdir -p {shlex.quote(path)}"] = None
+            return path
+        what = "is now in the data directory: copy it there, also for a new installation"
+        if source in self._too_large:
+            what = (
+                f"is too large for the declaration's {DECLARATION_BYTES_MAX >> 10} KiB, and {what}"
+            )
+        self._report.ask(f"`volumes`: {shown} {what}", service)
         parent, real, target = map(
             shlex.quote, (os.path.dirname(path), os.path.realpath(source), path)
         )
@@ -199,8 +211,8 @@ class Storage:
 
 
 def _cost(mount: Mount, bytes_max: int) -> float:
-    """The bytes that a file or directory adds to a declaration. Infinite if they are too many, or
-    if it has more than readable files: `file` keeps no links and no empty directories."""
+    """The bytes that a file or directory adds to a declaration. The count ends above `bytes_max`.
+    Infinite if it has more than readable files: `file` keeps no links and no empty directories."""
     cost = 0
     paths = [mount.source]
     while paths and cost <= bytes_max:
@@ -216,4 +228,4 @@ def _cost(mount: Mount, bytes_max: int) -> float:
         cost += FILE_COST + len((mount.target + path.removeprefix(mount.source)).encode())
         cost += status.st_size if is_file else 0
         paths += [os.path.join(path, name) for name in names]
-    return cost if cost <= bytes_max else math.inf
+    return cost

@@ -45,7 +45,7 @@ def interpolated(text: str, variables: Mapping[str, str], report: Report, depth:
         elif match["operator"] in (None, "}"):
             value = variables.get(name, "")
             if name not in variables:
-                report.note("this variable is not set, and counts as empty", f"${name}")
+                report.ask("this variable is not set, and counts as empty", f"${name}")
         else:
             end = _closing_brace(text, at, report)
             value = _chosen(match, text[at:end], variables, report, depth)

@@ -144,12 +144,50 @@ def test_a_member_that_is_waited_for_starts_after_those_that_it_may_need(
     assert [name for name in found if "once" in found[name]] == ["migrate"]
 
 
-def test_restart_no_is_once_only_for_a_service_that_serves_nobody(imported: Importer) -> None:
-    text = (
-        "services: {init: {image: a, restart: 'no'}, web: {image: a, restart: no, ports: ['1:1']}}"
+def test_restart_no_is_refused_if_nothing_tells_whether_the_service_ends(
+    imported: Importer,
+) -> None:
+    text = "services: {worker: {image: a, restart: 'no'}, web: {image: a, restart: no, %s}}"
+    (line,) = refusals(imported(text % "ports: ['1:1']"))
+    assert re.match("worker: restart: .*restart: always.*service_completed_successfully", line)
+    awaits = "ports: ['1:1'], depends_on: {worker: {condition: service_completed_successfully}}"
+    found = members(imported(text % awaits))
+    assert [(name, "once" in found[name]) for name in found] == [("worker", True), ("web", False)]
+
+
+def test_the_head_begins_with_what_needs_a_decision(imported: Importer) -> None:
+    text = """
+    services:
+      a:
+        image: a
+        restart: always
+        tty: true
+        secrets: [key]
+        volumes: [./acme.json:/acme.json, ./absent:/absent, ./large:/large:ro]
+    secrets: {key: {file: key}}
+    """
+    outcome = imported(text, files={"key": "k", "acme.json": "{}", "large/f": "x" * 70_000})
+    expected = (
+        "unencrypted, `--json` shows them.*`secret.NAME",
+        "acme.json is read-only now: .*directory",
+        "absent is not here",
+        "large is too large for the declaration",
+        "`tty` is ignored",
     )
-    found = members(imported(text))
-    assert [(name, "once" in found[name]) for name in found] == [("web", False), ("init", True)]
+    assert all(map(re.search, expected, outcome.stderr.splitlines())), outcome.stderr
+    assert "#   mkdir -p /srv/shop/project/absent\n" in outcome.out
+    assert not re.search("cp -aT.*absent", outcome.out)
+
+
+def test_the_suggested_rollback_has_all_that_it_needs(imported: Importer) -> None:
+    check = "healthcheck: {test: [CMD, a], start_period: 10m}"
+    out = imported(f"services: {{a: {{image: a, volumes: [/v], {check}}}}}").out
+    block = out.partition("uncomment these lines together:\n")[2].partition("\n\n")[0]
+    assert tomllib.loads(re.sub("(?m)^# ", "", block)) == {
+        "on-failure": "rollback",
+        "healthy-within": "840s",
+        "max-loss": "840s",
+    }
 
 
 def test_the_printed_commands_bring_the_data_to_where_it_is_mounted(
