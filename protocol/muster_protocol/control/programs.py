@@ -591,6 +591,8 @@ class DataRow(Result, frozen=True, kw_only=True):
     """Where it runs, or would start again."""
     failure: str = ""
     """Why the final snapshot of its last run has not arrived on a host."""
+    kept_on: list[str] = []
+    """While a version is on trial: the hosts that keep the snapshot for its rollback."""
 
     @property
     def directories(self) -> list[str]:

@@ -126,9 +126,10 @@ def with_choice(wanted: Program, before: Program | None, *, has_data: bool, wall
     program has run with its volume. Errors: UsageError if it would lose that."""
     current = before.task.volume if before is not None and has_data else ()
     if wanted.task.volume[: len(current)] != current:
-        which = "these directories, in this order," if current[1:] else "that directory"
+        options = " ".join(f"--data {directory}" for directory in current)
+        order = " before any other directory" if wanted.task.volume else ""
         raise UsageError(
-            f"its data are in {', '.join(current)}: keep {which} before any new one, or remove the "
+            f"its data are in {', '.join(current)}: repeat {options}{order}, or remove the "
             "program first"
         )
     rules = wanted.data

@@ -256,7 +256,8 @@ class Context:
         """Ask the user the question. Returns whether the answer is yes. Otherwise a note says that
         nothing has changed. Errors: UsageError if the input is not a terminal."""
         if not self.may_prompt:
-            raise UsageError(f"{question} Nothing changed: confirm this with --yes")
+            why = "There is no terminal to answer, so nothing changed"
+            raise UsageError(f"{question} {why}: confirm this with --yes")
         self.terminal.ask(f"{question} [y/N] ")
         if self.stdin.readline(100).strip().lower() in (b"y", b"yes"):
             return True

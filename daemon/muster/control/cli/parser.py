@@ -164,7 +164,9 @@ class Parser(argparse.ArgumentParser):
             raise Misused(message, hint)
         choices = re.findall(r"'([^']*)'", choice[2])
         hint = f"{suggestion(choice[1], choices)} choices: {', '.join(choices)}".lstrip()
-        raise Misused(f"{self.prog}: unknown value {choice[1]!r}", hint)
+        option = re.match(r"argument (?:-\w/)?(--[\w-]+)", message)
+        where = f"{self.prog} {option[1]}" if option else self.prog
+        raise Misused(f"{where}: unknown value {choice[1]!r}", hint)
 
 
 def values_of(parsed: argparse.Namespace) -> dict[str, Any]:

@@ -48,9 +48,6 @@ program. No shell reads its command, and its keys are the options of muster run:
 UP: Final = ("running", "scheduled", "done")
 """The states of programs for which there is nothing to wait."""
 
-UNFINISHED: Final = ("trial", "failed")
-"""The states of a rollout in which some instances may still run the earlier version."""
-
 COMPOSE: Final = re.compile(r"^services:", re.MULTILINE)
 """No TOML file has such a line outside of a string, and each compose file has."""
 
@@ -79,13 +76,18 @@ def run(args: argparse.Namespace, context: Context) -> int:
     _show(context, plan)
     for note in dict.fromkeys(step.note for step in plan.programs if step.note):
         context.terminal.note(note)
-    if (changes or plan.removed) and not args.yes and not context.is_confirmed("Change this?"):
+    if (
+        (changes or plan.removed)
+        and not args.yes
+        and not context.is_confirmed("Make these changes?")
+    ):
         return Exit.FAILED
     numbers = _change(context, [wanted[name] for name in changes], plan.removed)
     listed = ask_patiently(context, "programs.list").programs
     down = [row.name for row in listed if _is_down(row)]  # also if this file changed nothing
     waited_for = [name for name in wanted if name in changes or name in down]
-    return _wait(context, {name: wanted[name]["program"] for name in waited_for}, numbers)
+    programs = {name: wanted[name]["program"] for name in waited_for}
+    return _wait(context, programs, numbers, plan.removed)
 
 
 def _show(context: Context, plan: ApplyResult) -> None:
@@ -96,7 +98,9 @@ def _show(context: Context, plan: ApplyResult) -> None:
 
 def _is_down(row: ProgramRow) -> bool:
     """Whether a program does not run, or not yet in the version that is declared."""
-    return row.state not in UP or (row.rollout is not None and row.rollout.state in UNFINISHED)
+    return row.state not in UP or (
+        row.rollout is not None and row.rollout.state in views.UNFINISHED
+    )
 
 
 def _change(context: Context, wanted: list[dict[str, Any]], removed: list[str]) -> dict[str, int]:
@@ -119,10 +123,13 @@ def _change(context: Context, wanted: list[dict[str, Any]], removed: list[str]) 
     return numbers
 
 
-def _wait(context: Context, programs: dict[str, Program], numbers: dict[str, int]) -> int:
-    """Wait until these programs run. Jobs only need a host. Returns the exit code."""
+def _wait(
+    context: Context, programs: dict[str, Program], numbers: dict[str, int], removed: list[str]
+) -> int:
+    """Wait until these programs run, and say where. Jobs only need a host. Returns the exit
+    code."""
     from muster.scheduler.commands.verdicts import Start, until_all_over
-    from muster.scheduler.commands.waiting import ask_hosts, for_each
+    from muster.scheduler.commands.waiting import BY_APPLY, BY_RUN, NotDone, ask_hosts, for_each
 
     starts = {
         name: Start(name, number=numbers.get(name, 0))
@@ -132,8 +139,10 @@ def _wait(context: Context, programs: dict[str, Program], numbers: dict[str, int
     if starts:
         until_all_over(context, list(starts.values()))
     can_move: list[Program] = []
+    running: list[ProgramRow] = []
+    jobs: list[str] = []
 
-    def conclude(name: str) -> int:
+    def check(name: str) -> None:
         program = programs[name]
         if name in starts and (error := starts[name].error) is not None:
             raise error
@@ -141,9 +150,23 @@ def _wait(context: Context, programs: dict[str, Program], numbers: dict[str, int
         checked = replace(program, task=replace(program.task, command=program.task.command[:1]))
         if checked not in can_move and not ask_hosts(context, name).note:
             can_move.append(checked)
+
+    def conclude(name: str) -> int:
+        try:
+            check(name)
+        except NotDone as error:
+            error.hint = error.hint.replace(BY_RUN, BY_APPLY)
+            raise
+        if name not in starts:
+            jobs.append(name)
+        elif (row := starts[name].row) is not None:
+            running.append(row)
         return Exit.OK
 
-    return for_each(context, list(programs), conclude)
+    code = for_each(context, list(programs), conclude)
+    if not context.as_json:
+        context.terminal.draw(views.applied(running, jobs, removed))
+    return code
 
 
 def _read(file: str, context: Context) -> dict[str, dict[str, Any]]:
@@ -198,7 +221,9 @@ def _plan(
         with faults.of(name):
             if name in address_conflicts({**running, name: fields["program"]}):
                 fields["takes_address"] = True
-            programs.append(context.ask("programs.put", replace=True, dry_run=True, **fields))
+            step = context.ask("programs.put", replace=True, dry_run=True, **fields)
+            is_new = step.outcome == "created"
+            programs.append(replace(step, after=fields["program"]) if is_new else step)
     after = {name: running[name] for name in retained}
     after |= {name: fields["program"] for name, fields in wanted.items()}
     for name in wanted:

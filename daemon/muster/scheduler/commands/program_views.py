@@ -39,6 +39,13 @@ _STATES: Final = {
 NOTE_SHOWN: Final = 100
 """Characters of a note in a table. A longer one also stands whole below it."""
 
+EARLIER: Final = "(earlier version)"
+
+UNFINISHED: Final = ("trial", "failed")
+"""The states of a rollout in which some instances may still run the earlier version."""
+
+VERDICTS_SHOWN: Final = 20
+"""After `muster apply`, more programs than these share one line."""
 
 HOSTS_SHOWN: Final = 4
 """A class with keys has one line, with the names of so many hosts."""
@@ -98,11 +105,20 @@ def _lines(row: ProgramRow, *, has_many: bool) -> list[list[str]]:
             _state(_shown_state(instance.state, instance.note)),
             instance.node or "-",
             "-" if instance.age_s is None else duration(instance.age_s),
-            summary,
+            EARLIER if not is_class and _runs_earlier_version(row, instance) else summary,
             _short(_note(row, instance), NOTE_SHOWN),
         ]
         for instance in ([_as_one(row)] if is_class else row.copies)
     ]
+
+
+def _runs_earlier_version(row: ProgramRow, instance: InstanceRow) -> bool:
+    """Whether a rollout of other code has not replaced this instance yet."""
+    rollout = row.rollout
+    if row.program is None or rollout is None or not instance.node:
+        return False
+    is_open = rollout.is_new and rollout.state in UNFINISHED
+    return is_open and instance.version < (row.program.alike_since or row.program.version)
 
 
 def _as_one(row: ProgramRow) -> InstanceRow:
@@ -219,6 +235,23 @@ def nodes(row: ProgramRow) -> str:
 def up(result: ProgramsResult) -> list[Block]:
     """Where a program runs."""
     (row,) = result.programs
+    return _up(row)
+
+
+def applied(running: list[ProgramRow], jobs: list[str], removed: list[str]) -> list[Block]:
+    """The verdict of `muster apply`."""
+    lines = [line for row in running for line in _up(row)]
+    if len(running) > VERDICTS_SHOWN:
+        count = sum(not instance.node for row in running for instance in row.copies)
+        rest = f"; instances that wait for a host: {count}" if count else ""
+        lines = [Styled(f"{len(running)} programs run{rest}: muster ps shows where", "good")]
+    for names, verb in ((jobs, "jobs declared"), (removed, "removed")):
+        if names:
+            lines.append(f"{verb}: {len(names) if names[VERDICTS_SHOWN:] else ', '.join(names)}")
+    return lines
+
+
+def _up(row: ProgramRow) -> list[Block]:
     hosts = nodes(row)
     notes = [
         f"instance {_slot(row, instance)} waits: {_reworded(instance)}"
@@ -295,6 +328,8 @@ def _step(step: PutResult) -> list[str]:
     """What happens to one program. A daemon of an earlier release names only the fields."""
     from muster.scheduler.commands.differences import differences
 
+    if step.outcome == "created" and step.after is not None:
+        return [f"create {step.name}: {_outline(step.after)}"]
     if not step.changes:
         return [f"{'create' if step.outcome == 'created' else 'start'} {step.name}"]
     lines = differences(step.before, step.after, step.changes) if step.before and step.after else []
@@ -302,6 +337,18 @@ def _step(step: PutResult) -> list[str]:
         return [f"change {step.name}{_changes(step)}"]
     head = f"change {step.name}{' (it restarts)' if step.restarts else ''}:"
     return [head, *(f"  {line}" for line in lines)]
+
+
+def _outline(program: Program) -> str:
+    """What a new program runs, with its volume and its address."""
+    task = program.task
+    members = [what(replace(program, task=member)) for member in task.members]
+    parts = [", ".join(members) or what(program)]
+    if task.data:
+        parts.append(f"data in {', '.join(task.volume)}")
+    if task.address and not task.where:
+        parts.append(f"address {task.address}")
+    return "; ".join(parts)
 
 
 def _changes(result: PutResult) -> str:

@@ -6,6 +6,7 @@ piece of news is one line on standard error.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
@@ -40,8 +41,11 @@ PULL_TIMEOUT_S: Final = 3_660.0
 NEWS_DELAY_S: Final = 1.5
 """Without a terminal, shorter activities are not worth a line."""
 
-DETAIL_DELAY_S: Final = 15.0
+DETAIL_DELAY_S: Final = 10.0
 """After this time, the user may wonder whether something is wrong, and gets the details."""
+
+DETAILS_MAX: Final = 5
+"""Lines with different details of one activity. A health check may answer differently each time."""
 
 
 class Activity(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,7 +53,8 @@ class Activity(msgspec.Struct, frozen=True, kw_only=True):
 
     `timeout_s`: how long it may take without advancing. `done`, `total`: for a bar; 0 if unknown.
     `topic`: equal for texts that are one piece of news; "" for the text itself. `is_routine`: it
-    is a part of every start, so only a terminal shows it.
+    is a part of every start, so only a terminal shows it. `short`: replaces `text` on a terminal,
+    where another activity needs the space.
     """
 
     name: str
@@ -59,6 +64,7 @@ class Activity(msgspec.Struct, frozen=True, kw_only=True):
     total: int = 0
     topic: str = ""
     detail: str = ""
+    short: str = ""
     is_routine: bool = False
 
 
@@ -120,8 +126,16 @@ def _starting(name: str, program: Program, instance: InstanceRow) -> Activity:
         name=name,
         text=f"{AWAITS_HEALTH if checks else 'starting'} on {instance.node}",
         timeout_s=WORK_TIMEOUT_S + declared_s,
+        topic=f"starting on {instance.node}",
         detail=f"so far: {result}" if result else "",
     )
+
+
+def unhealthy(row: ProgramRow, instance: InstanceRow) -> Activity:
+    """The activity of an instance on trial that runs, but has a problem."""
+    assert row.program is not None
+    starting = _starting(row.name, row.program, instance)
+    return msgspec.structs.replace(starting, text=f"not healthy yet on {instance.node}")
 
 
 class Reporter:
@@ -132,7 +146,8 @@ class Reporter:
         self._is_silent = context.as_json
         self._since: dict[tuple[str, str], float] = {}
         """When each present activity began."""
-        self._reported: set[tuple[str, str, bool]] = set()
+        self._reported: dict[tuple[str, str], set[str]] = {}
+        """The details with which each activity was printed; "" for none."""
 
     def show(self, current: Sequence[Activity], *, now: float) -> None:
         """These are all activities now."""
@@ -145,17 +160,23 @@ class Reporter:
             age_s = now - self._since[_key(each)]
             has_detail = bool(each.detail) and age_s >= DETAIL_DELAY_S
             text = f"{each.text} ({each.detail})" if has_detail else each.text
-            if each.total or not each.is_routine or each is last[each.name]:
-                parts.setdefault(each.name, []).append(text)  # else "starting" beside "stopping"
-            news = (*_key(each), has_detail)
-            is_news = age_s >= NEWS_DELAY_S and not each.is_routine and news not in self._reported
-            if is_news and not self._terminal.is_terminal:
-                self._reported.add(news)
-                self._terminal.note(_named(each.name, text))
+            if each is last[each.name]:
+                parts.setdefault(each.name, []).append(text)
+            elif each.total or not each.is_routine:  # else "starting" beside "stopping"
+                parts.setdefault(each.name, []).append(each.short or text)
+            if age_s >= NEWS_DELAY_S and not each.is_routine and not self._terminal.is_terminal:
+                self._report(each, text, each.detail if has_detail else "")
         counted = next((each for each in current if each.total), None)
         bar = f"{render.bar(counted.done, counted.total)} " if counted is not None else ""
         lines = [_named(name, "; ".join(texts)) for name, texts in parts.items()]
         self._terminal.progress(bar + "; ".join(lines))
+
+    def _report(self, activity: Activity, text: str, detail: str) -> None:
+        reported = self._reported.setdefault(_key(activity), set())
+        news = re.sub(r"[\d.]+", "", detail)  # other numbers are no news
+        if news not in reported and len(reported) <= DETAILS_MAX:
+            reported.add(news)
+            self._terminal.note(_named(activity.name, text))
 
     def clear(self) -> None:
         """Remove the line of progress."""

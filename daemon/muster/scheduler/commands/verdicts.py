@@ -15,7 +15,13 @@ from msgspec.structs import replace
 from muster.client.errors import RequestError
 from muster.scheduler.commands import program_views as views
 from muster.scheduler.commands import waiting
-from muster.scheduler.commands.progress import Activity, Reporter, activities
+from muster.scheduler.commands.progress import (
+    Activity,
+    Reporter,
+    activities,
+    activity_of,
+    unhealthy,
+)
 from muster.scheduler.commands.waiting import NotDone, Progress, Stall
 from muster_protocol.programs.rollouts import UP_S
 from muster_protocol.scheduler.progress_notes import UNRESPONSIVE
@@ -39,7 +45,8 @@ LINES_SEARCHED: Final = 500
 
 
 class Start:
-    """The wait for one program. Once `is_over`, `error` is None if the program runs."""
+    """The wait for one program. Once `is_over`, `error` is None if the program runs, and `row` then
+    says where."""
 
     def __init__(self, name: str, *, number: int | None = 0, slots: Collection[str] = ()) -> None:
         """`number`: the declaration whose rollout this command has begun; None for the one that is
@@ -48,7 +55,9 @@ class Start:
         self.name = name
         self.is_over = False
         self.error: NotDone | None = None
+        self.row: ProgramRow | None = None
         self._number = number
+        self._may_be_repeat = number == 0 and not slots
         self._version = 0
         self._slots = slots
         self._stall = Stall()
@@ -69,6 +78,7 @@ class Start:
     def _end(self, error: NotDone | None, row: ProgramRow | None = None) -> None:
         self.is_over = True
         self.error = error
+        self.row = row
         if self._rolled_back is None:
             return
         outcome = f"the rollback has not brought it back: {error}"
@@ -83,6 +93,9 @@ class Start:
             raise NotDone(f"{self.name} was removed", "")
         if not row.program.is_wanted:
             raise NotDone(f"somebody has stopped {self.name}", f"muster start {self.name}")
+        if self._may_be_repeat:
+            self._may_be_repeat = False
+            _report_standing_failure(context, row)
         rollout = self._own_rollout(row, row.program)
         if rollout is None or rollout.state == "healthy":  # a declaration may also add instances
             self._number = 0
@@ -119,6 +132,9 @@ class Start:
     def _on_trial(self, row: ProgramRow, rollout: RolloutRow) -> list[Activity]:
         """Errors: NotDone if the trial does not get on."""
         current = activities((row, instance) for instance in row.copies)
+        current += [
+            unhealthy(row, instance) for instance in row.copies if _has_problem(row, instance)
+        ]
         is_coming = any(_is_coming(row, instance) for instance in row.copies)
         if current or is_coming or rollout.good:  # the leader may still roll it back
             current = [_count(row, is_new=rollout.is_new), *current]
@@ -140,7 +156,9 @@ class Start:
         if not self._slots and (current or any(_is_coming(row, each) for each in others)):
             is_new = any(each.node and not _is_new(row, each) for each in instances)
             current = [_count(row, is_new=is_new), *current]
-        is_hopeless = others and all(waiting.is_refused(row, each) for each in others)
+        # After a rollback, hosts refuse the program until the leader has moved its volume.
+        is_refused = bool(others) and all(waiting.is_refused(row, each) for each in others)
+        is_hopeless = is_refused and self._rolled_back is None
         if not (is_hopeless or self._stall.is_too_long(current, now=waiting.now())):
             if self._rolled_back is None:
                 return current
@@ -246,6 +264,15 @@ def _is_new(row: ProgramRow, instance: InstanceRow) -> bool:
     return row.program is not None and instance.version == row.program.version
 
 
+def _has_problem(row: ProgramRow, instance: InstanceRow) -> bool:
+    """Whether an instance of the present version runs, but has a note that reports no progress. A
+    group runs although a member restarts."""
+    if instance.state != "running" or not instance.note or not _is_new(row, instance):
+        return False
+    activity = activity_of(row, instance)
+    return activity is None or activity.is_routine
+
+
 def _is_coming(row: ProgramRow, instance: InstanceRow) -> bool:
     """Whether an instance has a host, and nothing keeps the present version from it."""
     return bool(instance.node) and not waiting.is_refused(row, instance)
@@ -261,7 +288,10 @@ def _count(row: ProgramRow, *, is_new: bool) -> Activity:
         text = "waiting for the leader's verdict" if done == total else "starting"
         return Activity(name=row.name, text=text, is_routine=True)
     text = f"{done} of {total} instances run{' the new version' if is_new else ''}"
-    return Activity(name=row.name, text=text, done=done, total=total, is_routine=not is_new)
+    short = f"{done} of {total}"
+    return Activity(
+        name=row.name, text=text, short=short, done=done, total=total, is_routine=not is_new
+    )
 
 
 def _has_ended(context: Context, row: ProgramRow, instance: InstanceRow) -> NotDone:
@@ -276,7 +306,18 @@ def _has_ended(context: Context, row: ProgramRow, instance: InstanceRow) -> NotD
     if count := _earlier_count(row):
         back = f"muster rollback {name}" if row.rollout is not None else "declare that again"
         lines.append(f"{count} of its instances keep the earlier version: to go back, {back}")
-    return NotDone("\n".join(lines), _after_failure(name))
+    return NotDone("\n".join(lines), _after_failure(row))
+
+
+def _report_standing_failure(context: Context, row: ProgramRow) -> None:
+    """Errors: NotDone if the present version has failed its trial on a host, and its instances are
+    not up again."""
+    rollout = row.rollout
+    if rollout is None or rollout.state != "failed" or not rollout.epoch:
+        return
+    tried = [each for each in row.copies if _is_new(row, each) and (each.node or each.failures)]
+    if not tried or not all(is_up(row, each) and not _has_problem(row, each) for each in tried):
+        raise _failed_rollout(context, row, rollout)
 
 
 def _failed_rollout(context: Context, row: ProgramRow, rollout: RolloutRow) -> NotDone:
@@ -285,7 +326,7 @@ def _failed_rollout(context: Context, row: ProgramRow, rollout: RolloutRow) -> N
     ends = [each.ended for each in row.copies if each.ended and each.ended.epoch == rollout.epoch]
     is_rolled_back = rollout.state == "rolled-back"
     what = f"version {rollout.number} of {name}" if rollout.is_new else name
-    hint = _after_failure(name)
+    hint = _after_failure(row)
     if ends and ends[0].why != rollout.why and not is_rolled_back:
         first = f"{what} did not stay up on {ends[0].node}: {views.end(ends[0])}"
     elif rollout.epoch or is_rolled_back:
@@ -314,8 +355,9 @@ def _earlier_count(row: ProgramRow) -> int:
     return sum(bool(each.node) and not _is_new(row, each) for each in row.copies)
 
 
-def _after_failure(name: str) -> str:
-    again = f"muster run --replace changes it, muster restart {name} tries again"
+def _after_failure(row: ProgramRow) -> str:
+    name = row.name
+    again = f"{waiting.how_to_change(row)}, muster restart {name} tries again"
     return f"{again}, muster rm {name} gives up"
 
 

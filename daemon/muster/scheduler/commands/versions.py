@@ -69,7 +69,7 @@ def _history_view(history: HistoryResult) -> list[Block]:
             _who(each),
             views.what(each.program),
             ", ".join(dict.fromkeys(map(option_of, each.changes))) or "-",
-            Styled(each.state or "-", _RESULTS.get(each.state, "")),
+            _result(each, history.current),
             "current" if each.number == history.current else "",
         ]
         for each in history.declarations
@@ -77,6 +77,12 @@ def _history_view(history: HistoryResult) -> list[Block]:
     table = Table(["VERSION", "WHEN", "WHO", "PROGRAM", "CHANGED", "RESULT", "NOTE"], rows)
     remarks = [line for each in history.declarations for line in _remarks(each)]
     return [table, *remarks]
+
+
+def _result(row: DeclarationRow, current: int) -> str:
+    if row.state:
+        return Styled(row.state, _RESULTS.get(row.state, ""))
+    return "no verdict" if row.program.has_trial and row.number != current else "-"
 
 
 def _declaration_view(history: HistoryResult) -> list[Block]:
@@ -112,14 +118,18 @@ def _who(row: DeclarationRow) -> str:
 # --- muster rollback ------------------------------------------------------------------------------
 
 ROLLBACK_EXAMPLES = """
-muster rollback web             # return to the last good version before the present one
+muster rollback web             # return to the last earlier version that is not known to fail
 muster rollback web --to 5      # muster history web lists the versions
 """
 
 ROLLBACK_HELP = """
-The command returns when that version runs. A volume stays as the newer version has left it, unless
-that version has the option --on-failure rollback, and has never been healthy. An agent returns to
-the state that it had, and loses all changes since. To see them first: muster state show NAME
+The command returns when that version runs; a stopped program starts. Jobs and systemd units have
+no trial, so they return to the version before, whether or not it has worked. A job with --once runs
+again: the command asks first, prints its output, and ends with its exit code.
+
+A volume stays as the newer version has left it, unless that version has the option --on-failure
+rollback, and has never been healthy. An agent returns to the state that it had, and loses all
+changes since. To see them first: muster state show NAME
 Agents with keys keep their newest states.
 """
 
@@ -130,12 +140,13 @@ ROLLBACK_TIMEOUT_S: Final = 30.0
 def _rollback_arguments(parser: Parser) -> None:
     parser.add_argument("name", metavar="NAME", help="a program")
     parser.add_argument("--to", metavar="N", type=count, help="a version in muster history")
-    parser.add_argument("--yes", action="store_true", help="do not ask, even if it has a volume")
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     parser.add_argument("-d", "--detach", action="store_true", help="do not wait until it runs")
     parser.epilog = ROLLBACK_HELP
 
 
 def _rollback(args: argparse.Namespace, context: Context) -> int:
+    from muster.scheduler.commands.run import await_start
     from muster.scheduler.commands.verdicts import until_up
     from muster.scheduler.commands.waiting import ask_patiently
 
@@ -144,16 +155,17 @@ def _rollback(args: argparse.Namespace, context: Context) -> int:
         raise UsageError(f"--to: versions count from 1; see muster history {name}")
     rows = context.ask("programs.list", name=name).programs
     program = rows[0].program if rows else None
-    target = args.to or 0
-    if program is not None and (target or (program.task.data and program.task.agent is None)):
-        target = _confirmed_target(args, context, program)
-        if target is None:
-            return Exit.FAILED
+    target = _confirmed_target(args, context, program) if program is not None else args.to or 0
+    if target is None:
+        return Exit.FAILED
     timeout_s = ROLLBACK_TIMEOUT_S + (program.task.stop_within_s if program is not None else 0.0)
     result = context.client.call("programs.rollback", timeout_s=timeout_s, name=name, to=target)
     if not args.detach:
         rows = ask_patiently(context, "programs.list", name=name).programs
         restored = rows[0].program if rows else None
+        if restored is not None and _runs_once(restored):
+            context.terminal.note(result.message)  # standard output is the job's
+            return await_start(context, name, restored.task)
         if restored is None or (restored.is_wanted and not restored.task.once):
             until_up(
                 context, name, number=target or (restored.number if restored is not None else 0)
@@ -162,32 +174,93 @@ def _rollback(args: argparse.Namespace, context: Context) -> int:
     return Exit.OK
 
 
+def _runs_once(program: Program) -> bool:
+    return program.task.once and not program.has_schedule
+
+
 def _confirmed_target(args: argparse.Namespace, context: Context, program: Program) -> int | None:
     """The version to return to; 0 if the daemon decides; None if the user declines. Errors:
     NotFound, Unsupported; UsageError if nobody can confirm it."""
+    history = _history_for_rollback(args, context)
+    number: int = args.to or (history.previous if history is not None else 0)
+    if history is not None and number == history.current:
+        return number  # the daemon refuses it
+    declared = {each.number: each.program for each in history.declarations} if history else {}
+    target = declared.get(number)
+    if target is not None and not program.is_wanted:
+        context.terminal.note(f"{args.name} is stopped, and the rollback starts it")
+    if program.task.agent is not None and not (target is not None and _runs_once(target)):
+        # To the daemon, a number means that the user accepts the newest state for older code.
+        number = args.to or 0
+        question = _state_question(args, context, program, history, target)
+    elif history is not None and target is not None:
+        question = _run_question(context, program, history, target)
+    else:
+        return 0
+    return number if not question or args.yes or context.is_confirmed(question) else None
+
+
+def _history_for_rollback(args: argparse.Namespace, context: Context) -> HistoryResult | None:
+    """None from a daemon of an earlier release, which returns only agents to a version. Errors:
+    NotFound or Unsupported for `--to`."""
     from muster.client.errors import Unsupported
 
-    name = args.name
     try:
-        history: HistoryResult = context.ask("programs.history", name=name)
+        history: HistoryResult = context.ask("programs.history", name=args.name)
     except Unsupported:
         if args.to:
             raise
-        return 0  # a daemon of an earlier release, which returns only agents to a version
-    target: int = args.to or history.previous
+        return None
     if args.to:
-        _require(history, target)
-    if target in (0, history.current) or not program.task.data or program.task.agent is not None:
-        return target
-    if history.restores_data:
-        context.terminal.note(f"{name} returns to its data from before version {history.current}")
-        return target
+        _require(history, args.to)
+    return history
+
+
+def _state_question(
+    args: argparse.Namespace,
+    context: Context,
+    program: Program,
+    history: HistoryResult | None,
+    target: Program | None,
+) -> str:
+    """The question before an agent loses its newer state; "" if it keeps it. Scripts are not
+    asked, because they have always done this without `--yes`."""
+    if program.keyed or not context.may_prompt:
+        return ""
+    if target is not None and target.task.agent in (None, program.task.agent):
+        return ""
+    is_complete = history is not None and all(each.user for each in history.declarations)
+    if target is None and is_complete:  # else a version from before the history may be kept
+        return ""
+    name = args.name
+    condition = f"if the state of version {args.to} is still kept, " if args.to else ""
     context.terminal.note(
-        f"the data in {', '.join(program.task.volume)} stay as version {history.current} has left "
-        f"them; if it has migrated them, version {target} may not understand them"
+        f"{condition}{name} returns to its earlier state, and loses all changes since; "
+        f"muster state show {name} shows the present one"
     )
-    question = f"Run version {target} of {name} with these data?"
-    return target if args.yes or context.is_confirmed(question) else None
+    return f"Roll {name} back?"
+
+
+def _run_question(
+    context: Context, program: Program, history: HistoryResult, target: Program
+) -> str:
+    """Say what becomes of the volume, and that a job runs again. Returns the question for the user;
+    "" if none is needed."""
+    name = history.name
+    question = ""
+    if _runs_once(target):
+        context.terminal.note(f"{name} is a job, and runs again now: {views.what(target)}")
+        question = f"Run version {target.number} of {name} again?"
+    writer = history.previous if history.restores_data else history.current
+    if program.task.data and writer == target.number:
+        context.terminal.note(f"{name} returns to its data from before version {history.current}")
+    elif program.task.data:
+        context.terminal.note(
+            f"the data in {', '.join(program.task.volume)} stay as version {writer} has "
+            f"left them; if it has migrated them, version {target.number} may not understand them"
+        )
+        question = f"Run version {target.number} of {name} with these data?"
+    return question
 
 
 HISTORY = Command(_history, HISTORY_EXAMPLES, _history_arguments)

@@ -80,7 +80,7 @@ def _notes(row: DataRow) -> list[str]:
     for host in row.hosts:
         hosts.setdefault(host.trouble, []).append(host.node)
     notes = [f"{why} (for {', '.join(nodes)})" for why, nodes in hosts.items() if why]
-    is_news = not row.node or not (notes or current_replicas(row))
+    is_news = not row.node or not (notes or row.kept_on or current_replicas(row))
     if row.why_not and is_news:
         notes.insert(0, row.why_not)
     return [*notes, *row.warnings]
@@ -93,6 +93,8 @@ def details_view(result: DataResult) -> list[Block]:
     how = f"replicas: {replicas_text(row, why=False)}"
     if row.pause_s:
         how = f"frozen for {row.pause_s:.2f} s every {format_duration(every_s)}; {how}"
+    if row.kept_on and row.node:
+        how = "a new version is on trial, and sends no snapshots until its verdict"
     if not row.rules.max_loss_s:
         how += "; it never fails over by itself"
     if not row.rules.copies:
@@ -101,15 +103,22 @@ def details_view(result: DataResult) -> list[Block]:
         how = row.why_not
     return [
         how,
-        *(f"{', '.join(row.directories)} on {host.node}: {_contents(host)}" for host in row.hosts),
+        *(_host_line(row, host) for host in row.hosts),
         *(note for note in _notes(row) if note != how),
         *_set_aside(row),
     ]
 
 
+def _host_line(row: DataRow, host: HostDataRow) -> str:
+    kept = "; kept for the rollback" if host.node in row.kept_on else ""
+    return f"{', '.join(row.directories)} on {host.node}: {_contents(host)}{kept}"
+
+
 def replicas_text(row: DataRow, *, why: bool = True) -> str:
     """The current replicas with their ages, the newest first, or how far the first one is. `why`:
     or why there is none."""
+    if row.kept_on and row.node:
+        return Styled(f"on trial: the rollback's snapshot is on {', '.join(row.kept_on)}", "warn")
     if (replicas := current_replicas(row)) or not row.node:
         return ", ".join(f"{host.node}{_age(host)}" for host in replicas) or "none"
     size = max((max(host.size_bytes, host.missing_bytes) for host in row.hosts), default=0)

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from muster.client.errors import NotFound, NotQuorate, TimedOut
+from muster.client.errors import NotFound, NotQuorate, SocketForbidden, TimedOut, Unreachable
 from muster.control.cli import render
 from muster.control.cli.context import Exit, exit_of, hint_of
 from muster.scheduler.commands.progress import Activity, Reporter, activities, activity_of
@@ -36,8 +36,15 @@ STALL_TIMEOUT_S: Final = 6.0
 LEADER_TIMEOUT_S: Final = 60.0
 """How long it waits for a leader. On busy hosts, one election may follow another."""
 
+DAEMON_TIMEOUT_S: Final = 30.0
+"""How long it waits for its own daemon, which systemd restarts within seconds."""
+
+NO_DAEMON: Final = Activity(name="", text="waiting for this host's musterd")
 NO_LEADER: Final = Activity(name="", text="waiting for the cluster's leader")
 OPEN: Final = "the outcome is open"
+
+BY_RUN: Final = "muster run --replace changes it"
+BY_APPLY: Final = "edit its file and apply that to change it"
 
 Progress = Literal["done", "busy", "quiet", "refused"]
 """Whether the change is carried out; may take any time; goes on only while an instance has an
@@ -89,8 +96,8 @@ def sleep(_result: ProgramsResult | None) -> None:
 def ask_patiently(
     context: Context, method: str, reporter: Reporter | None = None, **fields: Any
 ) -> Any:
-    """The result of a query about a change that is stored. It outlasts an election. Errors: as
-    `Context.ask`."""
+    """The result of a query about a change that is stored. It outlasts an election, and a
+    restart of the daemon. Errors: as `Context.ask`."""
     reporter = reporter or Reporter(context)
     began = now()
     while True:
@@ -101,7 +108,17 @@ def ask_patiently(
                 reporter.clear()
                 context.terminal.note(f"the change is stored, but no leader answers: {OPEN}")
                 raise
-        reporter.show([NO_LEADER], now=now())
+            awaited = NO_LEADER
+        except Unreachable as error:
+            if isinstance(error, SocketForbidden) or now() - began > DAEMON_TIMEOUT_S:
+                reporter.clear()
+                command = f"muster ps {fields.get('name', '')}".rstrip()
+                context.terminal.note(
+                    f"the change is stored, and goes on: {command} on any host shows the outcome"
+                )
+                raise
+            awaited = NO_DAEMON
+        reporter.show([awaited], now=now())
         sleep(None)
         reporter.clear()
 
@@ -142,7 +159,7 @@ def ask_hosts(context: Context, name: str) -> ExplainResult:
     if step_of(result.note) is not None:  # a daemon of an earlier release takes that for a refusal
         return result
     if result.is_refused:
-        raise NotDone(f"{name} waits: {result.note}", next_steps(name))
+        raise NotDone(f"{name} waits: {result.note}", next_steps(result.program))
     if result.note:
         context.terminal.note(f"{name}: {result.note}")
     return result
@@ -281,9 +298,14 @@ def waits(name: str, rows: Sequence[ProgramRow], why: str = "") -> NotDone:
     if any(instance.node for instance in instances):
         hint = f"the new version takes over once a host can run it: muster explain {name}"
         return NotDone(f"{name} runs on as before: {why}", hint, is_about_hosts=True)
-    return NotDone(f"{name} waits: {why}", next_steps(name), is_about_hosts=True)
+    return NotDone(f"{name} waits: {why}", next_steps(rows[0]), is_about_hosts=True)
 
 
-def next_steps(name: str) -> str:
+def next_steps(row: ProgramRow) -> str:
     """The hint for a program that no host can run."""
-    return f"muster explain {name} shows all hosts; muster run --replace changes it"
+    return f"muster explain {row.name} shows all hosts; {how_to_change(row)}"
+
+
+def how_to_change(row: ProgramRow) -> str:
+    """Only a file can declare a group."""
+    return BY_APPLY if row.program is not None and row.program.task.members else BY_RUN

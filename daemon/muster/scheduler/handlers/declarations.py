@@ -239,12 +239,14 @@ class DeclarationHandlers(LeaderHandlers):
         program = await versions.read()
         if program is None:
             raise no_program(params.name)
+        previous = history.previous(versions.history, program, versions.rollout)
+        good = versions.rollout.good if versions.rollout is not None else None
         return HistoryResult(
             name=params.name,
             declarations=[_row(each, versions.rollout) for each in versions.history.values()],
             current=program.number,
-            previous=history.previous(versions.history, program, versions.rollout),
-            restores_data=versions.is_gated,
+            previous=previous,
+            restores_data=versions.is_gated and good is not None and good.number == previous,
         )
 
     async def programs_rollback(self, params: RollbackParams, caller: Caller) -> DoneResult:
@@ -269,7 +271,8 @@ class DeclarationHandlers(LeaderHandlers):
                 raise Refused("not-found", _no_earlier_version(versions, name))
             await self._check_others(records, name, target)
             has_new_files = target.secrets_id != program.secrets_id
-            after = self._changed(versions, program, target, has_new_files)
+            is_job = target.task.once and not target.has_schedule
+            after = self._changed(versions, program, target, has_new_files, restart=is_job)
             self._audit.command(caller, "rollback", {"program": name, "to": target.number})
             if program.task.agent != after.task.agent:
                 await agents.retain(records, name, program, is_withdrawn=True)

@@ -13,7 +13,7 @@ from muster_protocol.scheduler.overview import DataView, Overview, is_gated
 from muster_protocol.types import NodeId
 from muster_protocol.volumes.start_rules import KnownData, Lost, is_lost
 
-DIVERGED: Final = "a volume has changes that the newest data lack, and will be kept aside"
+DIVERGED: Final = "an outdated directory has writes that the volume lacks: muster will set it aside"
 CHANGED: Final = "somebody has changed a replica: it starts no program, and will be kept aside"
 
 BLOCKED_TIMEOUT_S: Final = 10.0
@@ -58,6 +58,7 @@ def data_row(overview: Overview, name: str, names: Mapping[NodeId, str]) -> Data
         wall = place.ended.wall
         home = HostDataRow(node=known.name(place.node), mark=final, wall=wall, is_original=True)
         hosts = [home, *(each for each in hosts if each.node != home.node)]
+    kept_on = place.origin.kept_on if place.origin and is_gated(overview, name) else ()
     return DataRow(
         name=name,
         directory=program.task.data,
@@ -72,6 +73,7 @@ def data_row(overview: Overview, name: str, names: Mapping[NodeId, str]) -> Data
         home=place.node and known.label(place.node),
         failure=view.failure,
         more_directories=list(program.task.more_data),
+        kept_on=[known.name(each) for each in kept_on],
     )
 
 
@@ -123,6 +125,14 @@ def is_replicated(overview: Overview, name: str, *, waited_s: float) -> bool:
     if waited_s >= BLOCKED_TIMEOUT_S and all(problems):
         raise Refused("conflict", f"{name} is not replicated: {problems[0]}")
     return 0 < view.asked <= here.asked
+
+
+def refuse_new_version(overview: Overview, name: str) -> None:
+    """For data that an operator chooses. Errors: Refused if a version on trial would get them, and
+    no host would keep them for its rollback."""
+    if is_gated(overview, name) and overview.rollouts[name].is_new:
+        why = f"the version of {name} that is on trial would migrate these data"
+        raise Refused("conflict", f"{why}: muster rollback {name} first, or muster start {name}")
 
 
 def _refuse_trial(overview: Overview, name: str) -> None:

@@ -385,7 +385,9 @@ def test_a_volume_gains_directories_only_at_its_end() -> None:
     assert with_choice(grown, before, has_data=True, wall=9.0) == grown
     assert changes(before, grown) == ["data"]
     for volume in (("/a", "/b"), ("/b", "/a", "/c"), ("/a", "/c", "/b"), ("/a", "/d", "/b", "/c")):
-        with pytest.raises(UsageError, match="its data are in /a, /b, /c: keep these"):
+        with pytest.raises(
+            UsageError, match="its data are in /a, /b, /c: repeat --data /a --data /b"
+        ):
             with_choice(with_volume(*volume), before, has_data=True, wall=9.0)
 
 

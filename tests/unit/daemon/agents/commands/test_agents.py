@@ -486,7 +486,8 @@ def test_the_question_says_how_many_states_would_be_lost(
     outcome = at("state", "reset", "it", stdin=b"n\n", stdin_tty=True)
     assert outcome.stderr == f"{question} [y/N] muster: nothing changed\n"
     refused = at("state", "reset", "it")
-    expected = f"muster: {question} Nothing changed: confirm this with --yes"
+    why = "There is no terminal to answer, so nothing changed"
+    expected = f"muster: {question} {why}: confirm this with --yes"
     assert (refused.code, refused.stderr.splitlines()[0]) == (2, expected)
     assert "of it/anna? [y/N]" in at("state", "reset", "it/anna", stdin_tty=True).stderr
     assert [request.method for request in daemon.requests] == ["programs.list"] * 2

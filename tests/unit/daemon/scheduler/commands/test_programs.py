@@ -768,9 +768,11 @@ def test_a_file_declares_many_programs(
     serve(at, "old")
     outcome = at("apply", str(file), "--yes")
     assert outcome.out.splitlines() == [
-        "create web",
-        "create db",
+        "create web: serve 'two words'",
+        "create db: serve db",
         "not in the file: old; see --prune",
+        "web runs on h1, h0",
+        "db runs on h2",
     ]
     web = next(p for p in daemon.params("programs.put") if p.name == "web")
     assert web.program.task.command == ("serve", "two words")
@@ -778,13 +780,13 @@ def test_a_file_declares_many_programs(
     assert (web.program.replicas, web.program.on) == (2, ("h0", "h1"))
     assert web.secrets == {"password": b"pw"}
     again = at("apply", str(file), "--prune", "--yes")
-    assert again.out.splitlines() == ["remove old", "unchanged: web, db"]
+    assert again.out.splitlines() == ["remove old", "unchanged: web, db", "removed: old"]
     empty = at("apply", "/dev/null", "--prune", "--yes")
     assert (empty.code, "--prune would remove all" in empty.stderr) == (2, True)
     cluster.run(3.0)
     assert [row["name"] for row in at("ps", "--json").json["programs"]] == ["db", "web"]
     at("stop", "db")
-    assert at("apply", str(file), "--yes").out.splitlines() == ["start db", "unchanged: web"]
+    assert at("apply", str(file), "--yes").out.startswith("start db\nunchanged: web\ndb runs on ")
 
 
 def test_a_file_returns_when_its_programs_run_and_names_the_others(
@@ -877,7 +879,8 @@ def test_a_file_says_what_restarts(at: Muster, tmp_path: Path) -> None:
 
 def test_a_file_is_shown_and_confirmed_before_it_changes_anything(at: Muster, file: Path) -> None:
     shown = at("apply", str(file))
-    assert (shown.code, shown.out) == (2, "create web\ncreate db\n"), "nobody can confirm"
+    assert shown.code == 2, "nobody can confirm"
+    assert shown.out == "create web: serve 'two words'\ncreate db: serve db\n"
     assert "confirm this with --yes" in shown.stderr
     no = at("apply", str(file), stdin=b"n\n", stdin_tty=True)
     assert no.code == 1
@@ -956,7 +959,10 @@ def test_a_file_declares_groups(at: Muster, daemon: FakeDaemon, tmp_path: Path) 
             { command = "serve", memory = "200M", env = { A = "b" }, port = { wiki = 8000 } },
         ]
     """)
-    assert at("apply", str(file)).out == "create shop\ncreate wiki\n"
+    assert at("apply", str(file)).out.splitlines() == [
+        "create shop: mnt-nas.mount, redis-server, nginx.service; address 192.0.2.9/24",
+        "create wiki: redis-server --port 0, serve",
+    ]
     shop, wiki = (params.program for params in daemon.params("programs.put"))
     assert [each.unit for each in shop.task.members] == [
         *("mnt-nas.mount", "redis-server", "nginx.service")

@@ -17,6 +17,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from muster.client.errors import Unreachable
+from muster.control.cli.context import Context
 from muster.control.cli.main import run
 from muster.control.cli.render import Terminal
 from muster.scheduler.commands.progress import Activity, Reporter
@@ -404,3 +406,100 @@ def test_ps_and_explain_show_a_rollout(
     for out in (at("ps").out, at("explain", "web").out):
         assert note in out
         assert ("version" in out) == bool(note)
+
+
+def test_ps_does_not_show_the_new_command_for_an_old_instance(
+    at: Muster, daemon: FakeDaemon
+) -> None:
+    daemon.answers("programs.list", web(on("n1"), on("n2", version=8), rollout=FAILED))
+    new, old = at("ps").out.splitlines()[1:3]
+    assert new.endswith("serve")
+    assert old.endswith("(earlier version)")
+
+
+def test_a_repeated_failure_is_reported_at_once_unless_it_is_up_again(
+    at: Muster, daemon: FakeDaemon, clock: SimpleNamespace
+) -> None:
+    daemon.answers("programs.put", PutResult(name="web", outcome="unchanged", number=2))
+    daemon.answers("programs.list", web(on("n1", "starting"), rollout=FAILED))
+    outcome = at(*RUN)
+    assert (outcome.code, clock.now) == (1, 0.0)
+    assert "version 2 of web has failed on n1" in outcome.stderr
+    steps = [on("n2", version=8), on("n2", "starting"), on("n2")]
+    daemon.answers("programs.list", *(web(on("n1"), each, rollout=FAILED) for each in steps))
+    assert at(*RUN).code == 0
+
+
+@pytest.mark.parametrize("state", ["starting", "running"])
+def test_a_member_that_crashes_is_news_without_a_health_check(
+    at: Muster, daemon: FakeDaemon, state: str
+) -> None:
+    notes = ["db: it is slow"] * 7 + ["app: it restarts, because it ended with exit code 1"] * 2
+    task = Task(command=("serve",))
+    steps = [web(on("n1", state, note=note), rollout=TRIAL, task=task) for note in notes]
+    daemon.answers("programs.list", *steps, web(on("n1"), rollout=HEALTHY))
+    assert at(*RUN).stderr.count(notes[-1]) == 1
+
+
+def test_the_step_of_a_rollout_fits_into_80_columns(
+    at: Muster, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lines: list[str] = []
+    monkeypatch.setattr(Terminal, "progress", lambda _self, text: lines.append(text))
+    trial = web(on("n1"), on("n2", "starting"), on("n3", version=8), rollout=TRIAL)
+    daemon.answers("programs.list", trial, web(on("n1"), rollout=HEALTHY))
+    at(*RUN)
+    assert "[######--------------]  33 % web: 1 of 3; waiting for its health check on n2" in lines
+
+
+def test_a_wait_outlasts_a_restart_of_the_daemon_but_not_its_end(
+    at: Muster, daemon: FakeDaemon, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ask = Context.ask
+    back_at = 20.0
+
+    def ask_unless_down(context: Context, method: str, **fields: Any) -> Any:
+        if method == "programs.list" and clock.now < back_at:
+            raise Unreachable("no daemon at its socket")
+        return ask(context, method, **fields)
+
+    monkeypatch.setattr(Context, "ask", ask_unless_down)
+    daemon.answers("programs.list", web(on("n1"), rollout=HEALTHY))
+    assert at(*RUN).code == 0
+    back_at = 999.0
+    outcome = at(*RUN)
+    assert outcome.code == 3
+    assert "the change is stored, and goes on: muster ps web" in outcome.stderr
+
+
+@pytest.mark.parametrize(
+    ("count", "verdict"), [(2, "p1 runs on n1"), (21, "21 programs run: muster ps shows where")]
+)
+def test_apply_says_what_it_creates_and_where_that_runs(
+    at: Muster, daemon: FakeDaemon, tmp_path: Path, count: int, verdict: str
+) -> None:
+    names = [f"p{number}" for number in range(count)]
+    group = (
+        "data = '/srv/a'\naddress = '192.0.2.1/24'\nmembers = [{image = 'a:1'}, {command = 'b'}]"
+    )
+    file = tmp_path / "all.toml"
+    file.write_text(f"[p0]\n{group}\n" + "".join(f"[{n}]\ncommand = 'c'\n" for n in names[1:]))
+    daemon.answers("programs.put", lambda r: PutResult(name=r.params["name"], outcome="created"))
+    up = web(on("n1"))
+    daemon.answers(
+        "programs.list", replace(up, programs=[replace(up.programs[0], name=n) for n in names])
+    )
+    first, *_, last = at("apply", str(file), "--yes").out.splitlines()
+    assert (first, last) == ("create p0: a:1, b; data in /srv/a; address 192.0.2.1/24", verdict)
+    assert len(at("apply", str(file), "--yes", "--json").json["programs"]) == count
+
+
+def test_a_hint_after_apply_names_the_file(at: Muster, daemon: FakeDaemon, tmp_path: Path) -> None:
+    (tmp_path / "web.toml").write_text("[web]\ncommand = 'b'\n")
+    daemon.answers("programs.list", web(CRASHED, rollout=FAILED))
+    assert "edit its file" in at("apply", str(tmp_path / "web.toml"), "--yes").stderr
+
+
+def test_an_unknown_value_names_its_option(at: Muster) -> None:
+    outcome = at("run", "--on-failure", "revert", "--name", "web", "--", "serve")
+    assert "muster run --on-failure: unknown value 'revert'" in outcome.stderr

@@ -11,7 +11,13 @@ from msgspec.structs import fields, replace
 
 from muster.scheduler.commands.differences import differences
 from muster_protocol.control.bases import DoneResult
-from muster_protocol.control.programs import InstanceRow, ProgramRow, ProgramsResult, PutResult
+from muster_protocol.control.programs import (
+    EndedRow,
+    InstanceRow,
+    ProgramRow,
+    ProgramsResult,
+    PutResult,
+)
 from muster_protocol.control.rollouts import DeclarationRow, HistoryResult
 from muster_protocol.programs.records import (
     AgentCode,
@@ -117,12 +123,63 @@ def test_a_rollback_to_an_unknown_version_changes_nothing(at: Muster, daemon: Fa
     assert not daemon.params("programs.rollback")
 
 
-@pytest.mark.parametrize(("once", "options"), [(True, []), (False, ["-d"])])
-def test_a_rollback_waits_only_for_a_service(
-    at: Muster, daemon: FakeDaemon, once: bool, options: list[str]
+def test_a_detached_rollback_does_not_wait(at: Muster, daemon: FakeDaemon) -> None:
+    daemon.answers("programs.list", listed(container("shop:8"), "starting"))
+    assert at("rollback", "shop", "-d").code == 0
+
+
+def history_of(old: Task, new: Task) -> HistoryResult:
+    rows = [
+        DeclarationRow(number=n, program=Program(task=task, number=n), user="a", node="", wall=0.0)
+        for n, task in enumerate((old, new), 1)
+    ]
+    return replace(HISTORY, declarations=rows)
+
+
+def test_a_job_runs_again_only_if_that_is_confirmed_and_gives_its_exit_code(
+    at: Muster, daemon: FakeDaemon
 ) -> None:
-    daemon.answers("programs.list", listed(container("shop:8", once=once), "starting"))
-    assert at("rollback", "shop", *options).code == 0
+    job = Task(command=("import",), once=True)
+    daemon.answers("programs.history", history_of(job, job))
+    (row,) = listed(job, "failed").programs
+    ended = EndedRow(node="n1", epoch=1, code=7, why="", wall=0.0)
+    row = replace(row, copies=[replace(row.copies[0], node="", ended=ended)])
+    daemon.answers("programs.list", replace(listed(job), programs=[row]))
+    asked = at("rollback", "shop")
+    assert (asked.code, "runs again now: import" in asked.stderr) == (2, True)
+    assert not daemon.params("programs.rollback")
+    assert at("rollback", "shop", "--yes", "--json").code == 7
+
+
+def test_a_rollback_says_that_it_starts_a_stopped_program(at: Muster, daemon: FakeDaemon) -> None:
+    daemon.answers("programs.history", HISTORY)
+    (row,) = listed(EIGHT.task).programs
+    stopped = replace(row, program=replace(EIGHT, is_wanted=False))
+    daemon.answers("programs.list", replace(listed(EIGHT.task), programs=[stopped]))
+    assert "shop is stopped, and the rollback starts it" in at("rollback", "shop", "-d").stderr
+
+
+@pytest.mark.parametrize(
+    ("old", "is_terminal", "options", "code"),
+    [("a", True, [], 1), ("a", True, ["--yes"], 0), ("a", False, [], 0), ("b", True, [], 0)],
+)
+def test_only_a_terminal_is_asked_before_an_agent_loses_its_state(
+    at: Muster, daemon: FakeDaemon, old: str, is_terminal: bool, options: list[str], code: int
+) -> None:
+    tasks = [Task(agent=AgentCode(module=module)) for module in (old, "b")]
+    daemon.answers("programs.history", history_of(*tasks))
+    daemon.answers("programs.list", listed(tasks[1]))
+    outcome = at("rollback", "shop", "-d", *options, stdin=b"n\n", stdin_tty=is_terminal)
+    assert outcome.code == code
+    assert [each.to for each in daemon.params("programs.rollback")] == ([] if code else [0])
+
+
+@pytest.mark.parametrize("once", [False, True])
+def test_a_version_that_was_replaced_on_trial_has_no_verdict(
+    at: Muster, daemon: FakeDaemon, once: bool
+) -> None:
+    daemon.answers("programs.history", history_of(container("a", once=once), container("b")))
+    assert at("history", "shop").out.count("no verdict") == (not once)
 
 
 def test_an_agent_is_rolled_back_by_a_daemon_without_a_history(

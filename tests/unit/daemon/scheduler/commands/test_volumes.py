@@ -97,6 +97,19 @@ def test_a_program_is_not_protected_until_its_first_replica_is_complete(
     assert note == "wiki: no space left (for n2)"
 
 
+def test_data_shows_a_trial_and_who_keeps_its_snapshot(at: Muster, daemon: FakeDaemon) -> None:
+    result = wiki(host("n1", 8, LIVE), host("n2", 7, LIVE))
+    row = replace(result.programs[0], kept_on=["n2"])
+    daemon.answers("programs.data", replace(result, programs=[row]))
+    how, n1, n2 = at("data", "wiki").out.splitlines()
+    assert ("on trial" in how, "rollback" in n1, "kept for the rollback" in n2) == (
+        True,
+        False,
+        True,
+    )
+    assert "on trial: the rollback's snapshot is on n2" in at("data").out
+
+
 def test_data_says_each_reason_once_and_whole(at: Muster, daemon: FakeDaemon) -> None:
     why = "it has 60,013 files" + ", and so on" * 20
     result = wiki(host("n1", 7, LIVE), host("n2", trouble=why), host("n3", trouble=why))
