@@ -15,12 +15,12 @@ import socket
 import ssl
 import subprocess
 import tempfile
-import threading
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from systemd.background import Background
 from systemd.cluster import each
 from systemd.containers import COMMAND_S, ENVIRONMENT, Container, Failed
 from systemd.journey import READY_S, expect, is_healthy
@@ -61,19 +61,13 @@ class Reply(NamedTuple):
     certificate: bytes
 
 
-class Client:
+class Client(Background):
     """Places orders until it is closed. `root`: the only certificate that it trusts."""
 
     def __init__(self, root: Path) -> None:
         self.ledger: list[Reply] = []
         self._tls = ssl.create_default_context(cafile=root)
-        self._is_closed = threading.Event()
-        self._thread = threading.Thread(target=self._run, daemon=True)
-        self._thread.start()
-
-    def close(self) -> None:
-        self._is_closed.set()
-        self._thread.join()
+        super().__init__()
 
     def ask(self, method: str, path: str) -> tuple[list[str], bytes]:
         """The words of the reply, and the server's certificate. Both are empty after a failure."""

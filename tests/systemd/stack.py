@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from systemd.background import Background
 from systemd.cluster import each
 from systemd.containers import Container, Failed
 from systemd.debian_images import APPLICATION, POSTGRES
@@ -108,18 +109,12 @@ class Reply(NamedTuple):
     in_database: int
 
 
-class Client:
+class Client(Background):
     """Adds rows without a pause, until it is closed."""
 
     def __init__(self) -> None:
         self.ledger: list[Reply] = []
-        self._is_closed = threading.Event()
-        self._thread = threading.Thread(target=self._run, daemon=True)
-        self._thread.start()
-
-    def close(self) -> None:
-        self._is_closed.set()
-        self._thread.join()
+        super().__init__()
 
     def _run(self) -> None:
         for token in itertools.count():
