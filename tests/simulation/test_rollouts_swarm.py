@@ -150,6 +150,21 @@ def test_a_rollback_waits_for_the_host_with_the_snapshot():
     assert story.code == 0
 
 
+@pytest.mark.parametrize("has_gone_on", [False, True])
+def test_a_recovered_cluster_finishes_a_rollback_unless_the_hosts_are_further(has_gone_on):
+    story = Story()
+    story.deploy("hangs")
+    story.run(30.0, lambda: story.program.number == 1)
+    backup = story.cluster.back_up()
+    if has_gone_on:
+        story.run(30.0)
+    story.cluster.restore(backup)
+    story.cluster.elect()
+    story.cluster.resume()
+    story.run(60.0)
+    assert (story.code, story.rollout.state) == (0, "healthy")
+
+
 def test_a_version_on_trial_is_rolled_back_on_a_host_that_is_drained():
     story = Story()
     story.deploy("hangs")

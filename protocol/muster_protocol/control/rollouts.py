@@ -40,8 +40,8 @@ class DeclarationRow(Result, frozen=True, kw_only=True):
 class HistoryResult(Result, frozen=True, kw_only=True):
     """The last declarations of a program, the oldest first. `current`: the number of the one that
     is in force. `previous`: that to which a rollback returns; 0 if there is none. `restores_data`:
-    the present version has never been healthy, so the next one starts with the snapshot from before
-    it. Otherwise a rollback leaves the volume as it is."""
+    the present version has never been healthy, so the next one starts with the snapshot that
+    `previous` has left. Otherwise a rollback may meet data that a newer version has written."""
 
     schema: str = "muster.history/1"
     name: str

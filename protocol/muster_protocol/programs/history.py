@@ -12,18 +12,21 @@ from typing import Final
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.programs.records import HISTORY, Program, Record, Wall
 from muster_protocol.programs.rollouts import Rollout
+from muster_protocol.types import UInt
 
 DECLARATIONS_MAX: Final = 5
 
 
 class Declaration(Record, frozen=True, kw_only=True):
-    """One declaration. The other fields are as in `control.rollouts.DeclarationRow`."""
+    """One declaration. `replaces`: the number of the one that was in force before; 0 if that is not
+    known. The other fields are as in `control.rollouts.DeclarationRow`."""
 
     program: Program
     wall: Wall
     user: str = ""
     node: str = ""
     changes: tuple[str, ...] = ()
+    replaces: UInt = 0
     restored_by: str = ""
     restored_wall: Wall = 0.0
 
@@ -53,13 +56,14 @@ def surplus(history: History, program: Program, rollout: Rollout | None) -> list
 
 
 def previous(history: History, program: Program, rollout: Rollout | None) -> int:
-    """The declaration to which a rollback returns: the good one, or else the newest earlier one
-    that has not failed. 0 if there is none."""
+    """The declaration to which a rollback returns: the good one, or else the one that was in force
+    before, unless it has failed. So never one that a rollback has left. 0 if there is none."""
     verdicts = rollout.verdicts if rollout is not None else {}
     good = rollout.good if rollout is not None else None
     if good is not None and good.number < program.number and good.number in history:
         return good.number
-    failed = [number for number, verdict in verdicts.items() if verdict.state != "healthy"]
-    return max(
-        (each for each in history if each < program.number and each not in failed), default=0
-    )
+    number = program.number
+    while (number := history[number].replaces or number - 1) in history:
+        if number not in verdicts or verdicts[number].state == "healthy":
+            return number
+    return 0

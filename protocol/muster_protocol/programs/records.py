@@ -588,11 +588,13 @@ class NewestReplica(Record, frozen=True, kw_only=True):
 
 
 class RemovedVolume(Record, frozen=True, kw_only=True):
-    """One directory of the removed program `name`. Each of the `nodes` has its newest data."""
+    """One directory of the removed program `name`. Each of the `nodes` has its newest data.
+    `tried_on`: a node where a version on trial has changed them since."""
 
     name: str
     directory: str
     nodes: tuple[str, ...]
+    tried_on: str = ""
 
 
 class WorkerSession(Record, frozen=True, kw_only=True):

@@ -121,11 +121,11 @@ def has_same_code(one: Program, other: Program) -> bool:
 
 def is_gated(rollout: Rollout | None, place: Place, cluster: str) -> bool:
     """Whether the newest start of an instance is provisional. `cluster`: the id of this one. After
-    a restored backup, the trial may have passed long ago."""
+    a restore or a recovery, a trial that was still open may have passed long ago."""
     origin = place.origin
-    if rollout is None or origin is None or origin.cluster != cluster:
+    if rollout is None or origin is None or not origin.kept_on or place.version <= rollout.passed:
         return False
-    return bool(origin.kept_on) and place.version > rollout.passed
+    return origin.cluster == cluster or rollout.version > place.version
 
 
 def has_good_data(rollout: Rollout, place: Place, cluster: str) -> bool:

@@ -34,8 +34,10 @@ def sources(
     *,
     name_of: Callable[[NodeId], str],
     stale: bool,
+    is_gated: bool = False,
 ) -> Sources:
-    """`stale`: older data will do, if the newest are out of reach. Errors: Refused."""
+    """`stale`: older data will do, if the newest are out of reach. `is_gated`: the last start was
+    provisional, so only the snapshot from before it counts. Errors: Refused."""
     origin = place.origin
     last = NodeId(place.ended.node if place.ended else "")
     if not place.session and rules.use_wall > (origin.use_wall if origin else 0.0):
@@ -46,6 +48,13 @@ def sources(
     if origin is None:
         raise Refused("not-found", f"{name} has never run, so it has no data yet")
     marks = {node: data.mark for node, data in view.hosts.items()}
+    if is_gated:
+        kept = tuple(node for node, mark in marks.items() if mark == origin.base)
+        if not kept:
+            raise Refused(
+                "conflict", f"no host in reach has the snapshot of {name} from before its trial"
+            )
+        return Sources(kept, origin.base)
     if place.session:
         for replica in view.hosts.get(NodeId(place.node), HostData(name)).replicas:
             marks[replica.node] = max(replica.mark, marks.get(replica.node, NO_MARK))

@@ -185,6 +185,17 @@ def _slow_stop(stored: StoredPrograms, name: str, state: InstanceState | None) -
     return f"{what}, for up to {task.stop_within_s:.0f} s (--stop-after)"
 
 
+def _numbered(stored: StoredPrograms) -> list[tuple[str, str]]:
+    """The instances of all programs with several. The leader may not have seen the newest yet."""
+    programs = ((name, entry.record) for name, entry in stored.programs.items())
+    return [
+        (name, str(slot))
+        for name, program in programs
+        if program.replicas > 1 and program.is_wanted
+        for slot in range(program.replicas)
+    ]
+
+
 def instances_of(
     stored: StoredPrograms,
     states: Mapping[tuple[str, int], InstanceState],
@@ -195,7 +206,7 @@ def instances_of(
 ) -> tuple[InstanceView, ...]:
     """All instances that exist, or that wait for a host."""
     views = []
-    for name, slot in sorted({**dict.fromkeys(stored.places), **dict.fromkeys(notes)}):
+    for name, slot in sorted({*stored.places, *notes, *_numbered(stored)}):
         entry = stored.places.get((name, slot))
         place = entry.record if entry is not None else Place()
         revision = entry.revision if entry is not None else 0

@@ -52,6 +52,7 @@ from muster_protocol.programs.records import (
     LIVE,
     NO_MARK,
     DataRules,
+    InstanceEnd,
     NewestReplica,
     Origin,
     Place,
@@ -131,7 +132,7 @@ def choose(rules: DataRules, place: Place, known: KnownData) -> DataChoice:
     found = known.found
     if rules.use_wall > ended.use_wall:
         return _as_chosen(rules, ended, known)
-    if known.is_gated and place.origin is not None and place.ended is not None:
+    if known.is_gated and place.origin and place.ended and not _has_gone_on(place.ended, known):
         return _as_kept(place.origin, place.ended.epoch, known)
     marks = {
         node: data.mark
@@ -147,17 +148,26 @@ def choose(rules: DataRules, place: Place, known: KnownData) -> DataChoice:
             why_not = f"its volume exists on {known.names(nodes)}: muster data use NAME HOST"
             return DataChoice(why_not=why_not)
         nodes = nodes or tuple(found)
-    reported = {known.name(node) for node in found}  # with an empty disk, a host gets another id
-    unreported = [node for node in known.members if known.name(node) not in reported]
-    may_boot = known.wall < known.quorate_since + known.boot_s
-    if _is_restored(best, ended, known) and unreported and may_boot:
-        return DataChoice(why_not=f"it waits for {known.names(unreported)} to report their data")
+    if _is_restored(best, ended, known) and (why_not := _why_unreported(known)):
+        return DataChoice(why_not=why_not)
     origin = _begin(best, nodes, ended, known)
     why_not = _why_wait(rules, origin, known, nodes) if best < origin.before else ""
     if best < origin.before and not why_not and _was_stopped(place, origin):
         where = known.label(origin.node)
         why_not = f"it was stopped gracefully, but its final snapshot has not left {where}"
     return DataChoice(why_not=why_not) if why_not else DataChoice(nodes, origin)
+
+
+def _why_unreported(known: KnownData) -> str:
+    """After a restored backup, any host may have newer data. "" once all had their time."""
+    reported = {known.name(node) for node in known.found}  # an empty disk gives a host another id
+    unreported = [node for node in known.members if known.name(node) not in reported]
+    may_boot = known.wall < known.quorate_since + known.boot_s
+    return (
+        f"it waits for {known.names(unreported)} to report their data"
+        if unreported and may_boot
+        else ""
+    )
 
 
 def _was_stopped(place: Place, origin: Origin) -> bool:
@@ -178,9 +188,18 @@ def _as_chosen(rules: DataRules, ended: Origin, known: KnownData) -> DataChoice:
     return DataChoice((node,), replace(origin, use_wall=rules.use_wall, is_told=True))
 
 
+def _has_gone_on(gated: InstanceEnd, known: KnownData) -> bool:
+    """Whether hosts have data from after this gated start, which a restored store does not know."""
+    terms = {node: data.mark.term for node, data in known.found.items() if data is not None}
+    is_replicated = any(term == gated.epoch for node, term in terms.items() if node != gated.node)
+    return is_replicated or any(term > gated.epoch for term in terms.values())
+
+
 def _as_kept(gated: Origin, epoch: int, known: KnownData) -> DataChoice:
     """The data with which a gated start began. `epoch`: of that start. If these were no final
     snapshot, a later one of the same run may have replaced them since."""
+    if gated.cluster != known.cluster and (why_not := _why_unreported(known)):
+        return DataChoice(why_not=why_not)
     final = VolumeVersion(gated.base.term, LIVE)
     ranks = {
         node: data.rank

@@ -168,6 +168,11 @@ class RolloutsCluster(VolumesCluster):
             self._provisional[sender.epoch] |= write
             self._forgotten |= write
 
+    def restore(self, backup: list[bytes]) -> None:
+        super().restore(backup)
+        for writes in self._provisional.values():
+            self._forgotten |= writes
+
     def commit(self, command: Command) -> StoreResult:
         result = super().commit(command)
         for entry in self.stored().rollouts.values():

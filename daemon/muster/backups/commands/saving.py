@@ -83,6 +83,7 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
     store = save_store(context.items("backup.store"), stage / m.STORE, replace=False)
     header = store.header
     state = state_of(store)
+    programs = programs_of(state)
     missing = dict[str, str]()
     shared = None
     shared_keys = 0
@@ -94,6 +95,11 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
     for name in _names_with_volumes(state):
         try:
             volumes[name] = _save_volume(context, name, stage / m.volume_file(name), timeout_s)
+            if _has_other_code(context, name, programs[name]):
+                why = "a new version was deployed meanwhile, and may have migrated it"
+                missing[m.volume_file(name)] = f"{why}: repeat the backup"
+                (stage / m.volume_file(name)).unlink()
+                del volumes[name]
         except MusterError as error:
             missing[m.volume_file(name)] = str(error)
         except OSError as error:  # such as a disk that is too small for this volume
@@ -112,7 +118,7 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
         shared_keys=shared_keys,
         volumes=volumes,
         missing=missing,
-        lacks=_lacks(programs_of(state), contents.sealed),
+        lacks=_lacks(programs, contents.sealed),
     )
 
 
@@ -126,6 +132,12 @@ def _names_with_volumes(state: Registry) -> list[str]:
         for name, program in programs_of(state).items()
         if program.data is not None and (name in have_run or program.data.use)
     ]
+
+
+def _has_other_code(context: Context, name: str, saved: Program) -> bool:
+    """Whether a program runs something else by now than the saved store says."""
+    rows = context.ask("programs.list", name=name).programs
+    return any(row.program is not None and row.program.task != saved.task for row in rows)
 
 
 def _part(path: Path, node: str, wall: float) -> m.Part:

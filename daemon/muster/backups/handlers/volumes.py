@@ -17,7 +17,7 @@ from muster.control.requests import Caller, Handlers
 from muster.scheduler.handlers.leader import OVERVIEW_TIMEOUT_S
 from muster.scheduler.handlers.ports import ProgramHandlerContext
 from muster.scheduler.handlers.program_rows import worker_link_of
-from muster.scheduler.handlers.volume_status import place_of
+from muster.scheduler.handlers.volume_status import place_of, refuse_new_version
 from muster.scheduler.handlers.volumes import DataHandlers
 from muster_protocol.control import backups as b
 from muster_protocol.control.bases import DoneResult
@@ -146,6 +146,7 @@ class VolumeHandlers(Handlers[ProgramHandlerContext]):
             overview.data.get(name, DataView()),
             name_of=lambda node: names.get(node, ""),
             stale=params.stale,
+            is_gated=is_gated(overview, name),
         )
 
     # --- import -------------------------------------------------------------------------------
@@ -157,6 +158,8 @@ class VolumeHandlers(Handlers[ProgramHandlerContext]):
         overview = await self._overview(params.name)
         if place_of(overview, name).session and not overview.is_held:
             raise Refused("conflict", f"{name} runs: muster stop {name}")
+        if not overview.is_held:
+            refuse_new_version(overview, name)
         program = overview.programs[name]
         node = resolve_member(self._node.members(), params.node)
         self._audit.command(caller, "data import", {"program": name, "node": params.node})

@@ -104,6 +104,9 @@ class DeclarationHandlers(LeaderHandlers):
         """The declaration of a request. Errors: UsageError or Refused if it cannot be stored."""
         name = params.name
         await self._check_requirements(params.program)
+        if self._node.config.cluster.on_failure == "rollback":
+            with contextlib.suppress(Refused):  # with an older member, the setting cannot apply
+                await until_cluster_version(self._node, ROLLOUTS_SINCE)
         wanted = declare.completed(
             DECODERS[PROGRAMS].decode(record_bytes(params.program)),
             name=name,

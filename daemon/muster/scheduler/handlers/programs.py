@@ -23,6 +23,7 @@ from muster.scheduler.handlers.removed_volumes import remember_volume
 from muster.scheduler.handlers.versions import Versions
 from muster.scheduler.handlers.volume_status import (
     place_of,
+    refuse_new_version,
     require_volume,
 )
 from muster.store.handlers.stored_records import NEW, StoredRecords, until_cluster_version
@@ -127,6 +128,9 @@ class ProgramHandlers(LeaderHandlers):
                 why = f"{params.name} may still run on {host}, which does not answer yet"
                 why += f": repeat this once muster ps says that {params.name} waits"
             raise Refused("conflict", why)
+        kept_on = place.origin.kept_on if place.origin is not None else ()
+        if params.node in (self._node.names().get(NodeId(each)) for each in kept_on):
+            refuse_new_version(overview, params.name)
 
         def choose(before: Program) -> Program:
             rules = replace(before.data or DataRules(), use=params.node, use_wall=wall)
@@ -195,7 +199,8 @@ class ProgramHandlers(LeaderHandlers):
         self._audit.command(caller, "rm", {"program": name})
         versions = Versions(self._node, records, name)
         retained = await versions.retained()
-        await remember_volume(records, name)
+        await versions.read()
+        await remember_volume(records, name, versions.places[0] if versions.is_gated else None)
         was_there = await records.write(PROGRAMS + name, None)
         for prefix in (secret_key(name, ""), history_key(name)):
             for item in await records.list_prefix(prefix):

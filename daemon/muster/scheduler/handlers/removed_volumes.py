@@ -29,6 +29,7 @@ from muster_protocol.programs.records import (
     PROGRAMS_MAX,
     REMOVED,
     NewestReplica,
+    Place,
     Program,
     RemovedVolume,
     VolumeVersion,
@@ -37,6 +38,7 @@ from muster_protocol.programs.records import (
 )
 from muster_protocol.scheduler.overview import Overview
 from muster_protocol.types import NodeId
+from muster_protocol.volumes.start_rules import FORMER
 from muster_protocol.worker.messages import LogsWanted
 
 if TYPE_CHECKING:
@@ -51,14 +53,22 @@ REPLY_TIMEOUT_S: Final = 2.0
 _REMOVED: Final[Decoder[RemovedVolume]] = Decoder(RemovedVolume)
 
 
-async def remember_volume(records: StoredRecords, name: str) -> None:
-    """Store which hosts have the newest data of a program that is about to be removed."""
+async def remember_volume(records: StoredRecords, name: str, gated: Place | None = None) -> None:
+    """Store which hosts have the newest data of a program that is about to be removed. `gated`: its
+    place, if the last start was provisional."""
     entry = await records.read(PROGRAMS + name)
     volume = DECODERS[PROGRAMS].decode(entry.value).task.volume if entry is not None else ()
     nodes = await _newest_hosts(records, name) if volume else ()
+    tried_on = ""
+    if gated is not None and gated.origin is not None:
+        nodes = gated.origin.kept_on
+        tried_on = gated.node
     if not nodes:
         return
-    new = {_key(path): RemovedVolume(name=name, directory=path, nodes=nodes) for path in volume}
+    new = {
+        _key(path): RemovedVolume(name=name, directory=path, nodes=nodes, tried_on=tried_on)
+        for path in volume
+    }
     others = [each for each in await records.list_prefix(REMOVED) if each.key not in new]
     others.sort(key=lambda each: each.revision, reverse=True)
     for rank, other in enumerate(others, start=len(new)):
@@ -106,6 +116,15 @@ async def check_removed(
         removed = _REMOVED.decode(entry.value)
         if not any(overlap(removed.directory, path) for path in new):
             continue
+        if removed.tried_on:  # that host's volume would count as the newest
+            tried, kept = (
+                node.names().get(NodeId(each), FORMER)
+                for each in (removed.tried_on, removed.nodes[0])
+            )
+            raise UsageError(
+                f"{removed.name} was removed during a trial: {tried} has {removed.directory} as "
+                f"the new version left it, and {kept} as it was before; choose one: --data-from"
+            )
         if unresponsive := await _unresponsive_hosts(node, overview, removed):
             raise UsageError(
                 f"the newest data in {removed.directory}, of the removed program {removed.name}, "

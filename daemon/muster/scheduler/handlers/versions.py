@@ -141,7 +141,15 @@ class Versions:
         user = await self._user(caller)
         node = self._node.config.node.name
         wall = self._node.clock.wall()
-        return Declaration(program=program, wall=wall, user=user, node=node, changes=tuple(changes))
+        replaces = self.program.number if self.program is not None else 0
+        return Declaration(
+            program=program,
+            wall=wall,
+            user=user,
+            node=node,
+            changes=tuple(changes),
+            replaces=replaces,
+        )
 
     async def restored(self, number: int, caller: Caller) -> Declaration:
         """The entry of a declaration to which a user returns."""

@@ -47,7 +47,11 @@ SECURITY_OPTION: Final = (
     r"no-new-privileges|(apparmor|label|mask|proc-opts|seccomp|unmask)=[A-Za-z0-9_/*][\w/*:.=-]*"
 )
 
-TMPFS: Final = r"/[^:,]+(:[A-Za-z0-9][A-Za-z0-9=,.%_-]*)?"
+TMPFS_OPTION: Final = (
+    r"size=[0-9]+[kKmMgG%]?|mode=[0-7]{3,4}|r[ow]|(no)?(exec|suid|dev|tmpcopyup)|r?private|U"
+)
+TMPFS: Final = rf"/[^:,]+(:({TMPFS_OPTION})(,({TMPFS_OPTION}))*)?"
+"""Podman refuses other options of the kernel, such as uid."""
 
 ULIMIT: Final = (
     r"(core|cpu|data|fsize|locks|memlock|msgqueue|nice|nofile|nproc|rss|rtprio|rttime|sigpending"

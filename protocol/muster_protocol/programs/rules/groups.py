@@ -6,6 +6,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from muster_protocol.programs.ports import published
 from muster_protocol.programs.records import Program, Task
 from muster_protocol.programs.rules.broken import broken_if, first_broken, first_reason, repeated
 from muster_protocol.programs.rules.containers import why_no_name, why_ports_collide
@@ -25,6 +26,8 @@ NOT_OF_A_MEMBER: Final = {
     "like_cron": "like-cron",
 }
 """Fields that would have no effect there, each with its option."""
+
+DNS_PORT: Final = 53
 
 
 def why_no_group(program: Program) -> str:
@@ -127,6 +130,10 @@ def _why_not_in(group: Task, member: Task) -> str:
             "the other members find it by its name: give it a `name`",
         ),
         (
+            group.has_network and any(map(_takes_dns_port, container.publish)),
+            "the group's DNS server needs port 53, too: name an address, as in 192.0.2.9:53:53/udp",
+        ),
+        (
             container.aliases and not group.has_network,
             'an `alias` needs a network: write network = "private" above the members',
         ),
@@ -154,3 +161,9 @@ def _why_names_collide(group: Task) -> str:
     names = [*sorted({name.lower() for name in derived}), *(name.lower() for name in given)]
     twice = repeated(names)
     return f"{twice} is twice among the names and aliases of the members" if twice else ""
+
+
+def _takes_dns_port(ports: str) -> bool:
+    """Whether these ports include 53 on all addresses of the host."""
+    found = published(ports)
+    return found is not None and found.address in ("", "0.0.0.0") and DNS_PORT in found.outside  # noqa: S104

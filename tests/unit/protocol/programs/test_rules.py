@@ -83,6 +83,17 @@ def test_a_request_with_an_unknown_field_is_refused(task: dict[str, Any]) -> Non
         msgspec.convert({"task": task}, Declared)
 
 
+def test_what_podman_would_refuse_at_each_start_is_refused_at_once() -> None:
+    def group(**options):
+        member = Task(name="dns", container=Container(image="a", **options))
+        return Task(members=(member,), has_network=True)
+
+    assert "needs port 53" in why_not(group(publish=("50-60:50-60/udp",)))
+    assert not why_not(group(publish=("192.0.2.9:53:53/udp", "5353:53")))
+    assert "tmpfs" in why_not(group(tmpfs=("/tmp:uid=1000",)))
+    assert not why_not(group(tmpfs=("/tmp:rw,noexec,size=64m,mode=1777",)))
+
+
 def test_only_a_service_of_muster_has_a_trial() -> None:
     for task in (SERVE, Task(members=(UNIT, SERVE))):
         assert Program(task=task).has_trial

@@ -45,6 +45,17 @@ def test_a_running_program_is_exported_from_its_newest_replica() -> None:
     assert found(running, a=VolumeVersion(9, LIVE), b=NO_MARK) == Sources(("a",))
 
 
+@pytest.mark.parametrize("place", [ENDED, Place(session="s", node="a", origin=ENDED.origin)])
+def test_a_version_on_trial_is_exported_from_the_kept_snapshot_alone(place) -> None:
+    def of(**marks):
+        view = DataView(hosts={node: HostData("wiki", mark) for node, mark in marks.items()})
+        return sources("wiki", DataRules(), place, view, name_of=str, stale=True, is_gated=True)
+
+    assert of(a=VolumeVersion(9, LIVE), b=VolumeVersion(8, LIVE)).nodes == ("b",)
+    with pytest.raises(Refused, match="from before its trial"):
+        of(a=VolumeVersion(9, LIVE))
+
+
 def test_a_stopped_program_is_exported_where_it_ran() -> None:
     assert found(
         ENDED, b=VolumeVersion(9, LIVE), a=VolumeVersion(9, LIVE), c=VolumeVersion(9, 2)

@@ -11,7 +11,15 @@ from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.exchange import MEMBER_RESTARTS, HealthChecked
 from muster_protocol.programs.history import DECLARATIONS_MAX
-from muster_protocol.programs.records import STATES, AgentCode, DataRules, Health, Program, Task
+from muster_protocol.programs.records import (
+    STATES,
+    AgentCode,
+    DataRules,
+    Health,
+    Program,
+    Task,
+    place_key,
+)
 from muster_protocol.scheduler.overview import OverviewRequest
 from muster_protocol.scheduler.problems import problems_of_programs
 from muster_protocol.scheduler.secret_files import contents
@@ -281,6 +289,53 @@ async def test_each_rollback_goes_further_back_and_skips_failed_versions(daemon)
     await daemon.ask("programs.rollback", name="web", to=4)
     history = await daemon.ask("programs.history", name="web")
     assert (history.current, history.declarations[-1].restored_by[:7]) == (4, "root on")
+
+
+async def test_a_rollback_skips_a_version_that_an_earlier_rollback_has_left(daemon):
+    for command in ("two", "three"):
+        await deploy(daemon, "one", for_s=10.0)
+        await deploy(daemon, command, for_s=10.0)
+        await daemon.ask("programs.rollback", name="web")
+        daemon.run(10.0)
+        assert (await row(daemon)).program.number == 1
+
+
+async def test_more_instances_are_listed_before_the_leader_has_placed_them(daemon):
+    await deploy(daemon, "one", for_s=10.0)
+    await deploy(daemon, "one", replicas=3, for_s=0.0)
+    assert [each.state for each in (await row(daemon)).copies] == ["running", "waiting", "waiting"]
+
+
+@pytest.fixture
+async def gated(daemon):
+    """Version 2 has run on h0 without a verdict, and is stopped. h1 keeps the snapshot."""
+    await deploy(daemon, "one", task=DATA, on_failure="rollback", for_s=10.0)
+    await deploy(daemon, "two", task=DATA, on_failure="rollback", for_s=0.0)
+    await daemon.ask("programs.stop", name="web")
+    daemon.run(5.0)
+    stored = daemon.cluster.stored()
+    place = stored.places["web", "0"].record
+    tried, keeper, _ = (host.node for host in daemon.cluster.hosts)
+    origin = replace(place.origin, kept_on=(keeper,))
+    place = replace(place, node=tried, version=stored.programs["web"].record.version, origin=origin)
+    daemon.cluster.change(Put(place_key("web"), encode(place)))
+    return daemon
+
+
+async def test_the_snapshot_cannot_be_given_to_the_version_on_trial(gated):
+    assert (await gated.ask("programs.history", name="web")).restores_data
+    with pytest.raises(Refused, match="would migrate these data: muster rollback web"):
+        await gated.ask("programs.use", name="web", node="h1")
+    with pytest.raises(Refused, match="is on trial"):
+        await gated.ask("programs.sync", name="web")
+    await gated.ask("programs.use", name="web", node="h0")
+
+
+async def test_after_a_removal_during_a_trial_the_user_chooses_the_data(gated):
+    await gated.ask("programs.remove", name="web")
+    with pytest.raises(UsageError, match="h0 has /srv/web as the new version left it, and h1 as"):
+        await deploy(gated, "one", task=DATA)
+    await deploy(gated, "one", task=DATA, data=DataRules(use="h1"))
 
 
 async def test_a_schedule_rolls_back_without_a_trial(daemon):
