@@ -111,13 +111,15 @@ def details_view(result: DataResult) -> list[Block]:
 
 def _host_line(row: DataRow, host: HostDataRow) -> str:
     kept = "; kept for the rollback" if host.node in row.kept_on else ""
+    if row.kept_on and host.node == row.home:
+        kept = "; written by the version on trial"
     return f"{', '.join(row.directories)} on {host.node}: {_contents(host)}{kept}"
 
 
 def replicas_text(row: DataRow, *, why: bool = True) -> str:
     """The current replicas with their ages, the newest first, or how far the first one is. `why`:
     or why there is none."""
-    if row.kept_on and row.node:
+    if row.kept_on:
         return Styled(f"on trial: the rollback's snapshot is on {', '.join(row.kept_on)}", "warn")
     if (replicas := current_replicas(row)) or not row.node:
         return ", ".join(f"{host.node}{_age(host)}" for host in replicas) or "none"

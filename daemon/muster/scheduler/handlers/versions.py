@@ -29,6 +29,7 @@ from muster_protocol.programs.records import (
     UNDO,
     Place,
     Program,
+    Task,
     place_key,
     record_bytes,
     secret_key,
@@ -142,6 +143,9 @@ class Versions:
         node = self._node.config.node.name
         wall = self._node.clock.wall()
         replaces = self.program.number if self.program is not None else 0
+        if self.program is not None and "members" in changes:
+            others = [each for each in changes if each != "members"]
+            changes = [*others, *(_changed_members(self.program.task, program.task) or ["members"])]
         return Declaration(
             program=program,
             wall=wall,
@@ -215,6 +219,13 @@ class Versions:
             for program in programs
             for file in program.task.secrets
         }
+
+
+def _changed_members(before: Task, after: Task) -> list[str]:
+    """Such as "member db". Empty if only their order has changed."""
+    old = dict(zip(before.member_names, before.members, strict=True))
+    new = dict(zip(after.member_names, after.members, strict=True))
+    return [f"member {name}" for name in old | new if old.get(name) != new.get(name)]
 
 
 def _digests(programs: list[Program]) -> set[str]:

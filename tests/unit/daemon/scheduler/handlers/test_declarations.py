@@ -273,6 +273,14 @@ async def test_a_restart_or_an_equal_declaration_is_no_new_entry(daemon):
     assert (first.user, second.changes) == ("root", ["replicas"])
 
 
+async def test_the_history_names_the_members_that_have_changed(daemon):
+    for version in ("one", "two"):
+        members = (Task(command=("db",)), Task(command=("app", version)))
+        await deploy(daemon, task={"members": members}, for_s=0.0)
+    _, second = (await daemon.ask("programs.history", name="web")).declarations
+    assert second.changes == ["member app"]
+
+
 async def test_each_rollback_goes_further_back_and_skips_failed_versions(daemon):
     for command in (("one",), CRASHES, ("three",), ("four",)):
         await deploy(daemon, *command, for_s=10.0)
