@@ -172,7 +172,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
     "Programs": {
         "programs in a cluster": [protocol("programs.records:PROGRAMS_MAX")],
         "instances of a program": [protocol("programs.records:REPLICAS_MAX")],
-        "declaration with its configuration files and secrets": [protocol("programs.declare:DECLARATION_BYTES_MAX")],
+        "declaration with its configuration files and secrets": [
+            protocol("programs.declare:DECLARATION_BYTES_MAX")],
         "entries in each list of `[worker]`": [
             *{field(WorkerSection, name).max_length
               for name in ("users", "units", "images", "data", "addresses")},
