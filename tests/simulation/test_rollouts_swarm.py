@@ -193,10 +193,11 @@ def test_the_snapshot_outlasts_many_interrupted_trials():
     assert story.code == 0
 
 
-@pytest.mark.parametrize("seed", [9, 116])
+@pytest.mark.parametrize("seed", [9, 116, 741])
 def test_a_seed_that_once_failed(seed):
     """9: two instances that never got healthy waited for each other. 116: the kept snapshot was no
-    final one, and a later one replaced it."""
+    final one, and a later one replaced it. 741: a deployment overtook the record of a return to the
+    good version, but not its start."""
     RolloutsRun(generate_options(seed)).run()
 
 

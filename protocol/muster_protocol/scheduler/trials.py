@@ -111,13 +111,13 @@ class Trials:
         for name, rollout in decision.rollouts.items():
             trial = _Trial(decision, name, rollout)
             if not (rollout.is_open and trial.program.is_wanted):
-                change = trial.change(rollout)
+                change = trial.begin()
             elif trial.has_passed():
-                change = trial.change(trial.passed())
+                change = trial.verdict(trial.passed())
             elif rollout.state == "trial" and (failure := self._failure(trial, before)):
                 change = self._fail(trial, failure)
             else:
-                change = trial.change(rollout)
+                change = trial.begin()
                 decision.on_trial[name] = None
             if change is not None:
                 changes.append(change)
@@ -136,7 +136,7 @@ class Trials:
                 return failure
         return None
 
-    def _fail(self, trial: _Trial, failure: Failure) -> PlannedChange | None:
+    def _fail(self, trial: _Trial, failure: Failure) -> PlannedChange:
         """Store a failure, with the rollback if the program wants one."""
         rollout = trial.rollout
         good = rollout.good
@@ -147,7 +147,7 @@ class Trials:
             failure = replace(failure, note=f"there is no rollback: {why_not}")
         failed = replace(rollout, state="failed", failure=failure)
         failed = rollouts.with_verdict(failed, Verdict(state="failed", why=failure.why))
-        return trial.change(failed, signals=(trial.signal(failure),) if rollout.is_new else ())
+        return trial.verdict(failed, signals=(trial.signal(failure),) if rollout.is_new else ())
 
     def _why_agent_stays(self, trial: _Trial) -> str:
         """Why an agent keeps its failed version; "" if that has handled no event."""
@@ -315,7 +315,7 @@ class _Trial:
             return "the new version may have migrated the data, and no earlier snapshot is kept"
         return ""
 
-    def roll_back(self, good: Program, failure: Failure) -> PlannedChange | None:
+    def roll_back(self, good: Program, failure: Failure) -> PlannedChange:
         """The change that declares the good version again."""
         decision = self.decision
         failure = replace(failure, note=self._note_on_data())
@@ -326,7 +326,7 @@ class _Trial:
         rollout = rollouts.current(before, program, places, decision.stored.cluster)
         assert rollout is not None
         signal = self.signal(failure, returns_to=good.number)
-        return self.change(replace(rollout, failure=failure), program, signals=(signal,))
+        return self.verdict(replace(rollout, failure=failure), program, signals=(signal,))
 
     def _note_on_data(self) -> str:
         """What becomes of the data that the failed version has written."""
@@ -362,19 +362,25 @@ class _Trial:
         }
         return ClusterSignal(ROLLOUT_FAILED, fields)
 
-    def change(
+    def begin(self) -> PlannedChange | None:
+        """Store the rollout; None if it is stored already. This holds also if a user has changed
+        the program meanwhile, because so does an assignment of this decision."""
+        entry = self.decision.stored.rollouts.get(self.name)
+        if entry is not None and entry.record == self.rollout:
+            return None
+        revision = entry.revision if entry is not None else 0
+        return PlannedChange(Put(ROLLOUTS + self.name, record_bytes(self.rollout), revision))
+
+    def verdict(
         self,
         rollout: Rollout,
         program: Program | None = None,
         *,
         signals: tuple[ClusterSignal, ...] = (),
-    ) -> PlannedChange | None:
-        """Store these records, unless a user has changed the program meanwhile. None if they are
-        stored already."""
+    ) -> PlannedChange:
+        """Store these records, unless a user has changed the program meanwhile."""
         stored = self.decision.stored
         entry = stored.rollouts.get(self.name)
-        if entry is not None and entry.record == rollout:
-            return None
         program_key = PROGRAMS + self.name
         rollout_key = ROLLOUTS + self.name
         conditions = (
