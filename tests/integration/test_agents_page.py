@@ -25,8 +25,12 @@ BLOCK = re.compile(r"([^\n]*)\n\n```(console|python)\n(.*?)^```$", re.MULTILINE 
 TOPICS = ("state", "keys", "workflows", "deployment", "failures", "testing")
 """The pages that continue the tutorial, with its cluster and its files."""
 
-SLOW = re.compile(r"^muster: .* check whether they can run it\n", re.MULTILINE)
-"""`muster run` says this only where it takes long."""
+SLOW = re.compile(
+    r"^muster: .*( check whether they can run it|: (stopping|starting) on .*"
+    r"|: \d+ of \d+ instances run.*)\n",
+    re.MULTILINE,
+)
+"""Lines of progress, which a command prints only where a step takes long."""
 
 
 class Reader:

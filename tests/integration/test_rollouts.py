@@ -61,7 +61,8 @@ def test_the_leader_rolls_back_a_version_that_crashes_or_never_gets_healthy(
 
 def test_a_schedule_runs_its_earlier_command_after_a_rollback(host: LocalNode) -> None:
     for word in ("first", "second"):
-        declare(host, f"echo {word}", "--cron", "@daily")
+        # With --like-cron, the daemon waits for the cluster version that has a history.
+        declare(host, f"echo {word}", "--cron", "@daily", "--like-cron")
     muster(host, "rollback", "web")
     muster(host, "start", "web")
     logged = wait_for(lambda: muster(host, "logs", "-q", "web"), 20.0, "no run")

@@ -14,6 +14,9 @@ from muster_simulator.machines.programs import LONG_RUN_S, MINUTE_S, WorkerHost,
 START_S: Final = 15.0
 """How late a scheduled run may start."""
 
+WALL_ERROR_S: Final = 2.0
+"""How far the wall clock of a leader, which dates the runs, may be behind."""
+
 
 def unexpected(workers: WorkerHosts, stored: StoredPrograms) -> list[str]:
     """The programs that should run and do not, or run and should not."""
@@ -50,6 +53,7 @@ def _why_not_since_boot(program: Program, place: Place, host: WorkerHost) -> str
     """A job at boot has run since the last boot, unless that was before its declaration."""
     if place.boot != str(host.boots):
         return f"has not followed boot {host.boots}"
-    has_run = max(place.due_wall, place.ended.wall if place.ended else 0.0) >= host.booted
+    ran_at = max(place.due_wall, place.ended.wall if place.ended else 0.0)
+    has_run = ran_at >= host.booted - WALL_ERROR_S
     is_older = host.booted <= program.declared_wall
     return "" if has_run or is_older else "has not run since its host has booted"
