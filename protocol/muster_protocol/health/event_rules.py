@@ -277,7 +277,7 @@ SIGNALS: Final = _by_source(
          "warning", "{why}", "name", _PROGRAM),
     Rule("cluster.rollout.failed", "rollout.failed", "version {number} of {name} has failed",
          "error", "{why}{_note}", "name", (*_PROGRAM, "number"), where={"returns_to": 0}),
-    Rule("cluster.rollout.failed", "rollout.rolled-back",
+    Rule("cluster.rollout.failed", "rollout.reverted",
          "version {number} of {name} has failed, and it returns to version {returns_to}", "warning",
          "{why}{_note}", "name", (*_PROGRAM, "number", "returns_to")),
     Rule("cluster.agent.repaired", "program.repaired",
