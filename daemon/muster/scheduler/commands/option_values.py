@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 UNITS: Final = {"K": 2**10, "M": 2**20, "G": 2**30, "T": 2**40}
 
 HEALTH_TARGET: Final = r"\S+:\S*|[0-9]+|https?|tcp"
-"""What is meant as a URL or a port, also if it is wrong."""
+"""Matches a text that a user means as a URL or a port, also a malformed one."""
 
 PORT_NAME: Final = r"[a-z0-9](?:[a-z0-9-]{0,13}[a-z0-9])?"
 """The name of a service in DNS (RFC 6335)."""

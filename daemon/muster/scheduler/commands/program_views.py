@@ -325,7 +325,7 @@ def planned(result: ApplyResult) -> list[Block]:
 
 
 def _step(step: PutResult) -> list[str]:
-    """What happens to one program. A daemon of an earlier release names only the fields."""
+    """The changes of one program. A daemon of an earlier release names only the fields."""
     from muster.scheduler.commands.differences import differences
 
     if step.outcome == "created" and step.after is not None:

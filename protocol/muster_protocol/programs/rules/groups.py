@@ -166,4 +166,5 @@ def _why_names_collide(group: Task) -> str:
 def _takes_dns_port(ports: str) -> bool:
     """Whether these ports include 53 on all addresses of the host."""
     found = published(ports)
-    return found is not None and found.address in ("", "0.0.0.0") and DNS_PORT in found.outside  # noqa: S104
+    everywhere = ("", "0.0.0.0")  # noqa: S104 (only compared, never bound)
+    return found is not None and found.address in everywhere and DNS_PORT in found.outside

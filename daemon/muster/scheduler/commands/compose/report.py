@@ -1,4 +1,4 @@
-"""What an import has found: refusals, and differences from Compose."""
+"""The refusals of an import, and its differences from Compose."""
 
 from __future__ import annotations
 
