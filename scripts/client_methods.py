@@ -120,6 +120,8 @@ def _parameters(params: type[Params]) -> list[tuple[str, str, str]]:
 def _type(hint: Any) -> str:
     if typing.get_origin(hint) is list:
         return f"Sequence[{_type(typing.get_args(hint)[0])}]"
+    if typing.get_origin(hint) is typing.Union:
+        return " | ".join(map(_type, typing.get_args(hint))).replace("NoneType", "None")
     return hint.__name__ if isinstance(hint, type) else str(hint).replace("typing.", "")
 
 

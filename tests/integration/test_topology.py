@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from muster.node.commands.local_cluster import LocalCluster, wait_for
-from muster_protocol.control.methods import TopologyResult
+from muster_protocol.control.topology import TopologyResult
 from testkit.commandline import muster
 from testkit.daemons import IN_TIME_S, answer_of
 

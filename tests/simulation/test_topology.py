@@ -11,7 +11,7 @@ from muster.base.net.questions import REPLY_TIMEOUT_S, UNKNOWN
 from muster.membership.topology import READ_INTERVAL_S
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.base.wire.membership import MemberState
-from muster_protocol.control.methods import TopologyResult
+from muster_protocol.control.topology import TopologyResult
 from muster_simulator.links import Link
 from testkit.control import ask
 from testkit.node_cluster import SimNode, node_cluster

@@ -6,15 +6,9 @@ import math
 
 from muster.health.page.live_view import LiveView
 from muster_protocol.control.health import HealthResult, HistoryResult, HostHealth, Series
-from muster_protocol.control.methods import (
-    BrokenLink,
-    EventItem,
-    LinkRow,
-    OutlookRow,
-    Problem,
-    TopologyResult,
-)
+from muster_protocol.control.methods import EventItem, Problem
 from muster_protocol.control.programs import InstanceRow, ProgramRow, ProgramsResult
+from muster_protocol.control.topology import BrokenLink, LinkRow, OutlookRow, TopologyResult
 from muster_protocol.programs.records import Program, Task
 from testkit.fake_daemon import a_status
 

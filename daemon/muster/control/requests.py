@@ -11,11 +11,12 @@ import struct
 import traceback
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
 from muster.base.notices import RateLimitedNotices
+from muster_protocol.access.rights import ADMIN, Rights
 from muster_protocol.control.connection import (
     FORGOTTEN,
     PROTOCOL_MAJOR,
@@ -161,12 +162,27 @@ _UCRED: Final = struct.Struct("3i")
 
 class Caller(msgspec.Struct, frozen=True):
     """The client's process, as the kernel reports it (SO_PEERCRED). `files`: those that it has
-    passed with its hello. They are closed with its connection."""
+    passed with its hello. They are closed with its connection.
+
+    `kind`, `name`: a user, a token or a program. A user of the control group has no `name`, which
+    would cost a lookup. `peer`: as in `ClientHello`. The defaults are for the daemon's own calls.
+    """
 
     pid: int
     uid: int
     gid: int
     files: tuple[FileIO, ...] = ()
+    rights: Rights = ADMIN
+    kind: Literal["user", "token", "program"] = "user"
+    name: str = ""
+    peer: str = ""
+    expires: float | None = None
+    """The wall time at which its token ends."""
+
+    @property
+    def who(self) -> str:
+        """Such as "token ci", for messages."""
+        return f"{self.kind} {self.name or self.uid}"
 
 
 class PendingRequest(msgspec.Struct, eq=False):

@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from muster_protocol.control.bases import DoneResult, Method, NoParams, Params, Result
+from muster_protocol.control.bases import ADMIN, VIEW, DoneResult, Method, NoParams, Params, Result
 from muster_protocol.health.problems import NAME_CHARACTERS_MAX
 
 
@@ -85,12 +85,14 @@ class AlertsTestResult(Result, frozen=True, kw_only=True):
 ALERT_METHODS: Final[Mapping[str, Method]] = {
     "alerts": Method(
         "read",
+        VIEW,
         NoParams,
         AlertsResult,
         "List the current problems, the alerts that were sent, and the silences.",
     ),
     "alerts.test": Method(
         "command",
+        ADMIN,
         NoParams,
         AlertsTestResult,
         "Send a test alert through each channel that is set up on this host.",
@@ -98,6 +100,7 @@ ALERT_METHODS: Final[Mapping[str, Method]] = {
     ),
     "alerts.silence": Method(
         "command",
+        ADMIN,
         SilenceParams,
         DoneResult,
         "Silence the alerts of a node, a program or a kind of problem for `for_s` seconds. 0 ends "

@@ -8,7 +8,15 @@ from typing import Annotated, Final
 
 import msgspec
 
-from muster_protocol.control.bases import DoneResult, Method, NoParams, Params, Result
+from muster_protocol.control.bases import (
+    ADMIN,
+    DEPLOY_ALL,
+    DoneResult,
+    Method,
+    NoParams,
+    Params,
+    Result,
+)
 from muster_protocol.control.programs import ProgramParams
 from muster_protocol.control.store import BackupItem
 from muster_protocol.types import UInt
@@ -98,6 +106,7 @@ class OriginResult(Result, frozen=True, kw_only=True):
 BACKUP_METHODS: Final[Mapping[str, Method]] = {
     "backup.store": Method(
         "items",
+        ADMIN,
         NoParams,
         BackupItem,
         "Iterate over the parts of a backup of the store. A node without a vote asks a voter.",
@@ -105,6 +114,7 @@ BACKUP_METHODS: Final[Mapping[str, Method]] = {
     ),
     "backup.shared": Method(
         "items",
+        ADMIN,
         NoParams,
         StreamItem,
         "Iterate over the parts of a file with this host's replica of the shared data.",
@@ -112,6 +122,7 @@ BACKUP_METHODS: Final[Mapping[str, Method]] = {
     ),
     "backup.origin": Method(
         "read",
+        ADMIN,
         NoParams,
         OriginResult,
         "Return the id of the backup from which `muster restore` has made this cluster.",
@@ -119,6 +130,7 @@ BACKUP_METHODS: Final[Mapping[str, Method]] = {
     ),
     "volumes.export": Method(
         "items",
+        DEPLOY_ALL,
         ExportParams,
         StreamItem,
         "Iterate over the parts of a tar archive of a program's volume, from any host. It is "
@@ -127,6 +139,7 @@ BACKUP_METHODS: Final[Mapping[str, Method]] = {
     ),
     "volumes.import": Method(
         "items",
+        ADMIN,
         ImportParams,
         StreamItem,
         "Replace the volume of a stopped program on one host. The first item names the `transfer` "
@@ -135,6 +148,7 @@ BACKUP_METHODS: Final[Mapping[str, Method]] = {
     ),
     "volumes.piece": Method(
         "idempotent",
+        ADMIN,
         PieceParams,
         DoneResult,
         "Send up to 256 KiB of the tar archive for `import_volume`, after its first `at` bytes. "
@@ -143,6 +157,7 @@ BACKUP_METHODS: Final[Mapping[str, Method]] = {
     ),
     "volumes.hosts": Method(
         "read",
+        DEPLOY_ALL,
         ProgramParams,
         VolumeHostsResult,
         "Ask each member whether it could run a program, and how much space it has for its volume.",
@@ -150,6 +165,7 @@ BACKUP_METHODS: Final[Mapping[str, Method]] = {
     ),
     "programs.rehome": Method(
         "command",
+        ADMIN,
         RehomeParams,
         DoneResult,
         "Give a restored program other hosts, and choose the host that has its volume. No job "

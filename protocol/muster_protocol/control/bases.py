@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
 
+from muster_protocol.access.rights import Role
 from muster_protocol.types import HexId, UInt
 
 
@@ -53,17 +54,51 @@ RequestKind = Literal["read", "idempotent", "wait", "change", "command", "items"
 * `feed`: it gives a stream that ends only with the daemon."""
 
 
+class Right(msgspec.Struct, frozen=True):
+    """The role that a request needs, and for which names. `permissions.check` applies it.
+
+    * `any`: for any name. A result with names has only those that the caller may see.
+    * `all`: for all names.
+    * `name`: for the name in the parameter `field`.
+    * `filter`: the same, but an empty name stands for all that the caller may see.
+    * `prefix`: for all names that begin with the parameter `field`.
+    * `range`: for any name that begins so. The result has only those.
+    * `keys`: for each key of a transaction.
+    """
+
+    role: Role | None
+    """None: a caller without rights may ask, too."""
+    scope: Literal["any", "all", "name", "filter", "prefix", "range", "keys"]
+    field: str = "name"
+
+
+ANYBODY: Final = Right(None, "any")
+VIEW: Final = Right("view", "any")
+VIEW_NAME: Final = Right("view", "name")
+VIEW_FILTER: Final = Right("view", "filter")
+VIEW_ALL: Final = Right("view", "all")
+USE: Final = Right("use", "any")
+USE_NAME: Final = Right("use", "name")
+USE_KEY: Final = Right("use", "name", "key")
+USE_RANGE: Final = Right("use", "range", "prefix")
+DEPLOY_NAME: Final = Right("deploy", "name")
+DEPLOY_ALL: Final = Right("deploy", "all")
+ADMIN: Final = Right("admin", "all")
+
+
 class Method(msgspec.Struct, frozen=True):
     """A request, declared once.
 
     * The daemon answers it with the function of its name, with `_` for `.` and `-`, in one of the
       classes that `node/service.py` lists.
+    * The daemon refuses it to a caller without its `right`.
     * The client knows from `kind` whether to retry it.
     * `cluster.admin` has a typed method for it if `does` says what it does (`make twin` writes the
       method). The others are written by hand, in `client/typed`.
     """
 
     kind: RequestKind
+    right: Right
     params: type[Params]
     result: type[Result]
     """For a stream, the type of its items."""
@@ -71,4 +106,4 @@ class Method(msgspec.Struct, frozen=True):
     typed: str = ""
     """The name in `cluster.admin`; "" for the request's own."""
     for_root: tuple[str, ...] = ()
-    """Parameters that only root may give. All else is open to every user of the socket."""
+    """Parameters that only root may give."""

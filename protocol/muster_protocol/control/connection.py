@@ -7,6 +7,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
+from muster_protocol.access.tokens import TOKEN_CHARACTERS_MAX
 from muster_protocol.base.wire.framing import Decoder, FrameDecoder, encode, frame
 from muster_protocol.errors import RemoteError
 from muster_protocol.limits import CONTROL_FRAME_BYTES_MAX, HELLO_FRAME_BYTES_MAX
@@ -22,9 +23,9 @@ from muster_protocol.types import UInt
 # that this daemon does not know it.
 
 PROTOCOL_MAJOR = 1
-PROTOCOL_MINOR = 2
+PROTOCOL_MINOR = 3
 """Since 1, `kv.get` and `kv.list` take `seen`; `hosts.drain` and `safe-to-stop` take `vote`.
-Since 2, `programs.call` takes `may_defer`."""
+Since 2, `programs.call` takes `may_defer`. Since 3, the hello takes a token."""
 
 Method = Annotated[str, msgspec.Meta(max_length=64)]
 """A method's name. The daemon looks it up in `methods.METHODS`, because a pattern would cost more
@@ -48,11 +49,18 @@ class Code(enum.StrEnum):
 
 
 class ClientHello(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """`client` is a name for the daemon's log."""
+    """`client` is a name for the daemon's log. With a `token`, that decides what the client may
+    do, and its user does not count. `peer`: the address of a remote client, which `muster-api` adds
+    for the log."""
 
     major: UInt
     minor: UInt
     client: Annotated[str, msgspec.Meta(max_length=100)]
+    token: Annotated[str, msgspec.Meta(max_length=TOKEN_CHARACTERS_MAX)] = ""
+    peer: Annotated[str, msgspec.Meta(max_length=100)] = ""
+
+    def __repr__(self) -> str:
+        return f"ClientHello({self.major}, {self.minor}, {self.client!r})"
 
 
 class ServerHello(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -105,6 +113,10 @@ class End(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
 FORGOTTEN: Final = "forgotten"
 """The key in a failure's `details` if the outcome is unknown and a retry cannot clear it up."""
+
+UNAUTHENTICATED: Final = "unauthenticated"
+"""The key in a failure's `details` if the token is missing, wrong, expired or revoked, or if the
+user has no rights at all. Such a failure has the id 0, and the daemon closes the connection."""
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, tag=8):

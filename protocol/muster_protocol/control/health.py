@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from muster_protocol.control.bases import Method, NoParams, Params, Result
+from muster_protocol.control.bases import VIEW_ALL, Method, NoParams, Params, Result
 from muster_protocol.control.programs import ProgramRow
 
 HISTORY_S_MAX = 86_400.0
@@ -103,10 +103,11 @@ class PerformanceResult(Result, frozen=True, kw_only=True):
 
 HEALTH_METHODS: Final[Mapping[str, Method]] = {
     "health": Method(
-        "read", NoParams, HealthResult, "List all members with their newest vital signs."
+        "read", VIEW_ALL, NoParams, HealthResult, "List all members with their newest vital signs."
     ),
     "health.history": Method(
         "read",
+        VIEW_ALL,
         HistoryParams,
         HistoryResult,
         "Return up to `points` values of each of these vital signs on each host, over the past "
@@ -115,6 +116,7 @@ HEALTH_METHODS: Final[Mapping[str, Method]] = {
     ),
     "health.performance": Method(
         "read",
+        VIEW_ALL,
         NoParams,
         PerformanceResult,
         "Report how fast the cluster is, and what would make it faster.",

@@ -12,11 +12,12 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
+from muster_protocol.control.access import ACCESS_METHODS
 from muster_protocol.control.alerts import ALERT_METHODS
 from muster_protocol.control.backups import BACKUP_METHODS
+from muster_protocol.control.bases import ADMIN, VIEW, VIEW_ALL, Method
 from muster_protocol.control.bases import ChangeParams as ChangeParams
 from muster_protocol.control.bases import DoneResult as DoneResult
-from muster_protocol.control.bases import Method
 from muster_protocol.control.bases import NoParams as NoParams
 from muster_protocol.control.bases import Params as Params
 from muster_protocol.control.bases import Result as Result
@@ -25,98 +26,12 @@ from muster_protocol.control.programs import PROGRAM_METHODS
 from muster_protocol.control.queues import QUEUE_METHODS
 from muster_protocol.control.rollouts import ROLLOUT_METHODS
 from muster_protocol.control.shared import SHARED_METHODS
+from muster_protocol.control.signals import SIGNAL_METHODS
+from muster_protocol.control.signals import SignalItem as SignalItem
 from muster_protocol.control.store import LOCK_METHODS, STORE_METHODS, TRANSACTION_METHODS
+from muster_protocol.control.topology import TopologyResult
 from muster_protocol.limits import SECRETS_MAX
 from muster_protocol.types import Severity
-
-# --- topology -------------------------------------------------------------------------------------
-# The result of the control method `topology`; see `methods`.
-
-
-class LinkRow(Result, frozen=True, kw_only=True):
-    """The member `name`, as another one reaches it. `round_trip_ms`: a weighted mean, None before
-    the first answer. `is_lost`: its last answers did not arrive. `heard_age_s`: time since anything
-    came from it, None if nothing has."""
-
-    id: str
-    name: str
-    round_trip_ms: float | None
-    is_lost: bool
-    heard_age_s: float | None
-
-
-class OutlookRow(Result, frozen=True, kw_only=True):
-    """One member's view of the network. `why`: why that is unknown; "" if it is known.
-    `received_bytes_s`, `sent_bytes_s`: the traffic of the interface with the node's address, None
-    if it was not measured."""
-
-    id: str
-    name: str
-    state: str
-    why: str = ""
-    links: list[LinkRow] = []
-    received_bytes_s: int | None = None
-    sent_bytes_s: int | None = None
-
-
-class BrokenLink(Result, frozen=True, kw_only=True):
-    """Two members that do not answer each other directly. `one_heard_age_s`: time since anything
-    came from `other` to `one`, None if unknown; `other_heard_age_s`: the same the other way."""
-
-    one: str
-    other: str
-    one_heard_age_s: float | None
-    other_heard_age_s: float | None
-
-
-class TopologyResult(Result, frozen=True, kw_only=True):
-    """`unasked`: the number of members beyond the limit, which are not in `members`."""
-
-    schema: str = "muster.topology/1"
-    node: str
-    members: list[OutlookRow]
-    broken: list[BrokenLink]
-    unasked: int = 0
-
-
-# --- signals --------------------------------------------------------------------------------------
-# The requests about signals.
-
-
-class SendParams(Params, frozen=True, kw_only=True):
-    """A signal for all members. `type`: a dotted name that ends in the past tense."""
-
-    type: str
-    data: dict[str, Any] = {}
-    subject: str = ""
-
-
-class TailParams(Params, frozen=True, kw_only=True):
-    """`pattern`: signal types; `*` matches one segment, `**` any number."""
-
-    pattern: str = "**"
-
-
-class SignalItem(Result, frozen=True, kw_only=True):
-    """One signal, with the fields of a CloudEvent."""
-
-    id: str
-    type: str
-    source: str
-    subject: str
-    wall: float
-    priority: str
-    scope: str
-    data: dict[str, Any]
-
-
-SIGNAL_METHODS: Final[Mapping[str, Method]] = {
-    "signals.send": Method("command", SendParams, DoneResult),
-    "signals.tail": Method("feed", TailParams, SignalItem),
-}
-
-
-# --- methods --------------------------------------------------------------------------------------
 
 
 class JoinParams(Params, frozen=True, kw_only=True):
@@ -597,17 +512,19 @@ class FileSlice(Result, frozen=True, kw_only=True):
 
 
 METHODS: Final[Mapping[str, Method]] = {
-    "status": Method("read", NoParams, StatusResult),
-    "members": Method("read", NoParams, MembersResult),
-    "info": Method("read", InfoParams, InfoResult),
+    "status": Method("read", VIEW, NoParams, StatusResult),
+    "members": Method("read", VIEW, NoParams, MembersResult),
+    "info": Method("read", VIEW_ALL, InfoParams, InfoResult),
     "join": Method(
         "command",
+        ADMIN,
         JoinParams,
         JoinResult,
         "Give this node the addresses of members of its cluster to contact.",
     ),
     "leave": Method(
         "command",
+        ADMIN,
         LeaveParams,
         DoneResult,
         "Take this node out of the cluster permanently, and stop its daemon. With `force`, it "
@@ -615,23 +532,32 @@ METHODS: Final[Mapping[str, Method]] = {
     ),
     "forget": Method(
         "command",
+        ADMIN,
         ForgetParams,
         DoneResult,
         "Remove a failed or stopped member that will not come back.",
     ),
     "safe-to-stop": Method(
         "idempotent",
+        ADMIN,
         SafeToStopParams,
         SafeToStopResult,
         "Check whether the cluster can do without this node now. `will_stop` reserves the stop "
         "for a minute, so that no other node stops too. `vote` lets other hosts veto it.",
     ),
-    "keys": Method("read", NoParams, KeyStatusResult, "List the ids of the cluster's secrets."),
+    "keys": Method(
+        "read", VIEW_ALL, NoParams, KeyStatusResult, "List the ids of the cluster's secrets."
+    ),
     "upgrade": Method(
-        "read", NoParams, UpgradeResult, "Return the members' releases, and the cluster version."
+        "read",
+        VIEW,
+        NoParams,
+        UpgradeResult,
+        "Return the members' releases, and the cluster version.",
     ),
     "upgrade.finish": Method(
         "command",
+        ADMIN,
         NoParams,
         DoneResult,
         "Raise the cluster version. Older releases can no longer join afterwards.",
@@ -639,6 +565,7 @@ METHODS: Final[Mapping[str, Method]] = {
     ),
     "doctor": Method(
         "read",
+        ADMIN,
         DoctorParams,
         DiagnosisResult,
         "Return this daemon's findings for `muster doctor`. `peers` are further addresses to "
@@ -647,12 +574,14 @@ METHODS: Final[Mapping[str, Method]] = {
     ),
     "agents": Method(
         "read",
+        VIEW_ALL,
         NoParams,
         AgentsResult,
         "List the daemon's own components. Your agents are in `cluster.programs`.",
     ),
     "agents.unpark": Method(
         "command",
+        ADMIN,
         AgentParams,
         DoneResult,
         "Restart a component of the daemon that has failed too often.",
@@ -660,30 +589,34 @@ METHODS: Final[Mapping[str, Method]] = {
     ),
     "agents.call": Method(
         "command",
+        ADMIN,
         CallParams,
         DoneResult,
         "Run an action without parameters on a component of the daemon.",
         typed="call_agent",
     ),
     "discovery": Method(
-        "read", NoParams, DiscoveryResult, "Report how this node discovers others."
+        "read", VIEW_ALL, NoParams, DiscoveryResult, "Report how this node discovers others."
     ),
     "topology": Method(
         "read",
+        VIEW,
         NoParams,
         TopologyResult,
         "List the connections between the nodes, with their latencies.",
     ),
     "bootstrap.reset": Method(
         "command",
+        ADMIN,
         NoParams,
         DoneResult,
         "Withdraw from a cluster creation that cannot complete.",
         typed="reset_bootstrap",
     ),
-    "config": Method("read", NoParams, ConfigResult, "Return the settings of this daemon."),
+    "config": Method("read", ADMIN, NoParams, ConfigResult, "Return the settings of this daemon."),
     "config.reload": Method(
         "command",
+        ADMIN,
         ReloadParams,
         ReloadResult,
         "Reload the settings. If the daemon may not read the secret file, root can pass its "
@@ -691,24 +624,27 @@ METHODS: Final[Mapping[str, Method]] = {
         typed="reload_config",
         for_root=("secrets",),
     ),
-    "version": Method("read", NoParams, VersionResult),
+    "version": Method("read", VIEW, NoParams, VersionResult),
     "monitor": Method(
         "items",
+        ADMIN,
         MonitorParams,
         LogItem,
         "Iterate over this daemon's log from `level` up. `part` selects a component, `last` "
         "starts with that many past lines, and `follow` waits for new ones.",
         typed="log",
     ),
-    "events": Method("items", EventsParams, EventItem),
-    "debug.metrics": Method("read", NoParams, MetricsResult),
+    "events": Method("items", VIEW, EventsParams, EventItem),
+    "debug.metrics": Method("read", VIEW_ALL, NoParams, MetricsResult),
     "debug.flight": Method(
         "items",
+        ADMIN,
         NoParams,
         FileSlice,
         "Iterate over slices of the flight recorder's files, for `muster replay`.",
         typed="flight_record",
     ),
+    **ACCESS_METHODS,
     **ALERT_METHODS,
     **BACKUP_METHODS,
     **HEALTH_METHODS,

@@ -15,7 +15,7 @@ import msgspec
 
 from muster_protocol.agents.jobs import EndedJob
 from muster_protocol.base.wire.framing import Decoder
-from muster_protocol.control.bases import DoneResult, Method, NoParams
+from muster_protocol.control.bases import USE, DoneResult, Method, NoParams
 
 FILES: Final = 3
 """The number of files that come with the hello."""
@@ -59,5 +59,5 @@ def renewals(jobs: Sequence[HeldJob]) -> tuple[dict[str, Any], dict[str, Any]]:
 
 
 QUEUE_METHODS: Final[Mapping[str, Method]] = {
-    "queues.vouch": Method("feed", NoParams, DoneResult),
+    "queues.vouch": Method("feed", USE, NoParams, DoneResult),
 }

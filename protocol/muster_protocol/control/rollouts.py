@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from muster_protocol.control.bases import DoneResult, Method, Params, Result
+from muster_protocol.control.bases import DEPLOY_NAME, VIEW_NAME, DoneResult, Method, Params, Result
 from muster_protocol.control.programs import ProgramParams
 from muster_protocol.programs.records import Program
 from muster_protocol.types import UInt
@@ -52,6 +52,6 @@ class HistoryResult(Result, frozen=True, kw_only=True):
 
 
 ROLLOUT_METHODS: Final[Mapping[str, Method]] = {
-    "programs.history": Method("read", ProgramParams, HistoryResult),
-    "programs.rollback": Method("command", RollbackParams, DoneResult),
+    "programs.history": Method("read", VIEW_NAME, ProgramParams, HistoryResult),
+    "programs.rollback": Method("command", DEPLOY_NAME, RollbackParams, DoneResult),
 }

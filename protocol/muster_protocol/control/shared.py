@@ -8,7 +8,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from muster_protocol.control.bases import Method, Params, Result
+from muster_protocol.control.bases import USE_KEY, USE_RANGE, Method, Params, Result, Right
 from muster_protocol.limits import LIST_KEYS_MAX
 
 PARTS_MAX: Final = 1_000
@@ -134,10 +134,12 @@ class SharedConflictsResult(Result, frozen=True, kw_only=True):
 
 
 SHARED_METHODS: Final[Mapping[str, Method]] = {
-    "shared": Method("read", SharedListParams, SharedListResult),
-    "shared.read": Method("items", SharedReadParams, SharedItem),
-    "shared.put": Method("idempotent", SharedPutParams, SharedWrittenResult),
-    "shared.remove": Method("idempotent", SharedRemoveParams, SharedWrittenResult),
-    "shared.count": Method("command", SharedCountParams, SharedWrittenResult),
-    "shared.rivals": Method("read", SharedConflictsParams, SharedConflictsResult),
+    "shared": Method("read", USE_RANGE, SharedListParams, SharedListResult),
+    "shared.read": Method("items", USE_KEY, SharedReadParams, SharedItem),
+    "shared.put": Method("idempotent", USE_KEY, SharedPutParams, SharedWrittenResult),
+    "shared.remove": Method("idempotent", USE_KEY, SharedRemoveParams, SharedWrittenResult),
+    "shared.count": Method("command", USE_KEY, SharedCountParams, SharedWrittenResult),
+    "shared.rivals": Method(
+        "read", Right("use", "filter", "key"), SharedConflictsParams, SharedConflictsResult
+    ),
 }

@@ -7,7 +7,22 @@ from typing import Annotated, Final
 
 import msgspec
 
-from muster_protocol.control.bases import ChangeParams, DoneResult, Method, NoParams, Params, Result
+from muster_protocol.control.bases import (
+    ADMIN,
+    USE,
+    USE_KEY,
+    USE_NAME,
+    USE_RANGE,
+    VIEW,
+    VIEW_ALL,
+    ChangeParams,
+    DoneResult,
+    Method,
+    NoParams,
+    Params,
+    Result,
+    Right,
+)
 from muster_protocol.limits import LIST_KEYS_MAX, TRANSACTION_MAX
 from muster_protocol.store.commands import Condition, Delete, Put
 from muster_protocol.store.leases import LOCK_BYTES_MAX
@@ -94,12 +109,12 @@ class LocksResult(Result, frozen=True, kw_only=True):
 
 
 LOCK_METHODS: Final[Mapping[str, Method]] = {
-    "leases.open": Method("idempotent", LeaseParams, DoneResult),
-    "leases.renew": Method("idempotent", LeaseParams, DoneResult),
-    "leases.end": Method("idempotent", LeaseParams, DoneResult),
-    "locks.take": Method("wait", TakeParams, LockResult),
-    "locks.give": Method("idempotent", GiveParams, DoneResult),
-    "locks.list": Method("read", LocksParams, LocksResult),
+    "leases.open": Method("idempotent", USE, LeaseParams, DoneResult),
+    "leases.renew": Method("idempotent", USE, LeaseParams, DoneResult),
+    "leases.end": Method("idempotent", USE, LeaseParams, DoneResult),
+    "locks.take": Method("wait", USE_NAME, TakeParams, LockResult),
+    "locks.give": Method("idempotent", USE_NAME, GiveParams, DoneResult),
+    "locks.list": Method("read", Right("use", "filter"), LocksParams, LocksResult),
 }
 
 
@@ -208,9 +223,11 @@ class KvTransactedResult(Result, frozen=True, kw_only=True):
 
 
 TRANSACTION_METHODS: Final[Mapping[str, Method]] = {
-    "kv.delete-prefix": Method("change", KvDeletePrefixParams, KvDeletedResult),
-    "kv.transact": Method("change", KvTransactParams, KvTransactedResult),
-    "leases.put": Method("change", LeasePutParams, KvTransactedResult),
+    "kv.delete-prefix": Method(
+        "change", Right("use", "prefix", "prefix"), KvDeletePrefixParams, KvDeletedResult
+    ),
+    "kv.transact": Method("change", Right("use", "keys"), KvTransactParams, KvTransactedResult),
+    "leases.put": Method("change", USE_KEY, LeasePutParams, KvTransactedResult),
 }
 
 
@@ -463,19 +480,21 @@ class KvWatchItem(Result, frozen=True, kw_only=True):
 
 
 STORE_METHODS: Final[Mapping[str, Method]] = {
-    "kv.get": Method("read", KvGetParams, KvResult),
-    "kv.put": Method("change", KvPutParams, KvResult),
-    "kv.delete": Method("change", KvChangeParams, KvResult),
-    "kv.list": Method("read", KvListParams, KvListResult),
-    "kv.watch": Method("feed", KvWatchParams, KvWatchItem),
+    "kv.get": Method("read", USE_KEY, KvGetParams, KvResult),
+    "kv.put": Method("change", USE_KEY, KvPutParams, KvResult),
+    "kv.delete": Method("change", USE_KEY, KvChangeParams, KvResult),
+    "kv.list": Method("read", USE_RANGE, KvListParams, KvListResult),
+    "kv.watch": Method("feed", USE_RANGE, KvWatchParams, KvWatchItem),
     "raft": Method(
         "read",
+        VIEW,
         NoParams,
         RaftResult,
         "Return the state of Raft: the voters, and the progress of each.",
     ),
     "raft.transfer": Method(
         "command",
+        ADMIN,
         NoParams,
         DoneResult,
         "Hand the Raft leadership to another voter.",
@@ -483,6 +502,7 @@ STORE_METHODS: Final[Mapping[str, Method]] = {
     ),
     "raft.voters": Method(
         "command",
+        ADMIN,
         VotersParams,
         DoneResult,
         "Set the desired number of voters: 1, 3, 5 or 7.",
@@ -490,6 +510,7 @@ STORE_METHODS: Final[Mapping[str, Method]] = {
     ),
     "raft.add": Method(
         "command",
+        ADMIN,
         SeatParams,
         DoneResult,
         "Add a member to the Raft configuration, so that it votes.",
@@ -497,15 +518,19 @@ STORE_METHODS: Final[Mapping[str, Method]] = {
     ),
     "raft.remove": Method(
         "command",
+        ADMIN,
         SeatParams,
         DoneResult,
         "Remove a member from the Raft configuration, until `add_seat`.",
         typed="remove_seat",
     ),
-    "votes": Method("read", NoParams, VotesResult, "List the newest vote on each question."),
-    "votes.ask": Method("command", VoteParams, VoteResult),
+    "votes": Method(
+        "read", VIEW_ALL, NoParams, VotesResult, "List the newest vote on each question."
+    ),
+    "votes.ask": Method("command", Right("use", "name", "question"), VoteParams, VoteResult),
     "votes.end": Method(
         "command",
+        Right("use", "name", "question"),
         VoteEndParams,
         DoneResult,
         "Release a question that a vote with `hold` keeps busy. With a `subject`, only that "
@@ -514,12 +539,14 @@ STORE_METHODS: Final[Mapping[str, Method]] = {
     ),
     "partition": Method(
         "read",
+        VIEW,
         NoParams,
         PartitionResult,
         "Report which voters this node reaches, and whether they form a quorum.",
     ),
     "store.backup": Method(
         "items",
+        ADMIN,
         BackupParams,
         BackupItem,
         "Iterate over a backup of the store: a header, slices, and their number. `muster store "

@@ -292,6 +292,10 @@ class Task(Record, frozen=True, kw_only=True):
     """If this member ends, it starts again while the others run on."""
     awaits_health: bool = True
     """False: the member after this one starts at once, before this one's health check succeeds."""
+    may: tuple[str, ...] = ()
+    """Its grants in the cluster, such as "use:cart*". It gets a token with these, and no others."""
+    not_as_root: bool = False
+    """A host refuses to run it as root. The daemon sets this when a limited `deploy` changes it."""
 
     @property
     def volume(self) -> tuple[str, ...]:

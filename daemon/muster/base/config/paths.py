@@ -40,6 +40,18 @@ def client_socket(environ: Mapping[str, str]) -> str:
     return next(filter(os.path.exists, candidates), SYSTEM_SOCKET)
 
 
+def users_socket(control_socket: str) -> str:
+    """The socket beside the control socket that every user may open. Grants decide there."""
+    return f"{control_socket.removesuffix('.sock')}.users"
+
+
+def tokens_socket(control_socket: str) -> str:
+    """The socket on which only tokens count, for `muster-api` and for programs. Its directory has
+    nothing else, and outlasts the daemon, so that containers can mount it: their root is not an
+    administrator there."""
+    return f"{control_socket.removesuffix('.sock')}.tokens/sock"
+
+
 def daemon_socket(environ: Mapping[str, str], *, uid: int) -> str:
     """The socket of a daemon: in systemd's runtime directory, else the system's for root, else the
     user's own. For a user without a session, it is in the state directory."""

@@ -9,8 +9,9 @@ from typing import Final
 import msgspec
 
 from muster_protocol.control.health import HealthResult, HistoryResult, HostHealth
-from muster_protocol.control.methods import EventItem, StatusResult, TopologyResult
+from muster_protocol.control.methods import EventItem, StatusResult
 from muster_protocol.control.programs import DataResult, InstanceRow, ProgramsResult
+from muster_protocol.control.topology import TopologyResult
 from muster_protocol.health.sign_rules import rules_of
 from muster_protocol.health.signs import format_duration, format_number, format_value
 

@@ -20,8 +20,9 @@ from muster.health.page.live_view import (
 )
 from muster.health.page.markup import Html, bar, join, plot, tag
 from muster_protocol.control.health import HostHealth
-from muster_protocol.control.methods import LinkRow, Problem
+from muster_protocol.control.methods import Problem
 from muster_protocol.control.programs import InstanceRow, ProgramRow
+from muster_protocol.control.topology import LinkRow
 from muster_protocol.health.signs import format_duration, format_number
 
 MARKS: Final = {"good": "\u2713", "warn": "!", "bad": "\u2717"}

@@ -13,13 +13,8 @@ if TYPE_CHECKING:
 
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
-    from muster_protocol.control.methods import (
-        BrokenLink,
-        DiscoveryResult,
-        LinkRow,
-        OutlookRow,
-        TopologyResult,
-    )
+    from muster_protocol.control.methods import DiscoveryResult
+    from muster_protocol.control.topology import BrokenLink, LinkRow, OutlookRow, TopologyResult
 
 DISCOVERY_EXAMPLES = """
 muster discovery

@@ -10,7 +10,7 @@ from muster.control.requests import Caller, Handlers
 from muster.membership.handlers.ports import MembershipHandlerContext
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.control import methods as m
-from muster_protocol.control.methods import BrokenLink, LinkRow, OutlookRow, TopologyResult
+from muster_protocol.control.topology import BrokenLink, LinkRow, OutlookRow, TopologyResult
 from muster_protocol.errors import Refused
 from muster_protocol.membership.topology import Link, NetworkView, broken_pairs
 from muster_protocol.types import NodeId

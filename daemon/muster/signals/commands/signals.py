@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
-    from muster_protocol.control.methods import SignalItem
+    from muster_protocol.control.signals import SignalItem
 
 EXAMPLES = """
 muster signals tail

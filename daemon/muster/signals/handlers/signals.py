@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator
 from muster.context import HostContext
 from muster.control.requests import Caller, Handlers
 from muster_protocol.control.bases import DoneResult
-from muster_protocol.control.methods import SendParams, SignalItem, TailParams
+from muster_protocol.control.signals import SendParams, SignalItem, TailParams
 from muster_protocol.effects import Emit
 from muster_protocol.errors import UsageError
 from muster_protocol.types import Scope

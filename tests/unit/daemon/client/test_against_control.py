@@ -32,7 +32,8 @@ from muster_protocol.control.connection import (
     Request,
     to_bytes,
 )
-from muster_protocol.control.methods import ConfigResult, SignalItem, TailParams
+from muster_protocol.control.methods import ConfigResult
+from muster_protocol.control.signals import SignalItem, TailParams
 from muster_protocol.effects import Notify
 from muster_protocol.errors import OutcomeUnknown, Refused
 from muster_protocol.limits import CONTROL_FRAME_BYTES_MAX, VALUE_BYTES_MAX

@@ -12,7 +12,7 @@ import muster
 from muster.client.aio import connect
 from muster.client.errors import Incompatible, NotFound, TimedOut, Unknown, Unreachable
 from muster_protocol.control.connection import Code, Request
-from muster_protocol.control.methods import SignalItem
+from muster_protocol.control.signals import SignalItem
 from muster_protocol.errors import MusterError
 from testkit.fake_daemon import (
     HANG_UP,

@@ -30,7 +30,8 @@ from muster.client.errors import (
 )
 from muster.node.commands.local_cluster import wait_for
 from muster_protocol.control.connection import Code
-from muster_protocol.control.methods import DoneResult, SignalItem, StatusResult
+from muster_protocol.control.methods import DoneResult, StatusResult
+from muster_protocol.control.signals import SignalItem
 from muster_protocol.control.store import KvPutParams
 from muster_protocol.errors import LocalError, OutcomeUnknown, RemoteError, UsageError
 from testkit.fake_daemon import (

@@ -13,7 +13,7 @@ from muster.client.holding import now, who
 from muster.client.typed.blocking.leases import Lease, Lock, deadline
 from muster.client.typed.blocking.requests import Requests
 from muster_protocol.control import methods as m
-from muster_protocol.control.methods import SignalItem
+from muster_protocol.control.signals import SignalItem
 from muster_protocol.control.store import LockRow, LocksResult, VoteParams, VoteResult
 
 if TYPE_CHECKING:

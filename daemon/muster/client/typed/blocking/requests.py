@@ -11,6 +11,12 @@ if TYPE_CHECKING:
     from typing import Literal
 
     from muster.client.typed.blocking.transport import Transport
+    from muster_protocol.control.access import (
+        AccessResult,
+        CertificateResult,
+        TokenResult,
+        WhoamiResult,
+    )
     from muster_protocol.control.alerts import AlertsResult, AlertsTestResult
     from muster_protocol.control.backups import OriginResult, StreamItem, VolumeHostsResult
     from muster_protocol.control.health import HealthResult, HistoryResult, PerformanceResult
@@ -25,11 +31,11 @@ if TYPE_CHECKING:
         LogItem,
         ReloadResult,
         SafeToStopResult,
-        TopologyResult,
         UpgradeResult,
     )
     from muster_protocol.control.programs import FencesResult
     from muster_protocol.control.store import BackupItem, PartitionResult, RaftResult, VotesResult
+    from muster_protocol.control.topology import TopologyResult
 
 
 class Requests:
@@ -139,6 +145,62 @@ class Requests:
     def flight_record(self) -> Iterator[FileSlice]:
         """Iterate over slices of the flight recorder's files, for `muster replay`."""
         return self._client._items("debug.flight")
+
+    def whoami(self) -> WhoamiResult:
+        """Return who this client is, and its grants."""
+        result: WhoamiResult = self._client.call("whoami")
+        return result
+
+    def list_access(self) -> AccessResult:
+        """List the grants of all users, groups, tokens and programs."""
+        result: AccessResult = self._client.call("access.list")
+        return result
+
+    def grant(
+        self,
+        name: str,
+        role: Literal["view", "use", "deploy", "admin"],
+        *,
+        kind: Literal["user", "group"] = "user",
+        only: Sequence[str] = (),
+    ) -> None:
+        """Give a user or a group a role on all hosts. `only` limits it to name patterns."""
+        self._client.call("access.grant", name=name, role=role, kind=kind, only=list(only))
+
+    def revoke(
+        self,
+        name: str,
+        *,
+        kind: Literal["user", "group"] = "user",
+        role: Literal["view", "use", "deploy", "admin"] | None = None,
+        only: Sequence[str] = (),
+    ) -> None:
+        """Revoke the grants of a user or a group: all, or those with `role` or a pattern of
+        `only`."""
+        self._client.call("access.revoke", name=name, kind=kind, role=role, only=list(only))
+
+    def create_token(
+        self,
+        name: str,
+        role: Literal["view", "use", "deploy", "admin"],
+        *,
+        only: Sequence[str] = (),
+        expires_in_s: float = 7776000.0,
+    ) -> TokenResult:
+        """Create a token with a role. The cluster stores only its hash."""
+        result: TokenResult = self._client.call(
+            "tokens.create", name=name, role=role, only=list(only), expires_in_s=expires_in_s
+        )
+        return result
+
+    def revoke_token(self, name: str) -> None:
+        """Revoke a token. Its open connections end within 5 s."""
+        self._client.call("tokens.revoke", name=name)
+
+    def issue_certificate(self, names: Sequence[str] = ()) -> CertificateResult:
+        """Issue a TLS certificate for this host's `muster-api`, from the cluster's CA."""
+        result: CertificateResult = self._client.call("access.certificate", names=list(names))
+        return result
 
     def alerts(self) -> AlertsResult:
         """List the current problems, the alerts that were sent, and the silences."""

@@ -21,11 +21,11 @@ from muster_protocol.control.methods import (
     InfoResult,
     JoinResult,
     Problem,
-    SignalItem,
     SourceRow,
     VersionResult,
 )
 from muster_protocol.control.programs import HostRow, InstanceRow, ProgramRow, ProgramsResult
+from muster_protocol.control.signals import SignalItem
 from muster_protocol.control.store import KvListResult, RaftResult, VoterRow
 from muster_protocol.limits import VALUE_BYTES_MAX
 from testkit.commandline import Outcome, muster

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from muster.membership.commands.network import MATRIX_MAX
-from muster_protocol.control.methods import BrokenLink, LinkRow, OutlookRow, TopologyResult
+from muster_protocol.control.topology import BrokenLink, LinkRow, OutlookRow, TopologyResult
 from testkit.commandline import muster
 from testkit.fake_daemon import FakeDaemon
 

@@ -1,0 +1,1 @@
+"""`muster access`, `token`, `whoami` and `login`."""

@@ -1,0 +1,1 @@
+"""Answers the requests about grants and tokens."""

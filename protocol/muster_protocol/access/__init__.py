@@ -1,0 +1,1 @@
+"""Roles, grants and tokens: who may do what."""
