@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from muster.client.errors import (
         ChangesForgotten,
         Conflict,
+        Forbidden,
         LeaseLost,
         NotFound,
         NotQuorate,
@@ -85,6 +86,7 @@ _PLACES = {
     "AsyncClient": "muster.client.aio",
     "Client": "muster.client.blocking",
     "Conflict": "muster.client.errors",
+    "Forbidden": "muster.client.errors",
     "NotFound": "muster.client.errors",
     "NotQuorate": "muster.client.errors",
     "TimedOut": "muster.client.errors",
@@ -148,6 +150,7 @@ __all__ = [
     "Delete",
     "Emit",
     "Every",
+    "Forbidden",
     "Health",
     "Invoke",
     "KeyChange",

@@ -25,16 +25,16 @@ import anyio
 import anyio.from_thread
 import anyio.lowlevel
 
-from muster.base.config.paths import client_socket
 from muster.client import calls
 from muster.client.agents import MARGIN_S, AsyncAgentOf
 from muster.client.backends.base import Backend
 from muster.client.blocking import Client
 from muster.client.bursts import Bursts
 from muster.client.calls import TIDY_S, TIMEOUT_S, Call, Identity, Lanes, Lost, Seen
-from muster.client.errors import LeaseLost, Unreachable, error_of
+from muster.client.errors import LeaseLost, RequestError, Unreachable, error_of
 from muster.client.pool import Pool
 from muster.client.renewal import Renewal
+from muster.client.target import Target, target_of
 from muster.client.typed.cluster import AsyncAdmin, AsyncCluster, AsyncSignals
 from muster.client.typed.programs import AsyncPrograms
 from muster.client.typed.shared import AsyncShared
@@ -79,6 +79,8 @@ async def connect(
     timeout_s: float = TIMEOUT_S,
     name: str = "python",
     clock: Clock | None = None,
+    token: str | None = None,
+    peer: str = "",
 ) -> AsyncGenerator[AsyncClient]:
     """Connect to this host's daemon, and yield an `AsyncClient`. It works with asyncio and trio.
 
@@ -91,11 +93,16 @@ async def connect(
       is elected. Calls to agents have their own timeout.
     - `name`: identifies this program in the daemon's log.
     - `clock`: replaces the event loop's clock in simulations.
+    - `token`: an access token, which then decides what the client may do. By default
+      `$MUSTER_TOKEN`, or the content of `$MUSTER_TOKEN_FILE`. "" sends none.
+    - `peer`: for a proxy, the address of its own client. The daemon logs it.
 
     Errors: Unreachable at once, if no daemon runs or this user may not use its socket; TimedOut if
-    it does not answer; RemoteError if its release is incompatible.
+    it does not answer; RemoteError if its release is incompatible; Forbidden if it refuses the
+    token.
     """
-    client = AsyncClient(path or client_socket(os.environ), timeout_s, name, clock or _LoopClock())
+    target = target_of(path, os.environ, token=token, peer=peer)
+    client = AsyncClient(target, timeout_s, name, clock or _LoopClock())
     await client.greet()
     state = client._loop_state()
     state.pool.keeps_idle = True
@@ -136,8 +143,11 @@ class AsyncClient(AsyncCluster):
     `OutcomeUnknown`. A change that you cancel may still take effect.
     """
 
-    def __init__(self, path: str, timeout_s: float, name: str, clock: Clock | _LoopClock) -> None:
-        self.path = path
+    def __init__(
+        self, path: str | Target, timeout_s: float, name: str, clock: Clock | _LoopClock
+    ) -> None:
+        self._target = target_of(path, os.environ)
+        self.path = self._target.path
         """The path of the daemon's socket."""
         self.server: ServerHello | None = None
         """The handshake of the daemon that answered last, with its versions."""
@@ -314,7 +324,7 @@ class AsyncClient(AsyncCluster):
         """Cancel the block when the lease is lost. Errors: LeaseLost."""
         token = anyio.lowlevel.current_token()
         with anyio.CancelScope() as scope:
-            renewal = Renewal(Client(self.path), on_lost=lambda: _run_soon(scope.cancel, token))
+            renewal = Renewal(Client(self._target), on_lost=lambda: _run_soon(scope.cancel, token))
             yield renewal
         if renewal.is_lost:
             raise LeaseLost
@@ -324,7 +334,7 @@ class AsyncClient(AsyncCluster):
         key = loop, os.getpid()
         if (state := self._loops.get(key)) is None:
             backend = _backend(loop, None if isinstance(self._clock, _LoopClock) else self._clock)
-            pool = Pool(backend, self.path, self._name, self._on_hello)
+            pool = Pool(backend, self._target, self._name, self._on_hello)
             state = self._loops[key] = _LoopState(pool)
         return state
 
@@ -342,6 +352,8 @@ class AsyncClient(AsyncCluster):
                 error = call.lost()
             except Unreachable as unreachable:
                 error = call.away(unreachable)
+            except RequestError as refusal:
+                error = call.not_admitted(refusal)
             else:
                 if isinstance(answer, Reply):
                     return call.replied(answer)
@@ -358,15 +370,15 @@ class AsyncClient(AsyncCluster):
 
     async def _connect(self) -> _Connection:
         """Connect, and exchange hellos. Errors: Unreachable, Incompatible, RequestError."""
-        while (sock := calls.dial(self.path)) is None:
+        while (sock := self._target.dial()) is None:
             await self._clock.sleep(calls.CROWDED_S)
         connection = _Connection(sock)
         try:
-            await connection.send(calls.hello(self._name))
-            connection.server = self.server = calls.greeted(await connection.receive())
+            await connection.send(self._target.hello(self._name))
+            connection.server = self.server = self._target.greeted(await connection.receive())
         except Lost:
             connection.close()
-            raise calls.turned_away(self.path) from None
+            raise self._target.turned_away() from None
         except BaseException:
             connection.close()
             raise

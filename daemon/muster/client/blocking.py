@@ -26,6 +26,7 @@ from muster.client.typed.blocking.store import Kv
 if TYPE_CHECKING:
     from muster.client.putting import Putter
     from muster.client.renewal import Renewal
+    from muster.client.target import Target
     from muster.client.typed.blocking.queue import Queue
     from muster.client.typed.blocking.shared import Shared
 
@@ -64,7 +65,13 @@ class Client(BaseClient, Cluster):
     """
 
     def __init__(
-        self, path: str | None = None, *, timeout_s: float = TIMEOUT_S, name: str = "muster"
+        self,
+        path: str | Target | None = None,
+        *,
+        timeout_s: float = TIMEOUT_S,
+        name: str = "muster",
+        token: str | None = None,
+        peer: str = "",
     ) -> None:
         """Create a client. It connects at its first request.
 
@@ -73,8 +80,11 @@ class Client(BaseClient, Cluster):
         - `timeout_s`: seconds for each request, including retries while the daemon restarts or a
           leader is elected. Calls to agents have their own timeout.
         - `name`: identifies this program in the daemon's log.
+        - `token`: an access token, which then decides what the client may do. By default
+          `$MUSTER_TOKEN`, or the content of `$MUSTER_TOKEN_FILE`. "" sends none.
+        - `peer`: for a proxy, the address of its own client. The daemon logs it.
         """
-        super().__init__(path, timeout_s=timeout_s, name=name)
+        super().__init__(path, timeout_s=timeout_s, name=name, token=token, peer=peer)
         self.kv = Kv(self)
         """The linearizable key-value store: `get`, `put`, `list`, `watch`, `transact` and more."""
         self.programs = Programs(self)
@@ -97,7 +107,7 @@ class Client(BaseClient, Cluster):
         cancelled before. Errors: LeaseLost."""
         from muster.client.renewal import Renewal  # a command without a lease starts no threads
 
-        renewal = Renewal(BaseClient(self.path), on_lost=lambda: None)
+        renewal = Renewal(BaseClient(self._target), on_lost=lambda: None)
         yield renewal
         if renewal.is_lost:
             raise LeaseLost

@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 import msgspec
 
-from muster.base.config.paths import client_socket
 from muster.client import calls
 from muster.client.agents import AgentOf
 from muster.client.calls import TIDY_S, TIMEOUT_S, Call, Identity, Lanes, Lost, Seen
-from muster.client.errors import Unreachable, error_of
+from muster.client.errors import RequestError, Unreachable, error_of
+from muster.client.target import Target, target_of
 from muster_protocol.agents.link import CALL_S
 from muster_protocol.control.connection import (
     ClientSession,
@@ -54,10 +54,17 @@ class BaseClient:
     """A blocking client without typed methods. The library's own threads use it as it is."""
 
     def __init__(
-        self, path: str | None = None, *, timeout_s: float = TIMEOUT_S, name: str = "muster"
+        self,
+        path: str | Target | None = None,
+        *,
+        timeout_s: float = TIMEOUT_S,
+        name: str = "muster",
+        token: str | None = None,
+        peer: str = "",
     ) -> None:
         """The parameters are those of `muster.Client`."""
-        self.path = path or client_socket(os.environ)
+        self._target = target_of(path, os.environ, token=token, peer=peer)
+        self.path = self._target.path
         """The path of the daemon's socket."""
         self._seen = Seen()
         self._timeout_s = timeout_s
@@ -137,7 +144,7 @@ class BaseClient:
         try:
             channel = self._idle.pop()
         except IndexError:
-            channel = _Channel(self.path, self._name)
+            channel = _Channel(self._target, self._name)
         try:
             params = channel.identity.numbered(params)
             call = Call(method, params, was_reached=self.was_reached, seen=self._seen)
@@ -158,6 +165,8 @@ class BaseClient:
                 error = call.lost()
             except Unreachable as unreachable:
                 error = call.away(unreachable)
+            except RequestError as refusal:
+                error = call.not_admitted(refusal)
             except BaseException:
                 channel.close()
                 raise
@@ -209,7 +218,7 @@ class BaseClient:
         deadline = time.monotonic() + self._timeout_s
         connection = None
         try:
-            connection = _Connection(self.path, self._name, deadline)
+            connection = _Connection(self._target, self._name, deadline)
             self.was_reached = True
             connection.send(to_bytes(request), deadline)
             while True:
@@ -263,10 +272,10 @@ class BaseClient:
 class _Channel:
     """A connection with its session of the store. Only one call uses it at a time."""
 
-    def __init__(self, path: str, name: str) -> None:
+    def __init__(self, target: Target, name: str) -> None:
         self.identity = Identity()
         self.connection: _Connection | None = None
-        self._path = path
+        self._target = target
         self._name = name
 
     def close(self) -> None:
@@ -280,7 +289,7 @@ class _Channel:
         if self.connection is not None and self.connection.pid != os.getpid():
             self.close()  # this process was forked, and the connection is its parent's
         if self.connection is None:
-            self.connection = _Connection(self._path, self._name, deadline)
+            self.connection = _Connection(self._target, self._name, deadline)
         elif not call.may_repeat and self.connection.has_ended:
             raise Lost  # the request was not sent yet, so it can be repeated
         connection = self.connection
@@ -303,23 +312,23 @@ class _Connection:
     """One connection after the exchange of hellos. Its socket does not block: a timeout on it would
     cost two more system calls for each use."""
 
-    def __init__(self, path: str, name: str, deadline: float) -> None:
+    def __init__(self, target: Target, name: str, deadline: float) -> None:
         """Errors: Unreachable, Incompatible, RequestError, Lost, _TimeUp."""
         self._session = ClientSession()
         self._received: list[FromServer] = []
         self.request_id = 0
         self.pid = os.getpid()
-        while (sock := calls.dial(path)) is None:
+        while (sock := target.dial()) is None:
             time.sleep(min(calls.CROWDED_S, _left_s(deadline)))  # too many clients are connecting
         self._socket = sock
         self._poll = select.poll()
         self._poll.register(sock, select.POLLIN)
         try:
-            self.send(calls.hello(name), deadline)
-            self.server = calls.greeted(self.receive(deadline))
+            self.send(target.hello(name), deadline)
+            self.server = target.greeted(self.receive(deadline))
         except Lost:
             self.close()
-            raise calls.turned_away(path) from None
+            raise target.turned_away() from None
         except BaseException:
             self.close()
             raise

@@ -34,7 +34,9 @@ from typing import Any, Final
 import msgspec
 
 from muster.client.errors import (
+    Forbidden,
     Incompatible,
+    RequestError,
     SocketForbidden,
     TimedOut,
     TurnedAway,
@@ -334,6 +336,12 @@ class Call:
         self._unreachable = error
         return None
 
+    def not_admitted(self, error: RequestError) -> MusterError | None:
+        """The daemon has refused the hello. That says nothing about an earlier attempt."""
+        if not (self._in_doubt or self._may_have_written):
+            return error
+        return self._unknown(str(error)) if isinstance(error, Forbidden) else None
+
     def next_wait_s(self) -> float:
         """The backoff before the next attempt."""
         wait_s = self._wait_s
@@ -431,9 +439,9 @@ def stopped(path: str) -> Unreachable:
     return Unreachable(f"the daemon at {path} has stopped", "its log has the reason")
 
 
-def hello(name: str) -> bytes:
+def hello(name: str, *, token: str = "", peer: str = "") -> bytes:
     """The client's first message."""
-    return to_bytes(ClientHello(PROTOCOL_MAJOR, PROTOCOL_MINOR, name[:100]))
+    return to_bytes(ClientHello(PROTOCOL_MAJOR, PROTOCOL_MINOR, name[:100], token, peer[:100]))
 
 
 def messages(session: ClientSession, data: bytes) -> list[FromServer]:

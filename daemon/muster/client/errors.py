@@ -97,7 +97,10 @@ class NotFound(RequestError):
 
 
 class Forbidden(RequestError):
-    """This user may not do that."""
+    """This user or token may not do that. `details["needs"]` is the missing right, such as
+    "deploy:shop". `details["unauthenticated"]` is set instead if the token is wrong, expired or
+    revoked. `muster whoami` shows the rights that you have.
+    """
 
     code = Code.PERMISSION
 

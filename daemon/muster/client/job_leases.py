@@ -21,6 +21,7 @@ from typing import Any, Final
 from muster.client import holding
 from muster.client.agents import AgentOf
 from muster.client.blocking_base import BaseClient
+from muster.client.target import Target, target_of
 from muster.client.vouching import Vouching
 from muster_protocol.agents.jobs import PREFETCH_HOLD_S, EndedJob, TakenJob
 from muster_protocol.control.queues import BEGUN, FINISHED, PREFETCHED, RENEWALS, HeldJob, renewals
@@ -244,11 +245,11 @@ class LeaseRenewer:
 
     can_prefetch = True
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str | Target) -> None:
         """`path`: of the daemon's socket."""
         self.now = holding.now
         """The clock of the leases."""
-        self._path = path
+        self._target = target_of(path, os.environ)
         self._by_pid: dict[int, Leases] = {}
         """A forked child has neither the jobs of its parent, nor its thread."""
         self._starting = threading.Lock()
@@ -264,7 +265,7 @@ class LeaseRenewer:
         self._by_pid[pid].add([kept, *others])
 
     def _start(self) -> Leases:
-        leases = Leases(BaseClient(self._path), Vouching(self._path), self.now)
+        leases = Leases(BaseClient(self._target), Vouching(self._target), self.now)
         thread = threading.Thread(target=leases.run, daemon=True)
         thread.start()
         weakref.finalize(self, _end, thread, leases.left)

@@ -31,6 +31,7 @@ from typing import Final
 from muster.client import calls
 from muster.client.backends.base import Backend, Callback, Waiter
 from muster.client.calls import Call, Lost
+from muster.client.target import Target
 from muster_protocol.control.connection import (
     REQUESTS_AT_ONCE_MAX,
     Cancel,
@@ -56,11 +57,11 @@ class Pool:
     """The connections of one client in one event loop."""
 
     def __init__(
-        self, backend: Backend, path: str, name: str, on_hello: Callable[[ServerHello], None]
+        self, backend: Backend, target: Target, name: str, on_hello: Callable[[ServerHello], None]
     ) -> None:
         """`name`: the client's. `on_hello` gets the hello of each new connection."""
         self.backend = backend
-        self.path = path
+        self.target = target
         self.name = name
         self.on_hello = on_hello
         self.pid = os.getpid()
@@ -104,7 +105,7 @@ class Pool:
         for connection in self.connections[:]:
             if now >= connection.fresh_until:
                 connection.drain()
-        if (sock := calls.dial(self.path)) is None:
+        if (sock := self.target.dial()) is None:
             return None
         return _Connection(self, sock, now + FRESH_S if call.may_repeat else -math.inf)
 
@@ -137,7 +138,7 @@ class _Connection:
         self._sizes: dict[int, int] = {}
         """The size of each unanswered request. A cancelled one counts until its `End`."""
         self._in_flight_bytes = 0
-        self._output = bytearray(calls.hello(pool.name))
+        self._output = bytearray(pool.target.hello(pool.name))
         self._is_write_due = False
         self._is_closed = False
         self._stop_writing: Callback | None = None
@@ -234,7 +235,7 @@ class _Connection:
         except OSError:
             data = b""
         if not data:
-            self._fail(Lost() if self._server else calls.turned_away(self._pool.path))
+            self._fail(Lost() if self._server else self._pool.target.turned_away())
             return
         try:
             for message in calls.messages(self._session, data):
@@ -247,7 +248,7 @@ class _Connection:
     def _on_message(self, message: FromServer) -> None:
         """Errors: Lost; Incompatible or RequestError if the daemon refuses the client."""
         if self._server is None:
-            self._server = calls.greeted(message)
+            self._server = self._pool.target.greeted(message)
             self._pool.on_hello(self._server)
             self._write()
         elif isinstance(message, Failure) and message.id == 0:

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from muster.client.errors import NotFound
+from muster.client.errors import Forbidden, NotFound
 from muster.client.holding import RENEW_TIMEOUT_S, Holding, now
 from muster_protocol.errors import MusterError
 
@@ -69,6 +69,8 @@ class Renewal:
             self._client.call("leases.renew", lease=self.holding.lease, timeout_s=RENEW_TIMEOUT_S)
         except NotFound:
             self.holding.ended()
+        except Forbidden:  # no retry can succeed, but the lease lasts until it expires
+            self._has_ended.wait(self.holding.stop_at - now())
         except MusterError:
             pass  # retry, until the lease expires
         else:

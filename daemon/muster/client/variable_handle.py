@@ -21,6 +21,8 @@ import msgspec
 
 from muster.client.agents import AgentOf
 from muster.client.blocking_base import BaseClient
+from muster.client.errors import Forbidden
+from muster.client.target import Target
 from muster_protocol.errors import MusterError
 from muster_protocol.shared.values import VALUE, VARIABLES
 
@@ -34,12 +36,13 @@ IDLE_CHECK_INTERVAL_S: Final = 10.0
 class VariableHandle:
     """The live value of a `muster.Variable`, as `cluster.variable(name)` returns it."""
 
-    def __init__(self, path: str, name: str) -> None:
+    def __init__(self, path: str | Target, name: str) -> None:
         """`path`: of the daemon's socket."""
         self._client = BaseClient(path)
         self._name = name
         self._values: list[Any] = []
         """The newest value; nothing before the first one."""
+        self._refusal: Forbidden | None = None
         self._has_read = threading.Event()
         self._thread = threading.Thread()
         self._starting = threading.Lock()
@@ -52,8 +55,11 @@ class VariableHandle:
         Only the first read blocks. If the host has no value yet, that read calls the variable's
         `Get`.
 
-        Errors: on the first read only, those of a call to an agent.
+        Errors: on the first read only, those of a call to an agent. Forbidden once the client
+        has lost the right to read it.
         """
+        if self._refusal is not None:
+            raise self._refusal.with_traceback(None)
         with self._starting:
             if not self._thread.is_alive():  # it is the first use, perhaps in a forked process
                 args = (weakref.ref(self), self._client, VARIABLES + self._name)
@@ -72,6 +78,10 @@ class VariableHandle:
             self._values = [msgspec.json.decode(text)]
         self._has_read.set()
 
+    def _refused(self, refusal: Forbidden) -> None:
+        self._refusal = refusal
+        self._has_read.set()
+
 
 def _follow(variable: weakref.ref[VariableHandle], client: BaseClient, key: str) -> None:
     # Signals must interrupt the main thread and not this one.
@@ -88,6 +98,10 @@ def _follow(variable: weakref.ref[VariableHandle], client: BaseClient, key: str)
                     item_timeout_s=IDLE_CHECK_INTERVAL_S,
                 ):
                     is_needed = _update(variable, item.parts.get(""))
+            except Forbidden as refusal:
+                if (handle := variable()) is not None:
+                    handle._refused(refusal)
+                return
             except (MusterError, msgspec.DecodeError):
                 is_needed = _update(variable, None)  # it keeps its last value
             time.sleep(RETRY_INTERVAL_S)

@@ -15,6 +15,8 @@ from io import FileIO
 import msgspec
 
 from muster.client import calls
+from muster.client.errors import Unreachable
+from muster.client.target import Target
 from muster_protocol.base.wire.framing import PREFIX_BYTES, encode, frame
 from muster_protocol.control.bases import NoParams
 from muster_protocol.control.connection import to_bytes
@@ -35,9 +37,8 @@ class Vouching:
     """The list of jobs that the daemon reads, and the connection for as long as it should. The
     caller serialises all calls."""
 
-    def __init__(self, path: str) -> None:
-        """`path`: of the daemon's socket."""
-        self._path = path
+    def __init__(self, target: Target) -> None:
+        self._target = target
         self._jobs: FileIO | None = None
         self._socket: socket.socket | None = None
         self._stages: dict[str, int] = {}
@@ -61,7 +62,7 @@ class Vouching:
             os.pwrite(self._jobs.fileno(), frame(listed, bytes_max=CONTROL_FRAME_BYTES_MAX), 0)
             if jobs and not self._is_connected():
                 self._connect(self._jobs)
-        except OSError:
+        except (OSError, Unreachable):
             self.close()  # the next call tries again
 
     def mark(self, token: str, stage: int) -> None:
@@ -93,10 +94,11 @@ class Vouching:
         return False
 
     def _connect(self, jobs: FileIO) -> None:
-        request = calls.hello("muster") + to_bytes(calls.build_request("queues.vouch", NoParams()))
-        self._socket = socket.socket(socket.AF_UNIX)
-        self._socket.setblocking(False)
-        self._socket.connect(self._path)
+        vouch = to_bytes(calls.build_request("queues.vouch", NoParams()))
+        request = self._target.hello("muster") + vouch
+        self._socket = self._target.dial()
+        if self._socket is None:
+            return  # the daemon is busy: the next call tries again
         with FileIO("/proc/self/status") as status, FileIO("/proc/self/cgroup") as cgroup:
             socket.send_fds(
                 self._socket, [request], [file.fileno() for file in (status, cgroup, jobs)]

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from muster.client.calls import Seen
     from muster.client.job_leases import LeaseRenewer
     from muster.client.renewal import Renewal
+    from muster.client.target import Target
     from muster.client.typed.queue import AsyncQueue
     from muster.client.typed.transport import AsyncTransport
     from muster.client.variable_handle import VariableHandle
@@ -32,7 +33,7 @@ class AsyncCluster:
     """The typed methods of the client itself. Its subclass adds the `AsyncTransport`."""
 
     if TYPE_CHECKING:
-        path: str
+        _target: Target
         _seen: Seen
 
         def agent(self, name: str, key: str = "") -> AsyncAgentOf: ...
@@ -152,7 +153,7 @@ class AsyncCluster:
         from muster.client.variable_handle import VariableHandle  # other programs need no thread
 
         if name not in self._variables:
-            self._variables[name] = VariableHandle(self.path, name)
+            self._variables[name] = VariableHandle(self._target, name)
         return self._variables[name]
 
     @cached_property
@@ -177,7 +178,7 @@ class AsyncCluster:
     def _renewer(self) -> LeaseRenewer:
         from muster.client.job_leases import LeaseRenewer
 
-        return LeaseRenewer(self.path)
+        return LeaseRenewer(self._target)
 
     async def status(self) -> m.StatusResult:
         """Return the cluster's health as this node sees it, like `muster status`.

@@ -199,12 +199,12 @@ class Context:
     def client(self) -> Client:
         """The client of the daemon. It connects at the first request."""
         if self._client is None:
-            from muster.base.config.paths import client_socket
             from muster.client.blocking import Client
             from muster.client.calls import TIMEOUT_S
+            from muster.client.target import target_of
 
-            path = self.socket or client_socket(self.environ)
-            self._client = Client(path, timeout_s=self._timeout_s or TIMEOUT_S, name="muster")
+            target = target_of(self.socket, self.environ)
+            self._client = Client(target, timeout_s=self._timeout_s or TIMEOUT_S, name="muster")
         return self._client
 
     @property

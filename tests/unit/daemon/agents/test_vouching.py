@@ -17,6 +17,7 @@ import trio
 
 from muster.agents import vouching
 from muster.agents.vouching import Consumer, LocalLeaseRenewer
+from muster.client.target import Target
 from muster.client.vouching import Vouching
 from muster.node.commands.local_cluster import wait_for
 from muster.testing import simulate
@@ -92,7 +93,7 @@ def test_a_list_of_jobs_that_is_being_rewritten_counts_as_empty(
 ) -> None:
     if not has_memfd:  # as in conda's Python
         monkeypatch.delattr(os, "memfd_create")
-    client = Vouching("no socket")
+    client = Vouching(Target("no socket"))
     client._is_connected = lambda: True
     with contextlib.closing(client):
         for jobs in ([MAIL, VIDEO], [VIDEO]):
@@ -140,7 +141,7 @@ def test_leases_are_renewed_while_the_process_can_run_and_another_queue_is_away(
 
 
 def test_the_jobs_beside_a_slow_one_are_ended_once_by_their_last_stage(consumer: Consumer) -> None:
-    client, ends = Vouching("no socket"), []
+    client, ends = Vouching(Target("no socket")), []
     client._is_connected = lambda: True
     stages = [BEGUN, PREFETCHED, PREFETCHED, PREFETCHED]
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from muster.client.calls import Seen
     from muster.client.job_leases import LeaseRenewer
     from muster.client.renewal import Renewal
+    from muster.client.target import Target
     from muster.client.typed.blocking.queue import Queue
     from muster.client.typed.blocking.transport import Transport
     from muster.client.variable_handle import VariableHandle
@@ -33,7 +34,7 @@ class Cluster:
     """The typed methods of the client itself. Its subclass adds the `Transport`."""
 
     if TYPE_CHECKING:
-        path: str
+        _target: Target
         _seen: Seen
 
         def agent(self, name: str, key: str = "") -> AgentOf: ...
@@ -153,7 +154,7 @@ class Cluster:
         from muster.client.variable_handle import VariableHandle  # other programs need no thread
 
         if name not in self._variables:
-            self._variables[name] = VariableHandle(self.path, name)
+            self._variables[name] = VariableHandle(self._target, name)
         return self._variables[name]
 
     @cached_property
@@ -178,7 +179,7 @@ class Cluster:
     def _renewer(self) -> LeaseRenewer:
         from muster.client.job_leases import LeaseRenewer
 
-        return LeaseRenewer(self.path)
+        return LeaseRenewer(self._target)
 
     def status(self) -> m.StatusResult:
         """Return the cluster's health as this node sees it, like `muster status`.
