@@ -5,6 +5,9 @@ or can take more of its replies; requests run as tasks, or are answered by a cal
 (`PendingRequest`). Replies are collected, and written once in each turn (iteration) of the event
 loop, or as soon as all requests have theirs.
 
+A client that is no administrator logs in after its hello (`logins`). Its requests wait for that.
+Each is then checked, and each result is filtered. `check_login` ends what it may no longer do.
+
 A client that has too much unanswered or unread (`CLIENT_BYTES_MAX`) is not read until it has less.
 """
 
@@ -26,7 +29,9 @@ import trio
 
 from muster.base.notices import RateLimitedNotices
 from muster.control import requests
+from muster.control.logins import Credentials, Door, Login, Logins, groups_of
 from muster.control.scheduler import Poller, RequestScheduler
+from muster_protocol.access.rights import NO_RIGHTS
 from muster_protocol.control.connection import (
     Cancel,
     ClientHello,
@@ -42,8 +47,9 @@ from muster_protocol.control.connection import (
     ServerSession,
     to_bytes,
 )
-from muster_protocol.control.methods import METHODS, Result
+from muster_protocol.control.methods import METHODS, Params, Result
 from muster_protocol.control.queues import FILES
+from muster_protocol.control.visibility import visible
 from muster_protocol.effects import Notify
 from muster_protocol.errors import LocalError, OutcomeUnknown, Refused, RemoteError, UsageError
 from muster_protocol.types import Severity
@@ -66,6 +72,8 @@ class Service:
     greeting: Callable[[], ServerHello]
     notify: Callable[[Notify], None]
     notices: RateLimitedNotices
+    logins: Logins | None = None
+    """None: there is only the control socket, and all its users are administrators."""
     statistics: requests.ControlStatistics = field(default_factory=requests.ControlStatistics)
     poller: Poller = field(default_factory=Poller)
     scheduler: RequestScheduler = field(default_factory=RequestScheduler)
@@ -89,6 +97,8 @@ class Service:
     def log_client(self, event: str, caller: requests.Caller, why: str) -> None:
         """Log that the daemon refused or closed a connection, but not too often."""
         fields = {"pid": caller.pid, "uid": caller.uid, "reason": why}
+        if caller.peer:
+            fields["peer"] = caller.peer
         self.notices.report((event, why), Notify(event, Severity.WARNING, fields))
 
     def log_bug(self, method: str, error: Exception) -> None:
@@ -96,20 +106,39 @@ class Service:
         self.notify(requests.bug_notice(method, error))
 
 
+class _LongRequest(msgspec.Struct):
+    """A stream or a wait. `refusal`: why it was cancelled, if the client has lost its right."""
+
+    method: str
+    params: Params
+    scope: trio.CancelScope
+    refusal: Refused | None = None
+
+
 class Connection:
     """One client's connection. It owns its socket, which must be non-blocking, and closes it."""
 
-    def __init__(self, service: Service, sock: socket.socket, caller: requests.Caller) -> None:
+    def __init__(
+        self, service: Service, sock: socket.socket, caller: requests.Caller, door: Door = "control"
+    ) -> None:
         self.is_open = True
+        self._door = door
+        self.uid = caller.uid
         self.deadline = service.clock.now() + requests.HELLO_TIMEOUT_S
         """By this time, the client must have sent its hello, or have read some of its replies. The
         server calls `time_out` if it has not."""
         self._service = service
         self._socket = sock
         self._caller = caller
+        self._login: Login | None = None
+        """None for an administrator of the control socket."""
+        self._login_scope: trio.CancelScope | None = None
+        """Set while the client logs in."""
+        self._early: list[Received] = []
+        """Messages that have come with the hello, and wait for the login."""
         self._session = ServerSession()
         self._requests: dict[int, trio.CancelScope | requests.PendingRequest] = {}
-        self._streams_and_waits: dict[int, trio.CancelScope] = {}
+        self._streams_and_waits: dict[int, _LongRequest] = {}
         """Those of `_requests` that `drain` ends: backups too, which would end by themselves."""
         self._unread = bytearray()
         """Replies that the socket has not taken."""
@@ -188,7 +217,7 @@ class Connection:
     def _wants_more(self) -> bool:
         """Whether the server should read more requests of this client."""
         is_full = max(self._session.open_bytes, len(self._unread)) >= requests.CLIENT_BYTES_MAX
-        return not (is_full or self._is_draining)
+        return not (is_full or self._is_draining or self._login_scope)
 
     def _update_polling(self) -> None:
         """Update the number of bytes that the client holds, and the events to wait for. Runs after
@@ -215,6 +244,8 @@ class Connection:
         self._socket.close()
         for file in self._caller.files:
             file.close()
+        if self._login_scope is not None:
+            self._login_scope.cancel()
         pending = self._requests
         self._requests = {}
         for request in pending.values():
@@ -242,29 +273,91 @@ class Connection:
         """Read no more requests, end streams and waits, and close the connection when the client
         has all its replies."""
         self._is_draining = True
-        for scope in self._streams_and_waits.values():
-            scope.cancel()
+        for request in self._streams_and_waits.values():
+            request.scope.cancel()
         self._update_polling()
 
     def _refuse(self, error: RemoteError) -> None:
         """Send the client the error, if the socket accepts it now, and close the connection."""
         code = Code.UNSUPPORTED if error.cause == "version" else Code.FAILED
-        self._unread += to_bytes(Failure(0, code, str(error)))
+        self._close_with(Failure(0, code, str(error)))
+
+    def _close_with(self, failure: Failure) -> None:
+        self._unread += to_bytes(failure)
         self.write()
         self.close()
+
+    # --- the login ----------------------------------------------------------------------------
+
+    def _greet(self, hello: ClientHello) -> None:
+        self.deadline = math.inf
+        logins = self._service.logins
+        credentials = Credentials(
+            caller=self._caller, door=self._door, token=hello.token, peer=hello.peer
+        )
+        if logins is None or logins.is_admin(credentials):
+            self._send(self._service.greeting())
+            return
+        gids = groups_of(self._socket, self._caller)
+        log_in = functools.partial(logins.login, msgspec.structs.replace(credentials, gids=gids))
+        self._caller = msgspec.structs.replace(self._caller, rights=NO_RIGHTS, peer=hello.peer)
+        self._login_scope = trio.CancelScope()
+        self._service.scheduler.add(self, functools.partial(self._log_in, log_in))
+
+    async def _log_in(self, log_in: Callable[[], Awaitable[Login]]) -> None:
+        """The task of a login."""
+        assert self._login_scope is not None
+        with self._login_scope:
+            try:
+                self._login = await log_in()
+                self._caller = self._login()
+            except Exception as error:  # noqa: BLE001 (a bug in one login must not end the daemon)
+                self._reject(error)
+        if not self.is_open:
+            return
+        self._login_scope = None
+        self._send(self._service.greeting())
+        while self._early and self.is_open:
+            self._dispatch(self._early.pop(0))
+        self._update_polling()
+
+    def check_login(self) -> None:
+        """Update the client's rights. End the streams and waits for which it has none any more, and
+        the connection if it has none at all. The server calls this once a second."""
+        if self._login is None:
+            return
+        before = self._caller
+        try:
+            self._caller = self._login()
+        except Refused as error:
+            self._reject(error)
+            return
+        for request in self._streams_and_waits.values() if self._caller != before else ():
+            try:
+                requests.check_right(request.method, request.params, self._caller)
+            except Refused as error:
+                request.refusal = error
+                request.scope.cancel()
+
+    def _reject(self, error: Exception) -> None:
+        """Refuse a client that has not logged in, or whose login has ended."""
+        failure = self._failure_of(0, "login", error)
+        self._service.log_client("control.login.refused", self._caller, failure.message)
+        self._close_with(failure)
 
     # --- requests -----------------------------------------------------------------------------
 
     def _dispatch(self, message: Received) -> None:
-        if isinstance(message, RawRequest):
+        if self._login_scope is not None:
+            self._early.append(message)
+        elif isinstance(message, RawRequest):
             self._service.statistics.requests += 1
             try:
                 self._begin(message)
             except (UsageError, Refused) as error:
                 self._answered(message.id, requests.failure_of(message.id, error))
         elif isinstance(message, ClientHello):
-            self.deadline = math.inf
-            self._send(self._service.greeting())
+            self._greet(message)
         else:
             assert isinstance(message, Cancel)
             request = self._requests.get(message.id)
@@ -274,7 +367,8 @@ class Connection:
                 _cancel(request)
 
     def _begin(self, request: RawRequest) -> None:
-        """Errors: UsageError for wrong parameters, Refused for an unknown method."""
+        """Errors: UsageError for wrong parameters, Refused for an unknown method or a missing
+        right."""
         service = self._service
         method = request.method
         params = requests.params_of(request, self._caller)
@@ -285,7 +379,8 @@ class Connection:
         elif method in service.stream_handlers:
             items = service.stream_handlers[method](params, self._caller)
             work = functools.partial(self._stream_items, request.id, items)
-            self._streams_and_waits[request.id] = self._start(request.id, method, work)
+            scope = self._start(request.id, method, work)
+            self._streams_and_waits[request.id] = _LongRequest(method, params, scope)
         elif method not in service.handlers:
             raise requests.unknown_method(method)
         else:
@@ -294,7 +389,7 @@ class Connection:
                 request.id, method, functools.partial(self._reply, request.id, handle)
             )
             if METHODS[method].kind == "wait":
-                self._streams_and_waits[request.id] = scope
+                self._streams_and_waits[request.id] = _LongRequest(method, params, scope)
 
     def _start(
         self, request_id: int, method: str, work: Callable[[], Awaitable[FromServer]]
@@ -316,7 +411,7 @@ class Connection:
         if self._requests.get(ask.id) is not ask:
             return
         if isinstance(outcome, Result):
-            self._answered(ask.id, Reply(ask.id, outcome))
+            self._answered(ask.id, Reply(ask.id, self._visible(outcome)))
         elif isinstance(outcome, Exception):
             self._answered(ask.id, self._failure_of(ask.id, ask.method, outcome))
         else:
@@ -335,20 +430,27 @@ class Connection:
                 final = await work()
             except Exception as error:  # noqa: BLE001 (a bug in one request must not end the daemon)
                 final = self._failure_of(request_id, method, error)
-        self._answered(request_id, End(request_id) if scope.cancelled_caught else final)
+        if scope.cancelled_caught:
+            request = self._streams_and_waits.get(request_id)
+            refusal = request.refusal if request is not None else None
+            final = End(request_id) if refusal is None else requests.failure_of(request_id, refusal)
+        self._answered(request_id, final)
 
     async def _reply(self, request_id: int, handle: Callable[[], Awaitable[Result]]) -> FromServer:
-        return Reply(request_id, await handle())
+        return Reply(request_id, self._visible(await handle()))
+
+    def _visible(self, result: Result) -> Result | None:
+        return result if self._login is None else visible(result, self._caller.usable)
 
     async def _stream_items(
         self, request_id: int, items: AsyncGenerator[Result | requests.Live]
     ) -> FromServer:
         async with aclosing(items) as stream:
             async for item in stream:
-                if isinstance(item, Result):
-                    self._send(Item(request_id, item))
-                else:
+                if not isinstance(item, Result):
                     await item(functools.partial(self._push, request_id))
+                elif (shown := self._visible(item)) is not None:
+                    self._send(Item(request_id, shown))
                 while self._unread:
                     await self._has_read.park()
         return End(request_id)
@@ -356,7 +458,11 @@ class Connection:
     def _push(self, request_id: int, item: msgspec.Raw) -> bool:
         """See `Push`. Nothing else would go with the item, so it does not wait for the end of the
         turn."""
-        data = to_bytes(Item(request_id, item))
+        shown: object = item
+        if self._login is not None:
+            kind = METHODS[self._streams_and_waits[request_id].method].result
+            shown = self._visible(msgspec.msgpack.decode(item, type=kind))
+        data = to_bytes(Item(request_id, shown))
         if not self._unread:
             with contextlib.suppress(OSError):  # `write` meets the same error
                 data = data[self._socket.send(data) :]

@@ -17,6 +17,7 @@ import msgspec
 
 from muster.base.notices import RateLimitedNotices
 from muster_protocol.access.rights import ADMIN, Rights
+from muster_protocol.control import permissions
 from muster_protocol.control.connection import (
     FORGOTTEN,
     PROTOCOL_MAJOR,
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from muster.base.world import Clock
     from muster.context import NodeContext
     from muster_protocol.agents.link import AgentCall
+    from muster_protocol.agents.process_rights import ProcessRights
 
 
 # --- audit ----------------------------------------------------------------------------------------
@@ -107,7 +109,9 @@ class Handlers(Generic[Context]):
 def _notice(
     caller: Caller, command: str, fields: Mapping[str, Any], severity: Severity = Severity.INFO
 ) -> Notify:
-    who = {"uid": caller.uid, "pid": caller.pid}
+    who: dict[str, Any] = {"uid": caller.uid, "pid": caller.pid}
+    if caller.name:
+        who["by"] = f"{caller.who} from {caller.peer}" if caller.peer else caller.who
     return Notify("control.command", severity, {"command": command, **fields, **who})
 
 
@@ -178,6 +182,13 @@ class Caller(msgspec.Struct, frozen=True):
     peer: str = ""
     expires: float | None = None
     """The wall time at which its token ends."""
+    is_unconfirmed: bool = False
+    """This node has no quorum, and would not know if the token was revoked."""
+
+    @property
+    def usable(self) -> Rights:
+        """The rights that count now."""
+        return self.rights.at_most("view") if self.is_unconfirmed else self.rights
 
     @property
     def who(self) -> str:
@@ -254,12 +265,13 @@ def handlers(*groups: object) -> HandlerTable:
     return table
 
 
-async def answer_agent(handlers: HandlerTable, call: AgentCall) -> Any:
+async def answer_agent(handlers: HandlerTable, call: AgentCall, process: ProcessRights) -> Any:
     """Answer a request of an agent, which came as a call. Errors: those of the handler."""
     params = _PARAMS[call.action].decode(call.params)
     if METHODS[call.action].kind == "command" and call.since is not None:
         raise OutcomeUnknown("the daemon has ended before it answered, and may have done this")
-    caller = Caller(0, os.getuid(), os.getgid())
+    who = {"rights": process.rights, "kind": "program", "name": process.program}
+    caller = msgspec.structs.replace(Caller(0, os.getuid(), os.getgid()), **who)
     if (stream := handlers.streams.get(call.action)) is not None:
         return [item async for item in stream(params, caller)]
     return await handlers.single[call.action](params, caller)
@@ -302,8 +314,8 @@ def unknown_method(method: str) -> Refused:
 
 
 def params_of(request: RawRequest, caller: Caller) -> Params:
-    """Typed parameters. Errors: UsageError naming the field; Refused for an unknown method, or a
-    parameter that only root may give."""
+    """Typed parameters. Errors: UsageError naming the field; Refused for an unknown method, a
+    missing right, or a parameter that only root may give."""
     decoder = _PARAMS.get(request.method)
     if decoder is None:
         raise unknown_method(request.method)
@@ -313,9 +325,18 @@ def params_of(request: RawRequest, caller: Caller) -> Params:
         why = re.sub(r"^Expected `str` matching regex .* - at `\$\.(.*)`", NOT_ALLOWED, str(error))
         raise UsageError(f"{request.method}: {why}") from error
     for name in METHODS[request.method].for_root:
-        if getattr(params, name) and caller.uid != 0:
+        if getattr(params, name) and (caller.uid != 0 or caller.kind != "user"):
             raise Refused("permission", f"{request.method}: only root may give {name!r}")
+    if caller.rights is not ADMIN:
+        check_right(request.method, params, caller)
     return params
+
+
+def check_right(method: str, params: Params, caller: Caller) -> None:
+    """Errors: Refused if the caller may not make this request, or not without a quorum."""
+    permissions.check(method, params, caller.rights, who=caller.who)
+    if caller.is_unconfirmed and METHODS[method].right.role not in (None, "view"):
+        raise Refused("not-quorate", "not quorate: a token can only view on this host for now")
 
 
 def failure_of(request_id: int, error: Exception) -> Failure:
@@ -345,13 +366,17 @@ def greeting(*, node: str, name: str, build: str, revision: int) -> ServerHello:
 # --- limits ---------------------------------------------------------------------------------------
 # Limits for the connections and the memory that clients of the control socket may use.
 #
-# All users of the socket may do everything, so these limits are for accidents: a program that
-# forgets its connections, or asks and never reads. They do not affect a client that reads its
-# replies as they come.
+# They are mostly for accidents: a program that forgets its connections, or asks and never reads.
+# They do not affect a client that reads its replies as they come.
 
 CONNECTIONS_MAX: Final = 4_096
 """An idle connection costs about 5 KiB. The last slot is for root. If the process may open only
 few descriptors, `muster.node.descriptors` lowers this limit."""
+
+OPEN_SOCKETS_FRACTION: Final = 3 / 4
+USER_FRACTION: Final = 1 / 2
+"""Any user may connect to the sockets beside the control socket. These clients get only a part of
+the connections, and those of one user less, so that the control group always gets in."""
 
 CLIENT_BYTES_MAX: Final = 256 * 1024
 """The limit for one client's unanswered requests, and for its unread replies. While a client has

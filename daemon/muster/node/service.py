@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from muster.access.authenticator import Authenticator
+from muster.access.handlers.grants import AccessHandlers
 from muster.agents.handlers.calls import AgentHandlers
 from muster.agents.handlers.queues import QueueHandlers
 from muster.agents.handlers.states import StateHandlers
@@ -131,6 +133,8 @@ def _control_server(
 ) -> ControlServer:
     table = handlers(*answering_objects(node, audit, nursery, feed, reload))
     node.ask_shared = functools.partial(answer_agent, table)
+    authenticator = Authenticator(node.ports)
+    nursery.start_soon(authenticator.run)
     return ControlServer(
         path=Path(node.config.control.socket),
         group=node.config.control.group,
@@ -141,6 +145,7 @@ def _control_server(
         greeting=lambda: greeting_of(node),
         notify=lambda notice: node.log("control", notice),
         connections_max=connections_max,
+        logins=authenticator,
     )
 
 
@@ -162,6 +167,7 @@ def answering_objects(
     """The objects whose functions answer the requests (`control.requests.handler_of`)."""
     programs = ProgramHandlers(node.ports, audit, nursery)
     return (
+        AccessHandlers(node.ports, audit),
         AdminHandlers(node, audit, reload),
         AgentHandlers(node.ports, audit),
         AlertHandlers(node.ports, audit),

@@ -87,8 +87,8 @@ class Logs:
         self._clock = clock
         self._offload = offload
         self._logger = logger
-        self.jobs: dict[int, JobOutput] = {}
-        """The output of jobs for those who wait for them, by epoch."""
+        self.jobs: dict[tuple[str, int], JobOutput] = {}
+        """The output of jobs for those who wait for them, by program and epoch."""
         self.noted: dict[str, str] = {}
         """The newest note about each class with keys."""
         self._waiting: dict[str, _Buffer] = {}
@@ -126,7 +126,7 @@ class Logs:
                     _delete_old, self.directory, self._old_since, wall=wall, now=now
                 )
                 self._old_since = await self._offload.run(delete_old, kind="log")
-                self.jobs = {epoch: job for epoch, job in self.jobs.items() if not job.is_expired}
+                self.jobs = {key: job for key, job in self.jobs.items() if not job.is_expired}
                 cleanup_at = self._clock.now() + CLEANUP_INTERVAL_S
             if self._has_lines.is_set():
                 await self._write()
@@ -168,7 +168,7 @@ class InstanceLog:
         """For the command that waits for this job."""
         if run.task.once and run.task.command:
             self.job = JobOutput(clock)
-            logs.jobs[run.epoch] = self.job
+            logs.jobs[run.name, run.epoch] = self.job
         self._logs = logs
         self._run = run
         self._clock = clock

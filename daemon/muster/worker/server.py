@@ -39,6 +39,7 @@ from muster_protocol.worker.messages import (
     LogLine,
     LogLines,
     LogsWanted,
+    WorkerHello,
 )
 
 DAEMON: Final = "muster"
@@ -67,7 +68,7 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
     logs: Logs
     deliver: Callable[[object], object]
     """Passes an event to `WorkerMachine`."""
-    serve_agents: Callable[[trio.SocketStream], Awaitable[None]]
+    serve_agents: Callable[[Frames, WorkerHello], Awaitable[None]]
     serve_volume: Callable[[Frames], Awaitable[None]]
     serve_archive: Callable[[Frames], Awaitable[None]]
     """These three take over a connection with their purpose."""
@@ -135,13 +136,14 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
                 first = await frames.receive()
             if first is None:  # no purpose came, or the connection was closed
                 return
-            purpose = HELLOS.decode(first).purpose
+            hello = HELLOS.decode(first)
+            purpose = hello.purpose
             if purpose == "logs":
                 await self._serve_output(frames)
                 return
             _check_user(stream)  # the other purposes decide what runs here
-            if purpose == "agents":
-                await self.serve_agents(stream)
+            if purpose in ("agents", "scope"):
+                await self.serve_agents(frames, hello)
             elif purpose == "data":
                 await self.serve_volume(frames)
             elif purpose == "archives":
@@ -195,7 +197,7 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
             return
         request = LOGS_WANTED.decode(payload)
         if request.epoch:
-            job = self.logs.jobs.get(request.epoch)
+            job = self.logs.jobs.get((request.name, request.epoch))
             output = None if job is None else await job.read(request.at)
             await frames.send(encode(LogLines((), output)))
             return

@@ -25,6 +25,7 @@ AccountName = Annotated[str, msgspec.Meta(pattern=r"^[^\0-\x1f\x7f:/]{1,128}\Z")
 Patterns = Annotated[list[str], msgspec.Meta(max_length=GRANTS_MAX)]
 
 TOKEN_LIFETIME_S: Final = 90 * 86_400.0
+TOKEN_LIFETIME_S_MAX: Final = 3_660 * 86_400.0
 
 
 class GrantParams(Params, frozen=True, kw_only=True):
@@ -56,7 +57,7 @@ class CreateTokenParams(TokenParams, frozen=True, kw_only=True):
 
     role: Role
     only: Patterns = []
-    expires_in_s: Annotated[float, msgspec.Meta(gt=0, le=3_660 * 86_400)] = TOKEN_LIFETIME_S
+    expires_in_s: Annotated[float, msgspec.Meta(gt=0, le=TOKEN_LIFETIME_S_MAX)] = TOKEN_LIFETIME_S
 
 
 class CertificateParams(Params, frozen=True, kw_only=True):
@@ -167,7 +168,7 @@ ACCESS_METHODS: Final[Mapping[str, Method]] = {
         typed="revoke_token",
     ),
     "access.certificate": Method(
-        "read",
+        "idempotent",
         ADMIN,
         CertificateParams,
         CertificateResult,

@@ -120,6 +120,8 @@ NOTICES: Final = _by_source(
          "the signal {signal} has reached no agent of {program}", "warning",
          "that class is keyed, and the signal's field `key` is no text and no whole number",
          data=("signal", "program")),
+    Rule("agents.refused", "message.refused", "a message of the agent {program} was refused",
+         "warning", "{reason}", "program"),
     Rule("programs.worker.refused", "worker.refused", "this node cannot use the worker of its host",
          "error", "{reason}"),
     Rule("alert.command.failed", "alert.failed", "the command of [alerts] failed: {command}",
@@ -204,7 +206,7 @@ NOTICES: Final = _by_source(
          "info", "every member supports it", data=("version",)),
     # --- what operators do
     Rule("control.command", "operator.command", "operator: {command}{_given}", "info",
-         "user {uid}, process {pid}", data=("command", "uid", "pid")),
+         "{_by}", data=("command", "uid", "pid", "by")),
     Rule("keys.replaced", "keys.replaced",
          "the daemon reloaded the cluster's secrets: {keys} in use", "info", "reload",
          data=("keys", "removed")),
@@ -416,10 +418,11 @@ def of_notice(event: str, fields: Mapping[str, Any], names: Names) -> Draft | No
     if event == "control.command":
         if fields.get("command") in _DATA_CHANGES:
             return None
-        fixed = ("command", "uid", "pid")
+        fixed = ("command", "uid", "pid", "by")
         given = [f"{name}={_text(value, names)}" for name, value in fields.items()
                  if name not in fixed and value not in (False, None)]  # fmt: skip
-        fields = {**fields, "_given": f" ({', '.join(given)})" if given else ""}
+        by = fields.get("by") or f"user {fields.get('uid')}, process {fields.get('pid')}"
+        fields = {**fields, "_given": f" ({', '.join(given)})" if given else "", "_by": by}
     return _first(NOTICES.get(event, ()), fields, names)
 
 

@@ -144,8 +144,10 @@ class ControlSection(Section, frozen=True, kw_only=True):
     """"": /run/muster/muster.sock (systemd's RuntimeDirectory), or $XDG_RUNTIME_DIR/muster/ in a
     user's own run. If this is empty, $MUSTER_SOCKET sets it for daemon and client alike."""
     group: GroupName = ""
-    """Members of this group may use the control socket, and so may root. They may also make
-    changes. "": the group of the daemon's user, which has no members until somebody adds them."""
+    """The control group: its members may use the control socket, and so may root. "": the group of
+    the daemon's user, which has no members until somebody adds them."""
+    role: Literal["admin", "deploy", "use", "view", "none"] = "admin"
+    """The role of the control group on this host. Root and the daemon's user always have admin."""
 
 
 class HttpSection(Section, frozen=True, kw_only=True):

@@ -96,6 +96,11 @@ GROUPS = {
         "leave": ("membership.members", "leave the cluster for good, and stop the daemon"),
         "forget": ("membership.members", "remove a failed member from the list"),
     },
+    "Control access": {
+        "access": ("access.grants", "give users and groups a role, or list all grants"),
+        "token": ("access.grants", "create, list or revoke tokens, such as for CI"),
+        "whoami": ("access.grants", "show who you are to the cluster, and what you may do"),
+    },
     "Back up and restore": {
         "backup": (
             "backups.backup",

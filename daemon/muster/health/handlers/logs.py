@@ -1,7 +1,4 @@
-"""Control methods for the log, events, metrics and flight record of a running daemon.
-
-All users of the control socket may read all of them, as they may read the whole store.
-"""
+"""Control methods for the log, events, metrics and flight record of a running daemon."""
 
 from __future__ import annotations
 

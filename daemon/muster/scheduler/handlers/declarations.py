@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from muster.agents.handlers import rollback as agents
 from muster.agents.handlers.restarts import records_for_restart
 from muster.base.config.schema import AlertsSection
+from muster.scheduler.handlers.deploy_rights import permitted
 from muster.scheduler.handlers.leader import LeaderHandlers
 from muster.scheduler.handlers.removed_volumes import check_removed
 from muster.scheduler.handlers.versions import Versions
@@ -55,6 +56,7 @@ LOST_IN_A_DOWNGRADE: Final = {
     "has_start_limit": "--start-within needs",
     "has_stack_options": "these options of containers and groups need",
     "has_rollout_options": "--on-failure rollback and --healthy-within need",
+    "has_access_options": "--may needs",
 }
 
 
@@ -66,14 +68,18 @@ class DeclarationHandlers(LeaderHandlers):
     async def programs_put(self, params: p.PutParams, caller: Caller) -> p.PutResult:
         name = params.name
         records = StoredRecords(self._node)
-        wanted = await self._completed(params, records)
+        wanted = await self._completed(params)
         versions = Versions(self._node, records, name)
         while True:  # again if somebody else was faster
             before = await versions.read()
+            resolved, note = self._with_failure_action(wanted, before)
+            has_new_files = not await versions.has_secrets(params.secrets)
+            resolved = await permitted(
+                self._node, caller, before, resolved, has_new_files=has_new_files
+            )
+            await self._check_others(records, name, resolved, takes_address=params.takes_address)
             if before is not None and not params.replace:
                 raise Refused("conflict", f"there is a program {name!r} already")
-            has_new_files = not await versions.has_secrets(params.secrets)
-            resolved, note = self._with_failure_action(wanted, before)
             after = self._next_record(versions, resolved, records, params, has_new_files)
             result = _put_result(name, before, after, has_new_files=has_new_files)
             declaration = None
@@ -82,6 +88,8 @@ class DeclarationHandlers(LeaderHandlers):
                 declaration = await versions.declared(after, caller, result.changes)
             if params.code and after.task.agent is not None and not params.dry_run:
                 await records.write_if_absent(CODE + after.task.agent.digest, params.code)
+            if after.task.may and not params.dry_run:
+                await versions.store_token()
             if params.dry_run or after == before:  # there is nothing to store
                 break
             self._audit.command(caller, "run", {"program": name})
@@ -100,7 +108,7 @@ class DeclarationHandlers(LeaderHandlers):
         note = note or _why_unprotected(versions, after) or await self._note(params, after)
         return replace(result, number=after.number, note=note)
 
-    async def _completed(self, params: p.PutParams, records: StoredRecords) -> Program:
+    async def _completed(self, params: p.PutParams) -> Program:
         """The declaration of a request. Errors: UsageError or Refused if it cannot be stored."""
         name = params.name
         await self._check_requirements(params.program)
@@ -116,7 +124,6 @@ class DeclarationHandlers(LeaderHandlers):
         if params.code and wanted.task.agent is not None:
             code = replace(wanted.task.agent, digest=hashlib.sha256(params.code).hexdigest())
             wanted = replace(wanted, task=replace(wanted.task, agent=code))
-        await self._check_others(records, name, wanted, takes_address=params.takes_address)
         return wanted
 
     def _with_failure_action(self, wanted: Program, before: Program | None) -> tuple[Program, str]:
@@ -266,12 +273,14 @@ class DeclarationHandlers(LeaderHandlers):
                 records, name, program, target, chosen=bool(params.to)
             )
             if earlier is not None:
+                earlier = await self._permitted_rollback(caller, program, earlier)
                 self._audit.command(caller, "rollback", {"agent": name})
                 message = await agents.roll_back(self._node, records, name, earlier)
                 await self._note_rollback(versions, caller)
                 break
             if target is None:
                 raise Refused("not-found", _no_earlier_version(versions, name))
+            target = await self._permitted_rollback(caller, program, target)
             await self._check_others(records, name, target)
             has_new_files = target.secrets_id != program.secrets_id
             is_job = target.task.once and not target.has_schedule
@@ -284,6 +293,12 @@ class DeclarationHandlers(LeaderHandlers):
                 break
         await versions.delete_unused(retained)
         return DoneResult(message=message)
+
+    async def _permitted_rollback(
+        self, caller: Caller, program: Program, target: Program
+    ) -> Program:
+        has_new_files = target.secrets_id != program.secrets_id
+        return await permitted(self._node, caller, program, target, has_new_files=has_new_files)
 
     async def _note_rollback(self, versions: Versions, caller: Caller) -> None:
         """Add to the history who has returned an agent to its present declaration."""

@@ -7,16 +7,15 @@ stored before that, under keys of their own, and deleted when no retained versio
 from __future__ import annotations
 
 import contextlib
-import pwd
 from collections.abc import Mapping
-from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from muster.access.users import actor
 from muster.agents.handlers.agent_code import delete_unused_code
 from muster.store.handlers.stored_records import NEW, StoredRecords, as_error
+from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE, SECRET_BYTES, Token
 from muster_protocol.errors import LocalError
 from muster_protocol.programs import history, rollouts
 from muster_protocol.programs.history import DECLARATIONS, Declaration, History, history_key
@@ -43,8 +42,6 @@ if TYPE_CHECKING:
     from muster.scheduler.handlers.ports import ProgramHandlerContext
 
 SECRETS_ID_BYTES: Final = 8
-NO_LOGIN: Final = 2**32 - 1
-"""The login uid of a process that no login has started."""
 
 
 class Versions:
@@ -135,11 +132,26 @@ class Versions:
             nonce = self._node.entropy.token_bytes(NONCE_BYTES)
             await self._records.write(key, seal(self._node.keys(), key, content, nonce=nonce))
 
+    async def store_token(self) -> None:
+        """Give a program with `may` its token, unless it has one. Call this before `store`. All
+        versions share it, and the present one decides what it may do."""
+        key = secret_key(self._name, PROGRAM_TOKEN_FILE)
+        entry = await self._records.read(key)
+        keys = self._node.keys()
+        if entry is not None:
+            with contextlib.suppress(LocalError):  # it was sealed with another cluster's secret
+                unseal(keys, key, entry.value)
+                return
+        entropy = self._node.entropy
+        token = Token(entropy.token_bytes(SECRET_BYTES).hex(), program=self._name)
+        sealed = seal(keys, key, token.text.encode(), nonce=entropy.token_bytes(NONCE_BYTES))
+        await self._records.write(key, sealed, expected=entry.revision if entry else NEW)
+
     # --- changes ------------------------------------------------------------------------------
 
     async def declared(self, program: Program, caller: Caller, changes: list[str]) -> Declaration:
         """The entry of a new declaration."""
-        user = await self._user(caller)
+        user = await actor(self._node, caller)
         node = self._node.config.node.name
         wall = self._node.clock.wall()
         replaces = self.program.number if self.program is not None else 0
@@ -157,12 +169,9 @@ class Versions:
 
     async def restored(self, number: int, caller: Caller) -> Declaration:
         """The entry of a declaration to which a user returns."""
-        who = f"{await self._user(caller)} on {self._node.config.node.name}"
+        who = f"{await actor(self._node, caller)} on {self._node.config.node.name}"
         wall = self._node.clock.wall()
         return replace(self.history[number], restored_by=who, restored_wall=wall)
-
-    async def _user(self, caller: Caller) -> str:
-        return await self._node.world.offload.run(partial(_user_name, caller), kind="user")
 
     async def store(self, program: Program, declaration: Declaration | None = None) -> bool:
         """Store the program, with its entry in the history if that changes. False if somebody else
@@ -231,16 +240,3 @@ def _changed_members(before: Task, after: Task) -> list[str]:
 def _digests(programs: list[Program]) -> set[str]:
     agents = (program.task.agent for program in programs)
     return {agent.digest for agent in agents if agent is not None and agent.digest}
-
-
-def _user_name(caller: Caller) -> str:
-    """The name of a client's user; after sudo, that of the user who has logged in. Blocks."""
-    uid = caller.uid
-    if uid == 0:
-        with contextlib.suppress(OSError, ValueError):  # it has ended, or the kernel has no audit
-            login = int(Path(f"/proc/{caller.pid}/loginuid").read_text())
-            uid = uid if login == NO_LOGIN else login
-    try:
-        return pwd.getpwuid(uid).pw_name
-    except KeyError:
-        return f"uid {uid}"

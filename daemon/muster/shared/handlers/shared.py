@@ -56,7 +56,7 @@ async def shared_of(node: SharedHandlerContext) -> SharedData:
 class SharedHandlers(Handlers[SharedHandlerContext]):
     """Answers requests about shared data, on one node."""
 
-    async def shared(self, params: s.SharedListParams, _caller: Caller) -> s.SharedListResult:
+    async def shared(self, params: s.SharedListParams, caller: Caller) -> s.SharedListResult:
         data = await shared_of(self._node)
         replica = data.exchange.replica
         names = self._node.names()
@@ -64,6 +64,7 @@ class SharedHandlers(Handlers[SharedHandlerContext]):
             (key, kind)
             for kind, key in replica.keys
             if key.startswith(params.prefix) and key > params.after and kind in values.KINDS
+            if caller.rights.covers("use", key)
         )
         page = keys[: params.limit]
         return s.SharedListResult(
@@ -139,7 +140,7 @@ class SharedHandlers(Handlers[SharedHandlerContext]):
         return s.SharedWrittenResult(changes=changes, now=now)
 
     async def shared_rivals(
-        self, params: s.SharedConflictsParams, _caller: Caller
+        self, params: s.SharedConflictsParams, caller: Caller
     ) -> s.SharedConflictsResult:
         exchange = (await shared_of(self._node)).exchange
         replica = exchange.replica
@@ -150,6 +151,7 @@ class SharedHandlers(Handlers[SharedHandlerContext]):
         else:
             conflicts = sorted(exchange.conflicts, key=lambda place: place[1:])
             places = [place for place in conflicts if params.key in ("", place.key)]
+            places = [place for place in places if caller.rights.covers("use", place.key)]
         rows = list[s.SharedConflict]()
         size = 0
         for place in places:

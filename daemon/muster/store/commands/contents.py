@@ -116,7 +116,7 @@ def contents_of(state: Registry) -> Contents:
         schedules=[
             name for name, program in once.items() if program.has_schedule and not program.is_paused
         ],
-        sealed=list(dict.fromkeys(sealed)),
+        sealed=[name for name in dict.fromkeys(sealed) if name in programs],
     )
 
 

@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from muster.control.requests import Caller, Handlers, Live, PendingRequest, Push
 from muster.store.access import StoreAccess
@@ -30,6 +31,7 @@ from muster_protocol.base.wire.raft import Configuration
 from muster_protocol.control import methods as m
 from muster_protocol.control import store as p
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
+from muster_protocol.limits import VALUE_BYTES_MAX
 from muster_protocol.programs.records import LAST
 from muster_protocol.store import commands
 from muster_protocol.store.history import Compacted, Page, WatchKeys
@@ -51,7 +53,25 @@ class StoreHandlers(Handlers[StoreAccess]):
         entry = key_row(result.entry) if result.entry is not None else None
         return p.KvResult(outcome=outcome, revision=result.revision, entry=entry, age_s=age_s)
 
-    async def kv_list(self, params: p.KvListParams, _caller: Caller) -> p.KvListResult:
+    async def kv_list(self, params: p.KvListParams, caller: Caller) -> p.KvListResult:
+        """One page, from the ranges of keys that the caller may use. It has the revision of the
+        first read, so that a watch from there misses nothing."""
+        result: p.KvListResult | None = None
+        for text, is_prefix in caller.rights.ranges("use", params.prefix):
+            limit = params.limit if is_prefix else 1
+            page = await self._page(replace(params, prefix=text, limit=limit))
+            found = [entry for entry in page.entries if is_prefix or entry.key == text]
+            if result is not None and result.entries:
+                found = result.entries + found
+                if len(found) > params.limit or len(encode(found)) > VALUE_BYTES_MAX:
+                    return replace(result, more=True)
+            result = replace(result or page, entries=found, more=is_prefix and page.more)
+            if result.more:
+                break
+        assert result is not None, "a request without a range is refused"
+        return result
+
+    async def _page(self, params: p.KvListParams) -> p.KvListResult:
         after = params.after if params.prefix else max(params.after, LAST)
         operation = commands.List(params.prefix, after, params.limit)
         result, outcome, age_s = await self._read(operation, params)

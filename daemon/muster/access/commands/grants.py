@@ -1,0 +1,189 @@
+"""`muster access`, `muster token` and `muster whoami`."""
+
+from __future__ import annotations
+
+import functools
+import time
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from muster.control.cli import render
+from muster.control.cli.context import Command, Exit
+from muster.control.cli.parser import Verbs, seconds
+from muster.control.cli.render import Block, Styled, Table
+from muster_protocol.access.rights import ROLES
+from muster_protocol.control.access import TOKEN_LIFETIME_S, TOKEN_LIFETIME_S_MAX
+
+if TYPE_CHECKING:
+    import argparse
+
+    from muster.control.cli.context import Context
+    from muster.control.cli.parser import Parser
+    from muster_protocol.control.access import AccessResult, TokenResult, WhoamiResult
+
+ROLES_HELP: Final = """
+Each role includes those before it. view: status, programs and events. use: keys, locks, shared
+data, agents and queues. deploy: programs and their output. admin: everything. The pattern 'shop'
+covers that name and all below it, such as shop/anna; 'shop*' covers all names that begin so.
+docs/access.md shows more.
+"""
+
+
+def _add_only(parser: Parser, text: str = "only for these names; repeatable") -> None:
+    parser.add_argument("--only", action="append", default=[], metavar="PATTERN", help=text)
+
+
+def _day(wall: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(wall))
+
+
+def _end(expires: float | None) -> str:
+    if expires is None:
+        return "-"
+    return _day(expires) if expires > time.time() else Styled(f"{_day(expires)} (expired)", "bad")
+
+
+# --- muster access --------------------------------------------------------------------------------
+
+ACCESS_EXAMPLES = """
+muster access grant view --group staff
+muster access grant use --user postgres --only 'pg*'
+muster access revoke --user postgres      # all of its grants
+muster access list                        # users, groups, tokens and programs
+"""
+
+
+def _access_arguments(parser: Parser) -> None:
+    verbs = Verbs(parser, required=False)
+    grant = verbs.add("grant", "give a user or a group a role on all hosts")
+    grant.add_argument("role", choices=ROLES, metavar="ROLE", help=", ".join(ROLES))
+    _add_account(grant)
+    _add_only(grant)
+    grant.epilog = ROLES_HELP
+    revoke = verbs.add("revoke", "take grants away from a user or a group")
+    revoke.add_argument(
+        "role", nargs="?", choices=ROLES, metavar="ROLE", help="only grants of this role"
+    )
+    _add_account(revoke)
+    _add_only(revoke, "only grants with this pattern; repeatable")
+    verbs.add("list", "list who has which grants")
+    parser.epilog = ROLES_HELP
+
+
+def _add_account(parser: Parser) -> None:
+    account = parser.add_mutually_exclusive_group(required=True)
+    account.add_argument("--user", metavar="NAME", help="a user of the hosts")
+    account.add_argument("--group", metavar="NAME", help="a group of the hosts")
+
+
+def _access(args: argparse.Namespace, context: Context) -> int:
+    if args.verb not in ("grant", "revoke"):
+        context.show(context.ask("access.list"), _access_view)
+        return Exit.OK
+    kind, name = ("group", args.group) if args.user is None else ("user", args.user)
+    result = context.ask(
+        f"access.{args.verb}", kind=kind, name=name, role=args.role, only=args.only
+    )
+    context.show(result, render.done)
+    return Exit.OK
+
+
+def _access_view(result: AccessResult) -> list[Block]:
+    rows = [
+        [row.kind, row.name, ", ".join(row.grants), _end(row.expires), row.by or "-"]
+        for row in result.entries
+    ]
+    table = Table(["KIND", "NAME", "GRANTS", "EXPIRES", "BY"], rows)
+    note = f"On this host, root has the role admin, and the control group {result.control_role}."
+    return [table, "", note] if rows else ["There are no grants.", note]
+
+
+ACCESS = Command(_access, ACCESS_EXAMPLES, _access_arguments)
+
+
+# --- muster token ---------------------------------------------------------------------------------
+
+TOKEN_EXAMPLES = """
+muster token create ci --role deploy --only 'shop*' --expires 90d   # prints the token, once
+muster token list
+muster token revoke ci      # its open connections end within 5 s
+"""  # noqa: S105 (no secret)
+
+
+def _token_arguments(parser: Parser) -> None:
+    verbs = Verbs(parser, required=False)
+    create = verbs.add("create", "create a token, and print it")
+    create.add_argument("name", metavar="NAME", help="the log and the history show it")
+    create.add_argument(
+        "--role", required=True, choices=ROLES, metavar="ROLE", help=", ".join(ROLES)
+    )
+    _add_only(create)
+    create.add_argument(
+        "--expires",
+        type=functools.partial(seconds, longest_s=TOKEN_LIFETIME_S_MAX),
+        default=TOKEN_LIFETIME_S,
+        metavar="TIME",
+        help="its lifetime, such as 12h (default: 90d)",
+    )
+    create.epilog = ROLES_HELP
+    verbs.add("list", "list the tokens, without their secrets")
+    revoke = verbs.add("revoke", "revoke a token")
+    revoke.add_argument("name", metavar="NAME", help="its name in muster token list")
+
+
+def _token(args: argparse.Namespace, context: Context) -> int:
+    if args.verb == "create":
+        created: TokenResult = context.ask(
+            "tokens.create",
+            name=args.name,
+            role=args.role,
+            only=args.only,
+            expires_in_s=args.expires,
+        )
+        if context.as_json:
+            context.show(created, lambda _: [])
+        else:
+            context.terminal.write_bytes(f"{created.token}\n".encode())  # never wrapped
+            has = f"has {', '.join(created.grants)} until {_day(created.expires)}"
+            context.terminal.note(f"the token {args.name} {has}. It is not shown again")
+    elif args.verb == "revoke":
+        context.show(context.ask("tokens.revoke", name=args.name), render.done)
+    else:
+        result: AccessResult = context.ask("access.list")
+        tokens = [row for row in result.entries if row.kind == "token"]
+        context.show(replace(result, entries=tokens), _tokens_view)
+    return Exit.OK
+
+
+def _tokens_view(result: AccessResult) -> list[Block]:
+    rows = [
+        [row.name, ", ".join(row.grants), _end(row.expires), _day(row.wall), row.by]
+        for row in result.entries
+    ]
+    headings = ["NAME", "GRANTS", "EXPIRES", "CREATED", "BY"]
+    return [Table(headings, rows)] if rows else ["There are no tokens: muster token create --help"]
+
+
+TOKEN = Command(_token, TOKEN_EXAMPLES, _token_arguments)
+
+
+# --- muster whoami --------------------------------------------------------------------------------
+
+WHOAMI_EXAMPLES = """
+muster whoami
+MUSTER_TOKEN_FILE=ci.token muster whoami
+"""
+
+
+def _whoami(_args: argparse.Namespace, context: Context) -> int:
+    context.show(context.ask("whoami"), _whoami_view)
+    return Exit.OK
+
+
+def _whoami_view(result: WhoamiResult) -> list[Block]:
+    until = "" if result.expires is None else f", until {_day(result.expires)}"
+    return [f"{result.kind} {result.name} on {result.node}: {', '.join(result.grants)}{until}"]
+
+
+WHOAMI = Command(_whoami, WHOAMI_EXAMPLES)

@@ -1,0 +1,91 @@
+"""This node's copies of the keys that say who may do what.
+
+A copy is *confirmed* by a linearizable read. That happens at each login, and once a second while a
+connection depends on it. Logins that come together share a read, so a flood of them costs the
+leader at most one read in `READ_INTERVAL_S` for each key. Without a quorum, the copy stays as it
+is, or comes from this node's replica of the store.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable
+from typing import Final, Generic, TypeVar
+
+import trio
+
+from muster.store.access import StoreAccess
+from muster_protocol.errors import MusterError
+from muster_protocol.store.commands import Command, Done, Get, StoreResult
+
+READ_INTERVAL_S: Final = 0.02
+
+READ_TIMEOUT_S: Final = 1.5
+"""A login waits so long for a quorum: one election."""
+
+T = TypeVar("T")
+
+
+class StoredKey(Generic[T]):
+    """The copy of one key. `value`: None if the key does not exist, or cannot be decoded."""
+
+    def __init__(self, node: StoreAccess, key: str, decode: Callable[[bytes], T]) -> None:
+        """`decode` may raise a MusterError."""
+        self.value: T | None = None
+        self.is_known = False
+        self.confirmed_at = -math.inf
+        """The copy has every change that was committed before this time."""
+        self.used_at = -math.inf
+        """When a connection last depended on it."""
+        self._node = node
+        self._clock = node.clock
+        self._key = key
+        self._decode = decode
+        self._stored: bytes | None = None
+        self._revision = -1
+        self._lock = trio.Lock()
+        self._attempts = 0
+        self._finished = 0
+        """The number of the newest attempt that was not cancelled."""
+        self._attempted_at = -math.inf
+
+    async def confirm(self) -> None:
+        """Read the key, unless another task begins to read it after this call."""
+        attempts = self._attempts
+        async with self._lock:
+            if self._finished > attempts:
+                return
+            await self._clock.sleep_until(self._attempted_at + READ_INTERVAL_S)
+            self._attempts += 1
+            self._attempted_at = self._clock.now()
+            await self._read()
+            self._finished = self._attempts
+
+    async def _read(self) -> None:
+        store = self._node.store()
+        if store is None:
+            return
+        began = self._clock.now()
+        session = self._node.entropy.token_bytes(16).hex()
+        command = Command(session, 0, store.revision(), self._clock.wall(), Get(self._key))
+        try:
+            self._take(await store.submit(command, is_first=True, deadline=began + READ_TIMEOUT_S))
+            self.confirmed_at = began
+        except MusterError:
+            with contextlib.suppress(MusterError):  # it has no replica: the copy stays
+                result, _ = await store.read_stale(command.operation)
+                if result.revision > self._revision:
+                    self._take(result)
+
+    def _take(self, result: StoreResult) -> None:
+        entry = result.entry if isinstance(result, Done) else None
+        stored = entry.value if entry is not None else None
+        self.is_known = True
+        self._revision = result.revision
+        if stored != self._stored or self.value is None:
+            self._stored = stored
+            try:
+                self.value = None if stored is None else self._decode(stored)
+            except MusterError:  # a damaged record grants nothing
+                self.value = None

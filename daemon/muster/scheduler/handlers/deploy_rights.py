@@ -1,0 +1,61 @@
+"""Checks a change of a program against its caller's rights. `programs.releases` has the rules."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from muster.access.users import rights_of_user
+from muster.store.handlers.stored_records import StoredRecords
+from muster_protocol.access.table import ACCESS, TABLES, AccessTable
+from muster_protocol.programs import releases
+
+if TYPE_CHECKING:
+    from muster.control.requests import Caller
+    from muster.store.access import StoreAccess
+    from muster_protocol.programs.records import Program, Task
+
+
+async def permitted(
+    node: StoreAccess,
+    caller: Caller,
+    before: Program | None,
+    after: Program,
+    *,
+    has_new_files: bool,
+) -> Program:
+    """`after`, with `Task.not_as_root` as it is to be stored. That flag alone is no change: it
+    stays as long as the task does. Errors: Refused."""
+    rights = caller.rights
+    is_limited = not rights.has_everywhere("deploy")
+    if is_limited:
+        after = releases.released(rights, before, after, who=caller.who)
+    releases.check_grants(rights, before, after, who=caller.who)
+    plain = releases.not_as_root(after.task, is_set=False)
+    if before is not None and plain == releases.not_as_root(before.task, is_set=False):
+        after = replace(after, task=before.task)
+        if not has_new_files:
+            return after
+    if not is_limited:
+        return after
+    releases.check_unprivileged(rights, after.task, who=caller.who)
+    await _check_users(node, caller, after.task)
+    return replace(after, task=releases.not_as_root(after.task))
+
+
+async def _check_users(node: StoreAccess, caller: Caller, task: Task) -> None:
+    """Errors: Refused if the task's user may deploy more than the caller, as root may. This knows
+    only the users of this host."""
+    worker = node.config.worker
+    if worker.data_below and os.geteuid() != 0:
+        return  # a test cluster without root has only the daemon's user
+    entry = await StoredRecords(node).read(ACCESS)
+    table = TABLES.decode(entry.value) if entry is not None else AccessTable()
+    for named in releases.host_users(task):
+        user = named or next(iter(worker.users), "")
+        for grant in (await rights_of_user(node, table, user)).grants:
+            if grant.includes("deploy") and not caller.rights.includes(grant):
+                action = f"change a program that runs as {user}, who has the role {grant}"
+                raise releases.beyond_release(caller.rights, action, who=caller.who)

@@ -1,0 +1,184 @@
+"""Removes from a result what its caller may not see.
+
+A caller sees the hosts, and the programs, keys, locks and signals that its grants cover. The values
+of a program's variables and files need `deploy`. Lists with pages are filtered by their handlers,
+so that no page is empty.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from muster_protocol.access.rights import Rights
+from muster_protocol.agents.link import is_reserved_signal
+from muster_protocol.control import programs as p
+from muster_protocol.control.alerts import AlertsResult
+from muster_protocol.control.bases import Result
+from muster_protocol.control.methods import EventItem, StatusResult
+from muster_protocol.control.rollouts import HistoryResult
+from muster_protocol.control.signals import SignalItem
+from muster_protocol.control.store import KvWatchItem, LocksResult
+from muster_protocol.programs.records import Program, Task
+
+HIDDEN: Final = "(hidden)"
+OUTSIDE: Final = "a problem outside your grants"
+
+PROGRAM_PROBLEMS: Final = ("program", "data", "rollout", "moved")
+"""The keys of these problems name a program after their colon."""
+
+HOST_PROBLEMS: Final = (
+    *("quorum", "discovery", "refused", "voter", "voters", "witness", "data", "read-only"),
+    *("member", "stopped", "name", "identity", "stranger", "address", "packets", "tcp", "stream"),
+    *("link", "worker", "dns", "programs"),
+)
+HOST_EVENTS: Final = (
+    *("node", "identity", "name", "cluster", "founding", "member", "address", "packets", "link"),
+    *("suspicion", "leader", "election", "leadership", "quorum", "voters", "seat", "voting"),
+    *("witness", "snapshot", "journal", "disk", "clock", "version"),
+)
+"""These problems and events name only hosts. Others may name any program or key, so they need
+`view` for all names."""
+
+
+def visible(result: Result, rights: Rights) -> Result | None:
+    """The result for a caller with these rights. None for an item of a stream that it may not
+    see."""
+    restrict = _FILTERS.get(type(result))
+    return result if restrict is None or rights.is_admin else restrict(result, rights)
+
+
+# --- programs -------------------------------------------------------------------------------------
+
+
+def _without_values(task: Task) -> Task:
+    return replace(
+        task,
+        environment=dict.fromkeys(task.environment, HIDDEN),
+        files=tuple(replace(file, content=HIDDEN.encode()) for file in task.files),
+        members=tuple(map(_without_values, task.members)),
+    )
+
+
+def _program(program: Program, name: str, rights: Rights) -> Program:
+    if rights.covers("deploy", name):
+        return program
+    return replace(program, task=_without_values(program.task))
+
+
+def _program_row(row: p.ProgramRow, rights: Rights) -> p.ProgramRow:
+    return replace(row, program=row.program and _program(row.program, row.name, rights))
+
+
+def _covered(rows: list[Any], rights: Rights) -> list[Any]:
+    return [row for row in rows if rights.covers("view", row.name)]
+
+
+def _programs(result: p.ProgramsResult, rights: Rights) -> p.ProgramsResult:
+    hosts = [
+        replace(host, homeless=[name for name in host.homeless if rights.covers("view", name)])
+        for host in result.hosts
+    ]
+    rows = [_program_row(row, rights) for row in _covered(result.programs, rights)]
+    return replace(result, programs=rows, hosts=hosts)
+
+
+def _explained(result: p.ExplainResult, rights: Rights) -> p.ExplainResult:
+    return replace(result, program=_program_row(result.program, rights))
+
+
+def _history(result: HistoryResult, rights: Rights) -> HistoryResult:
+    rows = [
+        replace(row, program=_program(row.program, result.name, rights))
+        for row in result.declarations
+    ]
+    return replace(result, declarations=rows)
+
+
+def _moves(result: p.MovesResult, rights: Rights) -> p.MovesResult:
+    waiting = {name: why for name, why in result.waiting.items() if rights.covers("view", name)}
+    return replace(result, moves=_covered(result.moves, rights), waiting=waiting)
+
+
+def _balance(result: p.BalanceResult, rights: Rights) -> p.BalanceResult:
+    return replace(result, moves=_covered(result.moves, rights))
+
+
+def _listed_programs(result: p.DataResult | p.NamesResult, rights: Rights) -> Result:
+    return replace(result, programs=_covered(result.programs, rights))
+
+
+# --- problems and events --------------------------------------------------------------------------
+
+
+def _sees_problem(key: str, rights: Rights) -> bool:
+    kind, _, name = key.partition(":")
+    if name and kind in PROGRAM_PROBLEMS:
+        return rights.covers("view", name)
+    return kind in HOST_PROBLEMS or rights.has_everywhere("view")
+
+
+def _status(result: StatusResult, rights: Rights) -> StatusResult:
+    """The verdict is that of the whole cluster, also if its reason is hidden."""
+    hidden = [each for each in result.problems if not _sees_problem(each.key, rights)]
+    is_reason_hidden = any(each.what == result.reason for each in hidden)
+    return replace(
+        result,
+        problems=[each for each in result.problems if each not in hidden],
+        reason=OUTSIDE if is_reason_hidden else result.reason,
+    )
+
+
+def _alerts(result: AlertsResult, rights: Rights) -> AlertsResult:
+    silences = [each for each in result.silences if rights.covers("view", each.what)]
+    problems = [each for each in result.alarms if _sees_problem(each.key, rights)]
+    return replace(result, alarms=problems, silences=silences)
+
+
+def _event(item: EventItem, rights: Rights) -> EventItem | None:
+    family = item.type.partition(".")[0]
+    if family in ("operator", "request"):  # these quote requests, such as elements of shared data
+        is_visible = rights.has_everywhere("use")
+    elif family in ("program", "rollout") and item.subject:
+        is_visible = rights.covers("view", item.subject)
+    elif family == "alarm":
+        is_visible = _sees_problem(str(item.data.get("key")), rights)
+    else:
+        is_visible = family in HOST_EVENTS or rights.has_everywhere("view")
+    return item if is_visible else None
+
+
+# --- keys, locks and signals ----------------------------------------------------------------------
+
+
+def _changes(item: KvWatchItem, rights: Rights) -> KvWatchItem:
+    return replace(item, changes=[each for each in item.changes if rights.covers("use", each.key)])
+
+
+def _locks(result: LocksResult, rights: Rights) -> LocksResult:
+    return replace(result, locks=[row for row in result.locks if rights.covers("use", row.name)])
+
+
+def _signal(item: SignalItem, rights: Rights) -> SignalItem | None:
+    """muster's own signals may name any program or key."""
+    is_named = not is_reserved_signal(item.type) and rights.covers("use", item.type)
+    return item if is_named or rights.has_everywhere("use") else None
+
+
+_FILTERS: Final[Mapping[type[Result], Callable[[Any, Rights], Result | None]]] = {
+    p.ProgramsResult: _programs,
+    p.ExplainResult: _explained,
+    HistoryResult: _history,
+    p.MovesResult: _moves,
+    p.BalanceResult: _balance,
+    p.DataResult: _listed_programs,
+    p.NamesResult: _listed_programs,
+    StatusResult: _status,
+    AlertsResult: _alerts,
+    EventItem: _event,
+    KvWatchItem: _changes,
+    LocksResult: _locks,
+    SignalItem: _signal,
+}
