@@ -3,7 +3,8 @@
     a client ─▶ `calling` on its node ─▶ `calling` on the node of the callee ─▶ its process
 
 The processes of agents are children of `muster-worker`. This component keeps one idle connection
-to the worker. The worker hands it to the next process that wants one, which then speaks first.
+to the worker. The worker hands it to the next process that wants one, after a first frame that
+says what that process runs (`process_rights`).
 
 **A call waits for its agent**, while that moves or starts again. So the caller's node keeps the
 call and retries it, always at the node where the agent is at that moment. The call has the same
@@ -39,10 +40,11 @@ from muster.runtime.timer import DeadlineTimer
 from muster.runtime.turns import InlineSender, TurnSender
 from muster_protocol.agents import link
 from muster_protocol.agents.link import CallAttempts
+from muster_protocol.agents.process_rights import ProcessRights
 from muster_protocol.agents.recent_calls import RecentCalls
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
-from muster_protocol.errors import Refused, UsageError
+from muster_protocol.errors import Refused, UsageError, first_of
 from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.programs.agent_names import holder_of, instance_of
 from muster_protocol.types import Address, NodeId
@@ -353,18 +355,35 @@ class AgentCaller(Agent):
         """Keep one connection to the worker ready, until a process uses it. Errors:
         `CONNECTION_ERRORS`."""
         assert self._nursery is not None
+        frames, first = await self._ask_worker(WorkerHello("agents", wants_scope=True))
+        self._nursery.start_soon(self._serve_process, frames, first)
+
+    async def _ask_worker(self, hello: WorkerHello) -> tuple[FrameStream, bytes]:
+        """A new connection to the worker, and its first frame. Errors: `CONNECTION_ERRORS`."""
         worker = await self._node.dial_worker()
         frames = FrameStream(worker, bytes_max=FRAME_BYTES_MAX)
         try:
-            await frames.send(encode(WorkerHello("agents")))
-            first = await frames.receive()  # the process speaks first
+            await frames.send(encode(hello))
+            first = await frames.receive()
             if not first:
-                raise ConnectionError("the worker has ended")
+                raise ConnectionError("the worker or the process has ended")
         except BaseException:
             with trio.CancelScope(shield=True):
                 await frames.aclose()
             raise
-        self._nursery.start_soon(self._serve_process, frames, first)
+        return frames, first
+
+    async def _admit(
+        self, process: AgentProcessLink, messages: list[link.Message]
+    ) -> list[link.Message]:
+        """Those messages that are about the process's own programs, of which some may be new. Its
+        later messages wait meanwhile. Errors: `CONNECTION_ERRORS`."""
+        assert process.rights.scope is not None
+        hello = WorkerHello("scope", process=process.rights.scope.process)
+        frames, first = await self._ask_worker(hello)
+        await frames.aclose()
+        process.rights = ProcessRights(link.SCOPES.decode(first)[0])
+        return process.without_foreign(messages)
 
     async def _serve_process(self, frames: FrameStream, first: bytes) -> None:
         """Serve a process of agents until it ends."""
@@ -374,14 +393,23 @@ class AgentCaller(Agent):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(sender.run)
                 process = self._make_process(sender, nursery)
-                received = [first]
-                while received:
+                messages = link.messages_in([first])
+                if messages and isinstance(messages[0], link.ProcessScope):
+                    process.rights = ProcessRights(messages[0])
+                else:  # the worker has an earlier release, so the process has sent these
+                    process.receive(messages)
+                while received := await frames.receive_all():
+                    messages = link.messages_in(received)
+                    if process.rights.has_foreign(messages):
+                        messages = await self._admit(process, messages)
                     with self.steps:
-                        process.receive(link.messages_in(received))
-                    received = await frames.receive_all()
+                        process.receive(messages)
                 nursery.cancel_scope.cancel()
         except* CONNECTION_ERRORS:
             pass
+        except* (UsageError, msgspec.MsgspecError) as errors:  # it must not end this component
+            assert process is not None
+            process.log_refusal(f"its message is malformed: {first_of(errors)}")
         finally:
             if process is not None:
                 process.end()

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from muster.base.endpoints import ByteStream
     from muster.store.proposals import ChangeOutcome
     from muster_protocol.agents.link import AgentCall
+    from muster_protocol.agents.process_rights import ProcessRights
     from muster_protocol.scheduler.overview import Overview
     from muster_protocol.store.commands import Command, StoreResult
     from muster_protocol.store.registry import Registry
@@ -63,5 +64,5 @@ class CallerContext(NodeContext, Protocol):
     async def dial_worker(self) -> ByteStream:
         """A new stream to this host's worker. Errors: OSError."""
 
-    async def ask_shared(self, call: AgentCall) -> Any:
-        """Answer an agent's request about shared data (`link.SHARED`)."""
+    async def ask_shared(self, call: AgentCall, process: ProcessRights) -> Any:
+        """Answer an agent's request about shared data (`link.SHARED`), within its rights."""

@@ -1,7 +1,7 @@
 """The daemon's end of the connection to one process of agents.
 
 The process gets code, states, signals and calls. The daemon gives it nothing else, because it runs
-the users' code.
+the users' code. `process_rights` says whose states and calls these are.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from muster.runtime.bus import Attachment
 from muster.runtime.lines import Line
 from muster.runtime.turns import TurnSender
 from muster_protocol.agents import link
+from muster_protocol.agents.process_rights import ProcessRights
 from muster_protocol.agents.recent_calls import RecentCalls
 from muster_protocol.agents.state import (
     APARTS,
@@ -60,11 +61,11 @@ if TYPE_CHECKING:
     from muster.base.world import Clock
 
 
-AskShared = Callable[[link.AgentCall], Awaitable[Any]]
+AskShared = Callable[[link.AgentCall, ProcessRights], Awaitable[Any]]
 """Answers a call that is a request about shared data (`link.SHARED`)."""
 
 
-async def no_shared_data(call: link.AgentCall) -> Any:
+async def no_shared_data(call: link.AgentCall, _process: ProcessRights) -> Any:
     """For tests, and for a node that serves no users."""
     raise Refused("unsupported", f"nothing here answers {call.action}")
 
@@ -130,6 +131,8 @@ class AgentProcessLink:
         self._writer = services.writer
         self._call = services.call
         self._recent_calls = services.recent
+        self.rights = ProcessRights()
+        """Replaced with each scope that the worker sends."""
         self._sender = sender
         self._nursery = nursery
         self._clock = self._node.clock
@@ -159,8 +162,20 @@ class AgentProcessLink:
             link.Begin: self._begin,
         }
 
+    def without_foreign(self, messages: Sequence[link.Message]) -> list[link.Message]:
+        """Drop and log the messages that are about other programs. Errors: RemoteError."""
+        reasons = [self.rights.why_foreign(message) for message in messages]
+        for why in filter(None, reasons):
+            self.log_refusal(why)
+        return [message for message, why in zip(messages, reasons, strict=True) if not why]
+
+    def log_refusal(self, why: str) -> None:
+        """Log what the process must not do, if no answer reports it."""
+        fields = {"program": self.rights.program, "reason": why}
+        self._notices.report("refused", Notify("agents.refused", Severity.WARNING, fields))
+
     def receive(self, messages: Sequence[link.Message]) -> None:
-        """Take messages that have come together. Errors: RemoteError."""
+        """Take messages that have come together, none of them foreign. Errors: RemoteError."""
         self._save([message for message in messages if isinstance(message, link.SaveState)])
         for message in messages:
             if (receive := self._receivers.get(type(message))) is not None:
@@ -248,13 +263,17 @@ class AgentProcessLink:
 
     def _publish(self, message: link.PublishSignal) -> None:
         signal = signals.decode(message.signal)
-        if not link.is_reserved_signal(signal.type):  # a process may send anything
+        if not self.rights.may_use(signal.type):
+            self.log_refusal(f"its signal is dropped: {self.rights.refusal(signal.type)}")
+        elif not link.is_reserved_signal(signal.type):  # a process may send anything
             agent = signal.source.partition("/")[2]  # the process does not know its node
             source = f"{self._node.me}/{agent}"
             self._bus.publish(msgspec.structs.replace(signal, source=source))
 
     def _deliver(self, opened: link.OpenAgent | link.OpenShard, signal: signals.Signal) -> bool:
         """Pass a signal on. A shard gets those that name one of its agents."""
+        if not self.rights.may_use(signal.type):
+            return True
         if isinstance(opened, link.OpenShard):
             program, slot = instance_of(opened.agent)
             key = key_in(signal.data)
@@ -397,9 +416,11 @@ class AgentProcessLink:
             with scope:
                 deadline = self._clock.now() + (call.within_s or link.CALL_S)
                 if call.agent == link.SHARED and call.action in SHARED_METHODS:
-                    outcome = link.CallOutcome(await self._node.ask_shared(call))
-                else:
+                    outcome = link.CallOutcome(await self._node.ask_shared(call, self.rights))
+                elif self.rights.may_use(call.agent):
                     outcome = await self._call(call, deadline=deadline)
+                else:
+                    outcome = link.failure(self.rights.refusal(call.agent))
         except (Refused, UsageError, OutcomeUnknown, RemoteError) as error:
             outcome = link.failure(error)
         finally:

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from muster.store.quorum import QuorumContext
     from muster.store.voting import Voting
     from muster_protocol.agents.link import AgentCall
+    from muster_protocol.agents.process_rights import ProcessRights
     from muster_protocol.agents.recent_calls import RecentCalls
     from muster_protocol.health.events import Event
     from muster_protocol.membership.swim import Swim
@@ -215,8 +216,8 @@ class Ports:
     async def dial_worker(self) -> ByteStream:
         return await self.world.network.dial_here(self.config.worker.socket)
 
-    async def ask_shared(self, call: AgentCall) -> Any:
-        return await self._node.ask_shared(call)
+    async def ask_shared(self, call: AgentCall, process: ProcessRights) -> Any:
+        return await self._node.ask_shared(call, process)
 
 
 if TYPE_CHECKING:

@@ -34,6 +34,7 @@ from muster.runtime.agent import Agent
 from muster.runtime.supervisor import AgentSpec
 from muster.scheduler.fencing import fence_host
 from muster.scheduler.ports import SendToWorker
+from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE
 from muster_protocol.agents.state import has_saved
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.base.wire.hello import Purpose
@@ -209,7 +210,8 @@ class ProgramLeader(Agent):
         stored = self._stored(term.leadership)
         answer = term.director.answer(renew, stored, now=self._clock.now())
         if answer is not None:
-            send(fitted(answer, renew, lambda run: self._secrets(run, term.leadership)))
+            secrets_of = functools.partial(self._secrets, term.leadership)
+            send(fitted(answer, renew, secrets_of, functools.partial(self._token, term.leadership)))
 
     async def _is_confirmed(self, leadership: Leadership) -> bool:
         """Whether a majority confirms this leader, in a round that begins now."""
@@ -219,16 +221,24 @@ class ProgramLeader(Agent):
             return False
         return not leadership.has_ended and self._node.verdict().may_act
 
-    def _secrets(self, run: RunInstance, leadership: Leadership) -> dict[str, bytes]:
-        """The contents of an instance's secret files. If one is out of reach, the instance gets
-        none, and its worker reports that they are missing."""
+    def _secrets(self, leadership: Leadership, run: RunInstance) -> dict[str, bytes]:
+        """The contents of an instance's secret files."""
         secrets_id = self._stored(leadership).programs[run.name].record.secrets_id
+        return self._unsealed(leadership, run.name, run.task.secrets, secrets_id)
+
+    def _token(self, leadership: Leadership, name: str) -> bytes:
+        """The token of a program with `may`."""
+        return self._unsealed(leadership, name, (PROGRAM_TOKEN_FILE,)).get(PROGRAM_TOKEN_FILE, b"")
+
+    def _unsealed(
+        self, leadership: Leadership, name: str, files: tuple[str, ...], secrets_id: str = ""
+    ) -> dict[str, bytes]:
+        """If one file is out of reach, the instance gets none, and its worker reports that they
+        are missing."""
         try:
-            return contents(
-                self._node.keys(), run.name, run.task.secrets, leadership.read, secrets_id
-            )
+            return contents(self._node.keys(), name, files, leadership.read, secrets_id)
         except LocalError as error:
-            fields = {"program": run.name, "reason": str(error)}
+            fields = {"program": name, "reason": str(error)}
             self._notify(Notify("programs.secret.unreadable", Severity.ERROR, fields))
             return {}
 

@@ -14,6 +14,7 @@ from muster.base.world import Clock, Entropy
 from muster.context import ClusterIdentity
 from muster.runtime.bus import Bus
 from muster_protocol.agents.link import AgentCall
+from muster_protocol.agents.process_rights import ProcessRights
 from muster_protocol.effects import Notify
 from muster_protocol.membership.member import MemberView
 from muster_protocol.programs import records
@@ -145,5 +146,5 @@ class LoneNode:
     async def dial_worker(self) -> ByteStream:
         return await self._dial_worker()
 
-    async def ask_shared(self, call: AgentCall) -> Any:
-        return await no_shared_data(call)
+    async def ask_shared(self, call: AgentCall, process: ProcessRights) -> Any:
+        return await no_shared_data(call, process)

@@ -75,7 +75,7 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
     """Held while `section` is replaced."""
     _began: dict[tuple[str, int], float] = {}
     """When the checks that are under way began."""
-    _lookups: dict[tuple[str | None, ...], _Lookup] = {}
+    _lookups: dict[tuple[object, ...], _Lookup] = {}
 
     async def check(self, check: CheckProgram) -> Fit | None:
         """The answer to the leader; None if another check of this program is under way.
@@ -106,7 +106,7 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
         task = check.task
         why = ""
         runs_unit = False
-        for member in task.members:
+        for member in map(task.member, range(len(task.members))):
             if any(each.is_mount for each in task.members) and not member.unit:
                 # Its files may be there only once that is mounted. Check only its user.
                 command = ("/bin/sh",) if member.command else ()
@@ -155,7 +155,7 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
         now = self.clock.now()
         self._lookups = {key: lookup for key, lookup in self._lookups.items() if now < lookup.until}
         path = task.environment.get("PATH")
-        key = (command, task.user, task.directory, path, *self.section.users)
+        key = (command, task.user, task.directory, path, task.not_as_root, *self.section.users)
         lookup = self._lookups.setdefault(key, _Lookup(until=now + LOOKUP_CACHE_S))
         async with lookup.running:
             if lookup.is_found:
@@ -205,4 +205,7 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
         self, check: CheckProgram, argv: Sequence[str], timeout_s: float
     ) -> tuple[int, str]:
         command = self.commands.make(check.name, check.task, argv)
-        return await self.processes.run_short(command, timeout_s=timeout_s)
+        if not check.needs_token:
+            return await self.processes.run_short(command, timeout_s=timeout_s)
+        with self.commands.with_token(command, check) as command:
+            return await self.processes.run_short(command, timeout_s=timeout_s)

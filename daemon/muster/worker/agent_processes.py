@@ -29,26 +29,37 @@ from msgspec.structs import replace
 
 from muster.agents.process import last_step
 from muster.agents.process.output import EPOCH_TAG
-from muster.base.world import Clock
+from muster.base.world import Clock, SystemEntropy
 from muster.entry_points import AGENT_PROCESS
-from muster.worker.host_command import Account, Commands, write_secrets
+from muster.runtime.lines import Frames
+from muster.worker.host_command import (
+    Account,
+    Commands,
+    token_files,
+    token_variables,
+    write_secrets,
+)
 from muster.worker.instances import CannotStart, ExitStatus
 from muster.worker.logs import InstanceLog
 from muster.worker.processes import Processes, RunningCommand
 from muster_protocol.agents import process_control as control
+from muster_protocol.agents.link import ProcessScope
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import RemoteError
 from muster_protocol.programs.agent_names import held_name
 from muster_protocol.programs.exchange import CheckProgram, RunInstance
 from muster_protocol.programs.loading import loading
 from muster_protocol.programs.records import IMPORT_TIMEOUT_S, Task
+from muster_protocol.worker.messages import WorkerHello
 
 RESTARTED_MAX: Final = 8
 """Processes with the same task. Further programs that restart join the newest one, or restarting a
 thousand that shared a process would take a thousand."""
 
 SECRETS: Final = ".secrets"
-"""The directory of secret files, in that of the code."""
+TOKEN: Final = ".token"  # noqa: S105 (the end of a directory's name)
+"""The directories of secret files and of the token are beside that of the code, with these
+suffixes. Inside it, the process could replace them with links while the worker writes them."""
 
 TAGGED_LINE: Final = re.compile(rb"%b(\d{1,19}) (.*)" % EPOCH_TAG.encode(), re.DOTALL)
 """A line of output with the epoch of its agent."""
@@ -137,9 +148,14 @@ class AgentProcess:
         memory: int,
         directory: Path,
         account: Account,
+        *,
+        task: Task,
     ) -> None:
         """`worker`: the worker's end of the socket to this process. `memory`: as from
         `last_step.make_memory`. `directory`: for its code."""
+        self.id = SystemEntropy().token_bytes(16).hex()
+        self._task = task
+        self._has_written: set[str] = set()
         self.instances: dict[int, AgentInstance] = {}
         """By epoch."""
         self.versions: dict[str, int] = {}
@@ -166,6 +182,20 @@ class AgentProcess:
         self._unresponsive: AgentInstance | None = None
         self._checks: dict[tuple[str, int], str] = {}
         self._has_checked = trio.Event()
+
+    def scope(self) -> bytes:
+        """The frame from which the daemon learns what this process runs."""
+        task = self._task
+        assert task.agent is not None
+        return encode((ProcessScope(self.id, tuple(self.versions), task.agent.digest, task.may),))
+
+    def write_secrets(self, run: RunInstance) -> None:
+        """Write the secret files and the token for the first instance. The others have the same
+        version of the same program. Errors: CannotStart."""
+        for suffix, files in ((SECRETS, run.secrets), (TOKEN, token_files(run))):
+            if files and suffix not in self._has_written:
+                write_secrets(self.directory.with_suffix(suffix), files, self.account)
+                self._has_written.add(suffix)
 
     def send(self, message: control.ToProcess, descriptor: int | None = None) -> None:
         """Send a message to the process. The socket holds hundreds of them. If the process reads
@@ -372,8 +402,7 @@ class AgentProcesses:
     def start(self, run: RunInstance, log: InstanceLog) -> AgentInstance:
         """Start an agent. Errors: CannotStart."""
         process = self._process(run.name, run.version, run.task, run.slot)
-        if run.secrets:
-            write_secrets(process.directory / SECRETS, run.secrets, process.account)
+        process.write_secrets(run)
         instance = AgentInstance(process, run, log)
         process.instances[run.epoch] = instance
         assert run.task.agent is not None
@@ -391,15 +420,31 @@ class AgentProcesses:
         instance.process.on_standby.pop(instance.run.name, None)
         self._end_if_unused(instance.process)
 
-    async def take_connection(self, stream: trio.SocketStream) -> None:
+    async def serve(self, frames: Frames, hello: WorkerHello) -> None:
+        """Take a connection with the purpose "agents" or "scope". Errors:
+        trio.BrokenResourceError."""
+        if hello.purpose == "agents":
+            await self._hand_over(frames, wants_scope=hello.wants_scope)
+        elif process := next((each for each in self._all() if each.id == hello.process), None):
+            await frames.send(process.scope())
+
+    async def _hand_over(self, frames: Frames, *, wants_scope: bool) -> None:
         """Give a connection from the daemon to the next process that wants one. If another
         connection comes before, the daemon has restarted, and this one is dropped."""
         self._offered.cancel()
-        with trio.CancelScope() as self._offered:
+        offered = trio.CancelScope()
+        self._offered = offered
+        with offered:
             while not self._unconnected:
                 self._wanted = trio.Event()
                 await self._wanted.wait()
-            self._unconnected.pop(0).send(control.DaemonConnection(), stream.socket.fileno())
+        if offered.cancelled_caught:
+            return
+        process = self._unconnected.pop(0)
+        if wants_scope:
+            with contextlib.suppress(trio.BrokenResourceError):  # the process asks for another one
+                await frames.send(process.scope())
+        process.send(control.DaemonConnection(), frames.stream.socket.fileno())
 
     # --- processes ----------------------------------------------------------------------------
 
@@ -436,7 +481,9 @@ class AgentProcesses:
         directory = self._directory / str(next(self._numbers))
         directory.mkdir(mode=0o700)
         os.chown(directory, command.account.uid, command.account.gid)
-        secrets = {"MUSTER_SECRETS": str(directory / SECRETS)} if task.secrets else {}
+        secrets = {"MUSTER_SECRETS": str(directory.with_suffix(SECRETS))} if task.secrets else {}
+        if task.may:
+            secrets |= token_variables(directory.with_suffix(TOKEN), self._commands.tokens_socket)
         python = code.python or sys.executable
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         memory = last_step.make_memory()
@@ -458,7 +505,7 @@ class AgentProcesses:
         finally:
             theirs.close()
         ours.setblocking(False)
-        process = AgentProcess(running, ours, memory, directory, command.account)
+        process = AgentProcess(running, ours, memory, directory, command.account, task=task)
         process.send(control.LoadCode(code, self._commands.node, str(directory)))
         return process
 
@@ -483,15 +530,17 @@ class AgentProcesses:
             del self._running[key], self._seen_programs[key]
         if process in self._unconnected:
             self._unconnected.remove(process)
-        shutil.rmtree(process.directory, ignore_errors=True)
+        for suffix in ("", SECRETS, TOKEN):
+            shutil.rmtree(process.directory.with_suffix(suffix), ignore_errors=True)
 
     def _key(self, name: str, task: Task, slot: str) -> bytes:
-        """Equal for instances that may share a process. A program with secret files has one."""
+        """Equal for instances that may share a process. A program with secret files or a token has
+        its own."""
         instance_key = _instance_key(name, task, slot)
         return (
             instance_key
             if instance_key in self._isolated
-            else _instance_key(name if task.secrets else "", task)
+            else _instance_key(name if task.secrets or task.may else "", task)
         )
 
     async def _read_messages(self, process: AgentProcess) -> None:

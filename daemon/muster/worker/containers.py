@@ -25,7 +25,13 @@ from muster.worker.container_options import (
     stop_signal,
     why_not_allowed,
 )
-from muster.worker.host_command import Accounts, Commands, ProcessSpec, volume_variables
+from muster.worker.host_command import (
+    Accounts,
+    Commands,
+    ProcessSpec,
+    token_variables,
+    volume_variables,
+)
 from muster.worker.instances import NOT_STARTED, CannotStart
 from muster.worker.leftovers import LABEL
 from muster.worker.networks import Networks
@@ -37,6 +43,11 @@ PULL_TIMEOUT_S: Final = 3_600.0
 
 SECRETS: Final = "/run/secrets"
 """As Podman and Docker have them."""
+
+TOKEN_MOUNT: Final = "/run/muster-token"  # noqa: S105 (a path)
+SOCKET_MOUNT: Final = "/run/muster-socket"
+"""For a program with grants: the directories of its token, and of the daemon's tokens socket. A
+mount of the socket itself would be dead after a restart of the daemon."""
 
 RUN: Final = (
     "run",
@@ -129,8 +140,10 @@ class Containers:
         container = run.task.container
         assert container is not None
         account = Accounts(["root"]).find("")
+        socket = self._commands.tokens_socket
         with (
             self._commands.secrets_of(run, account) as secrets,
+            self._commands.token_of(run, account) as token,
             os.fdopen(os.memfd_create("environment"), "w", encoding="utf-8") as file,
         ):
             variables = {
@@ -141,6 +154,7 @@ class Containers:
                 "MUSTER_SLOT": run.slot,
                 **volume_variables(run.task),
                 **({"MUSTER_SECRETS": SECRETS} if secrets else {}),
+                **(token_variables(TOKEN_MOUNT, f"{SOCKET_MOUNT}/{socket.name}") if token else {}),
             }
             lines, others = split_variables(variables)
             file.write(lines)
@@ -152,6 +166,8 @@ class Containers:
                 f"--env-file=/dev/fd/{file.fileno()}",
                 *others,
                 *([f"--volume={secrets}:{SECRETS}:ro,U"] if secrets else []),
+                *([f"--volume={token}:{TOKEN_MOUNT}:ro,U"] if token else []),
+                *([f"--volume={socket.parent}:{SOCKET_MOUNT}:ro"] if token else []),
                 *more,
             ]
             chosen = stop_signal(container.stop_signal) if container.stop_signal else 0

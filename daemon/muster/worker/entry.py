@@ -81,7 +81,10 @@ def _parser() -> argparse.ArgumentParser:
 
 def _load_config(arguments: argparse.Namespace) -> Config:
     """Errors: ConfigError."""
-    config = load_paths_only(arguments.config, host=ConfigHost.here()).config
+    host = ConfigHost.here()
+    # The default of the control socket is in the daemon's runtime directory, not in the worker's.
+    environ = {name: value for name, value in host.environ.items() if name != "RUNTIME_DIRECTORY"}
+    config = load_paths_only(arguments.config, host=replace(host, environ=environ)).config
     worker = replace(
         config.worker,
         socket=arguments.socket or config.worker.socket,

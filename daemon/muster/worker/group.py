@@ -62,7 +62,7 @@ class Member(OrderedInstance):
     def __init__(self, run: RunInstance, number: int, group: Group) -> None:
         """`run`: of the group. `number`: the member's place in it."""
         self.shared = group.shared
-        task = run.task.members[number]
+        task = run.task.member(number)
         if task.container is None:
             task = replace(task, environment={**task.environment, **self.shared.variables})
         super().__init__(replace(run, task=task), partial(group.on_member_event, self))

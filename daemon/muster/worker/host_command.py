@@ -19,14 +19,19 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from muster.base.config.paths import SYSTEM_SOCKET, tokens_socket
 from muster.base.world import Clock
 from muster.worker.instances import CannotStart, not_allowed
 from muster_protocol.programs import crontab
-from muster_protocol.programs.exchange import RunInstance
+from muster_protocol.programs.exchange import CheckProgram, RunInstance
 from muster_protocol.programs.records import Task
 
 INHERITED_VARIABLES: Final = ("PATH", "LANG", "TZ", "MUSTER_SOCKET")
 """The worker's own variables that programs get. The others are about the worker."""
+
+TOKEN_FILE: Final = "token"  # noqa: S105 (a file name)
+
+NO_TOKEN: Final = "the leader cannot read its token: declare it again, then restart it"  # noqa: S105 (a message)
 
 LOOKUP_RETRY_INTERVAL_S: Final = 10.0
 """How often to retry the lookup of a user or a home that was missing. Programs are checked as
@@ -137,13 +142,15 @@ class Commands:
         environ: Mapping[str, str],
         secrets: Path,
         data_below: str = "",
+        control_socket: str = SYSTEM_SOCKET,
     ) -> None:
         """`node`: the node's name. `environ`: the worker's own. `secrets`: a directory in memory,
-        which this empties. `data_below`: as in the settings."""
+        which this empties. `data_below`: as in the settings. `control_socket`: the daemon's."""
         self.accounts = accounts
         """May be replaced."""
         self.node = node
         self.data_below = data_below
+        self.tokens_socket = Path(tokens_socket(control_socket))
         self._inherited = {name: environ[name] for name in INHERITED_VARIABLES if name in environ}
         self._secrets = secrets
         self._numbers = itertools.count()
@@ -170,6 +177,11 @@ class Commands:
     def make(self, name: str, task: Task, argv: Sequence[str]) -> ProcessSpec:
         """A command in the environment of a task. `name`: the program's. Errors: CannotStart."""
         account = self.accounts.find(task.user)
+        if task.not_as_root and account.uid == 0:
+            raise CannotStart(
+                f"it would run as {account.name}, but somebody with a limited `deploy` has changed "
+                "it: an administrator has to declare it, or give it another --user"
+            )
         environment = {
             # Python buffers what it writes into a pipe, and `muster logs` would show nothing.
             "PYTHONUNBUFFERED": "1",
@@ -197,7 +209,10 @@ class Commands:
         """An instance's command, with its secret files until this ends. Errors: CannotStart."""
         command = self.make(run.name, run.task, run.task.command)
         variables = {"MUSTER_EPOCH": str(run.epoch), "MUSTER_SLOT": run.slot}
-        with self.secrets_of(run, command.account) as secrets:
+        with (
+            self.secrets_of(run, command.account) as secrets,
+            self.with_token(command, run) as command,
+        ):
             if secrets:
                 variables["MUSTER_SECRETS"] = secrets
             yield replace(
@@ -209,16 +224,51 @@ class Commands:
             )
 
     @contextlib.contextmanager
-    def secrets_of(self, run: RunInstance, account: Account) -> Iterator[str]:
+    def with_token(
+        self, command: ProcessSpec, order: RunInstance | CheckProgram
+    ) -> Iterator[ProcessSpec]:
+        """The command with its program's token until this ends, if the program has grants. Errors:
+        CannotStart."""
+        with self.token_of(order, command.account) as directory:
+            variables = token_variables(directory, self.tokens_socket) if directory else {}
+            yield replace(command, environment={**command.environment, **variables})
+
+    def token_of(
+        self, order: RunInstance | CheckProgram, account: Account
+    ) -> contextlib.AbstractContextManager[str]:
+        """As `secrets_of`, for a directory with `TOKEN_FILE`."""
+        return self._written(order.name, token_files(order), account)
+
+    def secrets_of(
+        self, run: RunInstance, account: Account
+    ) -> contextlib.AbstractContextManager[str]:
         """The directory with an instance's secret files until this ends, or "". Errors:
         CannotStart."""
-        directory = self._secrets / f"{run.epoch}-{next(self._numbers)}"
+        return self._written(str(run.epoch), run.secrets, account)
+
+    @contextlib.contextmanager
+    def _written(self, label: str, files: Mapping[str, bytes], account: Account) -> Iterator[str]:
+        if not files:
+            yield ""
+            return
+        directory = self._secrets / f"{label}-{next(self._numbers)}"
         try:
-            if run.secrets:
-                write_secrets(directory, run.secrets, account)
-            yield str(directory) if run.secrets else ""
+            write_secrets(directory, files, account)
+            yield str(directory)
         finally:
-            shutil.rmtree(directory, ignore_errors=True)  # usually there is none
+            shutil.rmtree(directory, ignore_errors=True)  # the next worker reports an error
+
+
+def token_files(order: RunInstance | CheckProgram) -> dict[str, bytes]:
+    """`TOKEN_FILE` with its content; nothing for a program without grants. Errors: CannotStart."""
+    if order.task.may and not order.token:
+        raise CannotStart(NO_TOKEN)
+    return {TOKEN_FILE: order.token} if order.task.may else {}
+
+
+def token_variables(directory: Path | str, socket: Path | str) -> dict[str, str]:
+    """By these, a client finds the `TOKEN_FILE` in `directory`, and the daemon's tokens socket."""
+    return {"MUSTER_TOKEN_FILE": f"{directory}/{TOKEN_FILE}", "MUSTER_SOCKET": str(socket)}
 
 
 def volume_variables(task: Task, *, below: str = "") -> dict[str, str]:
@@ -230,7 +280,9 @@ def volume_variables(task: Task, *, below: str = "") -> dict[str, str]:
 
 
 def write_secrets(directory: Path, secrets: Mapping[str, bytes], account: Account) -> None:
-    """Write secret files into a new directory, or in place of the old one. Errors: CannotStart."""
+    """Write secret files into a new directory, or in place of the old one. The directory above must
+    be the worker's own: a program could swap a link in, and have root write anywhere. Errors:
+    CannotStart."""
     try:
         if directory.exists():
             shutil.rmtree(directory)

@@ -140,6 +140,7 @@ class Worker:
             environ=environ,
             secrets=runtime / "secrets",
             data_below=section.data_below,
+            control_socket=config.control.socket,
         )
         self.agents = AgentProcesses(
             self.commands, self.processes, clock, directory=runtime / "agents"
@@ -159,7 +160,7 @@ class Worker:
             offload=self._offload,
             logs=self.logs,
             deliver=self.driver.complete,
-            serve_agents=self.agents.take_connection,
+            serve_agents=self.agents.serve,
             serve_volume=self.volumes.take_connection,
             serve_archive=archives.serve,
         )
@@ -516,12 +517,13 @@ class Worker:
         self, instance: OrderedInstance, argv: Sequence[str], timeout_s: float
     ) -> tuple[int, str]:
         """Run a short command beside an instance, or in its container. Errors: CannotStart."""
-        if instance.run.task.container is not None:
+        run = instance.run
+        if run.task.container is not None:
             command = self._podman.command("exec", _container_name(instance), *argv)
-        else:
-            command = self.commands.make(instance.run.name, instance.run.task, argv)
-            command = _with_variables(command, instance)
-        return await self.processes.run_short(command, timeout_s=timeout_s)
+            return await self.processes.run_short(command, timeout_s=timeout_s)
+        command = _with_variables(self.commands.make(run.name, run.task, argv), instance)
+        with self.commands.with_token(command, run) as command:
+            return await self.processes.run_short(command, timeout_s=timeout_s)
 
 
 def _with_variables(command: ProcessSpec, instance: OrderedInstance) -> ProcessSpec:

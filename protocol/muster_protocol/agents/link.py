@@ -183,6 +183,17 @@ class Begin(msgspec.Struct, frozen=True, array_like=True, tag=13):
     supports_cancel: bool = False
 
 
+class ProcessScope(msgspec.Struct, frozen=True, array_like=True, tag=19):
+    """What the process on this connection runs (`process_rights`). It counts only as the first
+    frame, which the worker sends before it hands the connection over. `process`: a random id.
+    `programs`: whose agents it may hold. `digest`: of its code. `may`: as in `Task`."""
+
+    process: str
+    programs: tuple[str, ...]
+    digest: str
+    may: tuple[str, ...]
+
+
 class OpenAgent(msgspec.Struct, frozen=True, array_like=True, tag=6):
     """An agent starts here. Send its saved state, and then its calls and signals. `patterns`: of
     the signals that it wants. `epoch`: 0 to see the state only. `code`: if other code has
@@ -331,9 +342,11 @@ Message = (
     | ShardOpened
     | CallOver
     | EntriesOpened
+    | ProcessScope
 )
 
 FRAMES: Final[Decoder[tuple[Message, ...]]] = Decoder(tuple[Message, ...])
+SCOPES: Final[Decoder[tuple[ProcessScope]]] = Decoder(tuple[ProcessScope])
 OUTCOMES: Final[Decoder[CallOutcome]] = Decoder(CallOutcome)
 PARAMS: Final[Decoder[dict[str, Any]]] = Decoder(dict[str, Any])
 

@@ -51,7 +51,7 @@ NICKNAMES: Final = {
 
 INTERNAL_FIELDS: Final = (
     *("task", "version", "is_wanted", "declared_wall", "asked_wall", "alike_since"),
-    *("number", "secrets_id"),
+    *("number", "secrets_id", "not_as_root"),
 )
 """Fields of a program that are no change by its user. Those of its task count one by one."""
 
@@ -75,6 +75,7 @@ def completed(program: Program, *, name: str, files: tuple[str, ...], size: int)
             task,
             secrets=files,
             members=members,
+            may=tuple(dict.fromkeys(task.may)),
             health=None if members else task.health,
             once=task.once or bool(program.cron) or program.at_boot,
             may_overlap=task.may_overlap or (program.everywhere and task.agent is None),

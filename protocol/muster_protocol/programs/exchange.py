@@ -270,7 +270,7 @@ class DataOrder(msgspec.Struct, frozen=True, array_like=True):
 
 class RunInstance(msgspec.Struct, frozen=True, array_like=True, tag="run"):
     """Run this instance. `secrets`: the contents of the task's secret files. `data`: set if the
-    task has a volume."""
+    task has a volume. `token`: the program's, if the task has `may`."""
 
     name: ProgramName
     slot: str
@@ -279,6 +279,7 @@ class RunInstance(msgspec.Struct, frozen=True, array_like=True, tag="run"):
     task: Task
     secrets: dict[str, bytes] = {}
     data: DataOrder | None = None
+    token: bytes = b""
 
 
 class StopInstance(msgspec.Struct, frozen=True, array_like=True, tag="stop"):
@@ -303,6 +304,13 @@ class CheckProgram(msgspec.Struct, frozen=True, array_like=True, tag="check"):
     """The program does not run. Send its volume, which has the mark `base`, to another host."""
     may_load: bool = False
     """The leader knows the answers of `loading`."""
+    token: bytes = b""
+    """The program's, if the check runs its commands (`needs_token`)."""
+
+    @property
+    def needs_token(self) -> bool:
+        """Whether the check runs `where`, or the health command of a unit, with grants."""
+        return bool(self.task.may and (self.task.where or self.task.units))
 
     def is_alike(self, run: RunInstance) -> bool:
         """Whether this instance only needs another health check to run this version."""
@@ -357,9 +365,10 @@ def fitted(
     answer: RenewalAnswer,
     renew: WorkerRenewal,
     secrets_of: Callable[[RunInstance], dict[str, bytes]],
+    token_of: Callable[[str], bytes] = lambda _name: b"",
 ) -> RenewalAnswer:
     """The answer to `renew` as it is sent. `secrets_of`: the contents of an instance's secret
-    files."""
+    files. `token_of`: the token of the program with this name."""
     if answer.orders is None:
         return answer
     known = frozenset(state.epoch for state in renew.states)
@@ -374,6 +383,8 @@ def fitted(
             complete = order
             if isinstance(order, RunInstance) and order.task.secrets:
                 complete = replace(order, secrets=secrets_of(order))
+            if order.task.may if isinstance(order, RunInstance) else order.needs_token:
+                complete = replace(complete, token=token_of(order.name))
             free_bytes -= len(encode(complete))
             if free_bytes >= 0:
                 orders.append(complete)

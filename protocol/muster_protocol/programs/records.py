@@ -13,6 +13,7 @@ also one that does not know them.
     history/NAME/N       `Declaration`: one of its last declarations (`history`)
     rollouts/NAME        `Rollout`: its last good version and its trial, written by the leader alone
     secrets/NAME/FILE    a sealed file that the program gets; see `secret_key`
+    secrets/NAME/.token  the same for its token, if it has `may`. All its versions share it
     code/DIGEST          a zip file with the code of agents
     states/AGENT         the saved state of an agent (`agents.state`), written by its process
     entries/AGENT\\0KEY one of its entries (`agents.entries`), from cluster version 3 on
@@ -307,6 +308,12 @@ class Task(Record, frozen=True, kw_only=True):
         """It is a file system that systemd mounts."""
         return self.unit.endswith(".mount")
 
+    def member(self, number: int) -> Task:
+        """A member as a host runs it: with the group's `may` and `not_as_root`."""
+        task = self.members[number]
+        not_as_root = self.not_as_root or task.not_as_root
+        return msgspec.structs.replace(task, may=self.may, not_as_root=not_as_root)
+
     @property
     def member_names(self) -> tuple[str, ...]:
         """A name for each member, for users. Equal ones get a number."""
@@ -473,6 +480,11 @@ class Program(Record, frozen=True, kw_only=True):
         return self.task.has_stack_options
 
     @property
+    def has_access_options(self) -> bool:
+        """It has grants, or must not run as root."""
+        return any(each.may or each.not_as_root for each in (self.task, *self.task.members))
+
+    @property
     def has_rollout_options(self) -> bool:
         """Its user has set what a failed rollout does, or its deadline."""
         return self.on_failure == "rollback" or bool(self.healthy_within_s)
@@ -507,6 +519,7 @@ NEEDED: Final[Mapping[str, int]] = dict.fromkeys(
         "is_like_cron",
         "has_stack_options",
         "has_rollout_options",
+        "has_access_options",
     ),
     5,
 )

@@ -41,9 +41,8 @@ def _has_new_fields(program: Program) -> bool:
     give a version on trial its address at once."""
     task = program.task
     withholds_address = program.on_failure == "rollback" and task.data and task.address
-    return bool(
-        task.more_data or task.start_within_s or withholds_address or task.has_stack_options
-    )
+    has_options = task.has_stack_options or program.has_access_options
+    return bool(task.more_data or task.start_within_s or withholds_address or has_options)
 
 
 class Hosts:

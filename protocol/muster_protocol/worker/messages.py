@@ -6,7 +6,9 @@ connections of its own, so that a flood of log lines cannot hold up a lease.
     renewals   the worker sends `WorkerRenewal`, the daemon passes back `RenewalAnswer` and `Poke`
     logs       the daemon sends `LogsWanted`, the worker sends `LogLines` until the end,
                or one with the `Output` of a job
-    agents     the worker gives the connection to a process of agents (`agents.link`)
+    agents     the worker gives the connection to a process of agents (`agents.link`). If the
+               daemon `wants_scope`, the worker sends that process's `ProcessScope` first
+    scope      the worker sends the present `ProcessScope` of a `process`; nothing if it has ended
     data       the daemon sends a `DataStream`, the worker returns it, with `why_not` if it does not
                want this connection. Otherwise, one byte follows, with the socket's descriptor
     archives   the export or import of a volume (`archives`)
@@ -38,7 +40,9 @@ LINES_MAX: Final = 500
 class WorkerHello(msgspec.Struct, frozen=True, array_like=True):
     """The first frame."""
 
-    purpose: Literal["renewals", "logs", "agents", "data", "archives"]
+    purpose: Literal["renewals", "logs", "agents", "data", "archives", "scope"]
+    wants_scope: bool = False
+    process: str = ""
 
 
 class DataStream(msgspec.Struct, frozen=True, array_like=True):

@@ -167,6 +167,7 @@ def _task(args: argparse.Namespace, local: LocalFiles) -> Task:
         more_data=tuple(args.data[1:]),
         container=container,
         like_cron=args.like_cron,
+        may=tuple(args.may),
         **({"start_within_s": args.start_within} if args.start_within else {}),
         **({"limit_s": args.time_limit} if args.time_limit else {}),
     )

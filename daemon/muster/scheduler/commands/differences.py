@@ -82,7 +82,7 @@ _WORDS: Final[Mapping[str, tuple[str, str]]] = {
 _NO_OPTIONS: Final = frozenset(
     (
         *("version", "is_wanted", "declared_wall", "asked_wall", "alike_since", "is_paused"),
-        *("number", "secrets_id", "use_wall"),
+        *("number", "secrets_id", "use_wall", "not_as_root"),
     )
 )
 """The daemon sets these fields."""

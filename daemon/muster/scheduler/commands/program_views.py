@@ -302,7 +302,7 @@ def explain(result: ExplainResult) -> list[Block]:
         notes.append(result.note)
     lines = [
         f"{row.name} is {_shown_state(row.state, '; '.join(notes))}: {what(row.program)}",
-        *dict.fromkeys(filter(None, [*notes, _rollout_note(row)])),
+        *dict.fromkeys(filter(None, [*notes, _rollout_note(row), _grants(row.program)])),
     ]
     table = Table(["NODE", "SCORE", "WHY"], rows, right=("SCORE",))
     return [*lines, "", table] if rows else [*lines, "no host runs programs"]
@@ -348,7 +348,14 @@ def _outline(program: Program) -> str:
         parts.append(f"data in {', '.join(task.volume)}")
     if task.address and not task.where:
         parts.append(f"address {task.address}")
+    if task.may:
+        parts.append(f"may {', '.join(task.may)}")
     return "; ".join(parts)
+
+
+def _grants(program: Program | None) -> str:
+    may = program.task.may if program is not None else ()
+    return f"its rights in the cluster: {', '.join(may)}" if may else ""
 
 
 def _changes(result: PutResult) -> str:

@@ -124,6 +124,9 @@ def _address_arguments(parser: Parser) -> None:
         "--where", metavar="COMMAND", default="", help="succeeds where the address should be"
     )
     parser.add_argument("--user", metavar="U", default="", help="run the command as this user")
+    parser.add_argument(
+        "--may", metavar="ROLE:PATTERN", action="append", help="a right that the command needs"
+    )
     parser.add_argument("--name", metavar="NAME", default="", help="for muster ps and muster rm")
     parser.add_argument("--replace", action="store_true", help="change the address of this name")
     parser.add_argument("-d", "--detach", action="store_true", help="do not wait for a host")
@@ -134,7 +137,7 @@ def _address(args: argparse.Namespace, context: Context) -> int:
     if not args.where:
         raise UsageError("say where it should be: muster address A/P --where COMMAND")
     name = args.name or "address-" + args.address.partition("/")[0].replace(":", "-")
-    keys = ("address", "where", "user")
+    keys = ("address", "where", "user", "may")
     options = {key: value for key in keys if (value := getattr(args, key))}
     return _declare(args, context, declared(name, from_table(options), context))
 

@@ -57,7 +57,10 @@ CONTAINER_OPTIONS: Final[tuple[Option, ...]] = (
 CONTAINER_KEYS: Final = tuple(option[0].removeprefix("--") for option in CONTAINER_OPTIONS)
 
 NEWER_KEYS: Final = frozenset(
-    (*CONTAINER_KEYS, "file", "env-file", "health-start-period", "healthy-within", "on-failure")
+    (
+        *CONTAINER_KEYS,
+        *("file", "env-file", "health-start-period", "healthy-within", "on-failure", "may"),
+    )
 ) - {"volume", "network"}
 """After the command, these options are the command's own, also without `--`: releases that did not
 have them took `muster run --name web serve --file x`."""
@@ -100,6 +103,8 @@ def _add_what(parser: Parser) -> None:
          "or below $MUSTER_FILES")),
         ("--secret", "NAME[=FILE]", str, [],
          "a secret file, from FILE or standard input; $MUSTER_SECRETS is its directory"),
+        ("--may", "ROLE:PATTERN", str, [],
+         "a right in the cluster, such as use:'cart*': it gets a token with only these"),
         ("-m --memory", "SIZE", size, 0, "such as 200M"),
         ("--cpus", "N", number, 0.0, "such as 0.5"),
         ("--stop-after", "T", seconds, None,

@@ -24,6 +24,7 @@ NOT_OF_A_MEMBER: Final = {
     "limit_s": "time-limit",
     "start_within_s": "start-within",
     "like_cron": "like-cron",
+    "may": "may",
 }
 """Fields that would have no effect there, each with its option."""
 

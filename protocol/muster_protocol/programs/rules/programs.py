@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from muster_protocol.access.rights import GRANTS_MAX, rights_of
+from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import Program, Task
 from muster_protocol.programs.rules.broken import broken_if, first_broken
 from muster_protocol.programs.rules.groups import why_member_only, why_no_group
@@ -71,6 +73,7 @@ def why_never(program: Program, size: int) -> str:
         (program.retry and not task.once, "only a job can be repeated after its host died"),
         broken_if(_why_no_trial(program)),
         broken_if(why_member_only(task)),
+        broken_if(_why_no_grants(task)),
         broken_if(_why_too_large(task, size)),
     ) or (why_no_group(program) if task.members else why_no_task(task))
 
@@ -99,6 +102,21 @@ def _why_no_trial(program: Program) -> str:
     task = program.task
     kind = first_broken((task.once, "a job"), (task.where, "an address")) or "a systemd unit"
     return f"{kind} has no rollout that could fail: leave out `{key}`"
+
+
+def _why_no_grants(task: Task) -> str:
+    if not task.may:
+        return ""
+    if all(each.unit for each in task.members or (task,)):
+        instead = "give its user a role: muster access grant ROLE --user NAME --only PATTERN"
+        return f"systemd starts a unit, so it gets no token: leave out `may`, and {instead}"
+    if len(task.may) > GRANTS_MAX:
+        return f"`may` has at most {GRANTS_MAX} grants: join some, as in 'use:cart*'"
+    try:
+        rights_of(task.may)
+    except UsageError as error:
+        return f"`may` takes grants such as 'use:cart*': {error}"
+    return ""
 
 
 def _why_too_large(task: Task, size: int) -> str:

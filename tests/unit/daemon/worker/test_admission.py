@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 import trio.testing
+from msgspec.structs import replace
 from trio.testing import MockClock
 
 from muster.base.config.schema import WorkerSection
@@ -253,3 +254,32 @@ async def test_a_lookup_that_times_out_is_no_refusal(tmp_path: Path) -> None:
     fit = await admission.check(CheckProgram("web", 1, Task(command=("true",))))
     assert not is_refusal(fit.why_not)
     assert fit.why_not
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can run a command as root")
+@pytest.mark.parametrize("kind", ["command", "member", "health of a member", "where"])
+async def test_what_a_limited_deploy_has_changed_does_not_run_as_root(
+    tmp_path: Path, kind: str
+) -> None:
+    """Also if the lookup of the same command has just succeeded for another program."""
+    started = []
+
+    class Recording(Processes):
+        async def run_short(self, command: ProcessSpec, *, timeout_s: float) -> tuple[int, str]:
+            started.append(command)
+            return 0, ""
+
+    processes = Recording(clock=TrioClock(), lock=-1, cgroups=None)
+    admission = make_admission(tmp_path, processes, TrioClock())
+    task = {
+        "command": Task(command=("true",)),
+        "member": Task(members=(Task(command=("true",)),)),
+        "health of a member": Task(members=(Task(health=Health(command=("true",))),)),
+        "where": Task(where=("true",)),
+    }[kind]
+    assert (await admission.check(CheckProgram("web", 1, task))).why_not == ""
+    started.clear()
+    fit = await admission.check(CheckProgram("web", 2, replace(task, not_as_root=True)))
+    assert fit.why_not.startswith("it would run as root, but somebody with a limited `deploy`")
+    assert is_refusal(fit.why_not)
+    assert not started

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from muster.agents.process.output import TaggedOutput
 from muster.base.world import BootClock
+from muster.runtime.lines import Frames
 from muster.worker import agent_checks, agent_processes
 from muster.worker.agent_checks import AgentChecks
 from muster.worker.agent_processes import AgentProcesses
@@ -27,6 +28,7 @@ from muster.worker.processes import Processes
 from muster_protocol.programs.exchange import CheckProgram, RunInstance
 from muster_protocol.programs.loading import BLOCKED, is_contended, is_loading
 from muster_protocol.programs.records import AgentCode, Task
+from muster_protocol.worker.messages import WorkerHello
 
 ME = pwd.getpwuid(os.geteuid()).pw_name
 
@@ -150,9 +152,9 @@ async def test_a_new_connection_from_the_daemon_replaces_the_one_that_no_process
     new: Any
     old, new = trio.testing.memory_stream_pair()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(agents.take_connection, old)
+        nursery.start_soon(agents.serve, Frames(old), WorkerHello("agents"))
         await trio.testing.wait_all_tasks_blocked()
-        nursery.start_soon(agents.take_connection, new)
+        nursery.start_soon(agents.serve, Frames(new), WorkerHello("agents"))
         await trio.testing.wait_all_tasks_blocked()
         assert len(nursery.child_tasks) == 1
         nursery.cancel_scope.cancel()
@@ -364,3 +366,20 @@ async def test_last_words_that_are_no_utf8_do_not_end_the_worker(
 def test_only_a_local_resource_stops_the_running_version() -> None:
     assert is_contended("OSError: [Errno 11] Resource temporarily unavailable")
     assert not is_contended("HTTPError: 503: Service Temporarily Unavailable")
+
+
+async def test_the_worker_writes_no_secret_into_a_directory_that_the_process_can_change(
+    agents: AgentProcesses, run: Callable[[str], RunInstance], tmp_path: Path
+) -> None:
+    """The process could swap a link in, and have root write its file anywhere."""
+    log: Any = Log()
+    order = run("import time; time.sleep(60)")
+    task = replace(order.task, secrets=("key",), may=("use:cart",))
+    instance = agents.start(replace(order, task=task, secrets={"key": b"k"}, token=b"t"), log)
+    files = {path.read_bytes(): path for path in (tmp_path / "agents").glob("*/**/*[yn]")}
+    instance.kill()
+    with trio.fail_after(10):
+        await instance.wait()
+    assert set(files) == {b"k", b"t"}
+    assert not any(path.is_relative_to(instance.process.directory) for path in files.values())
+    assert not list((tmp_path / "agents").iterdir())

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from muster.base.world import BootClock
 from muster.worker import host_command as module
@@ -141,3 +142,23 @@ def test_a_host_without_users_runs_no_commands(tmp_path: Path) -> None:
 def test_a_program_of_a_user_who_may_not_log_in_can_start_a_shell() -> None:
     assert pwd.getpwnam("nobody").pw_shell.endswith("/nologin")
     assert Accounts(["nobody"]).find("").shell == "/bin/sh"
+
+
+def test_a_program_with_grants_gets_a_token_that_only_its_user_reads(commands: Commands) -> None:
+    order = replace(run(may=("use:cart",), environment={"MUSTER_SOCKET": "/x"}), token=b"muster_1")
+    with commands.of_instance(order) as made:
+        file = Path(made.environment["MUSTER_TOKEN_FILE"])
+        assert made.environment["MUSTER_SOCKET"] == "/run/muster/muster.tokens/sock"
+        assert file.read_bytes() == b"muster_1"
+        assert [path.stat().st_mode & 0o777 for path in (file, file.parent)] == [0o400, 0o700]
+        assert [path.name for path in Path(made.environment["MUSTER_SECRETS"]).iterdir()] == ["key"]
+    assert not file.parent.exists()
+
+
+def test_a_program_with_grants_does_not_start_without_its_token(commands: Commands) -> None:
+    """It would use the control socket, with the rights of its user."""
+    with (
+        pytest.raises(CannotStart, match="cannot read its token"),
+        commands.of_instance(run(may=("use:cart",))),
+    ):
+        pass

@@ -64,9 +64,9 @@ class Talk:
         )
         nursery.start_soon(self.server.run, listener)
 
-    async def give(self, stream: trio.SocketStream) -> None:
+    async def give(self, frames: Frames, hello: WorkerHello) -> None:
         """What a process of agents would answer."""
-        await stream.send_all(b"an agent")
+        await frames.stream.send_all(b"an agent")
 
     async def give_data(self, frames: Frames) -> None:
         await frames.send(await frames.receive() or b"")
@@ -133,6 +133,7 @@ async def test_only_the_daemon_brings_answers(
     assert "user 65534 is not the daemon's" in talk.log_text.getvalue()
     assert talk.taken == []
     assert await talk.answer(WorkerHello("agents"), uid=65534) == b""
+    assert await talk.answer(WorkerHello("scope"), uid=65534) == b""
     assert await talk.answer(WorkerHello("data"), uid=65534) == b""
 
 
