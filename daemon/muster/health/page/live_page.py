@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any, Final, Protocol
@@ -13,28 +12,11 @@ from muster.context import HostContext
 from muster.control.http import Page
 from muster.control.requests import Caller, Handler
 from muster.health.events.records import item_of
+from muster.health.page.collect import CACHE_TTL_S, EVENTS_READ, collect_view
 from muster.health.page.document import POLICY, document
-from muster.health.page.live_view import LiveView, gauges
+from muster.health.page.live_view import LiveView
 from muster_protocol.control.bases import NoParams, Params
-from muster_protocol.control.health import HealthResult, HistoryParams
-from muster_protocol.control.methods import EventItem
-from muster_protocol.control.programs import DataParams, ProgramsParams
-from muster_protocol.errors import MusterError
 from muster_protocol.health.events import Event
-
-CACHE_TTL_S: Final = 4.0
-"""How long a page is cached, for all browsers. An open page asks every 5 s, and the topology costs
-a handshake with each member."""
-
-REPLY_TIMEOUT_S: Final = 3.0
-"""How long the page waits for other hosts. A request may take 10 s in all."""
-
-HISTORY_S: Final = 6 * 3_600.0
-HISTORY_S_MIN: Final = 600.0
-POINTS: Final = 60
-SIGNS_MAX: Final = 16
-EVENTS: Final = 12
-EVENTS_READ: Final = 200
 
 NOBODY: Final = Caller(pid=0, uid=0, gid=0)
 """The page calls only methods that read, and these ignore who calls them."""
@@ -48,7 +30,7 @@ class PageContext(HostContext, Protocol):
 
 
 class LivePage:
-    """The page of one node. It asks the same methods as the command line."""
+    """The page of one node, the same for all browsers."""
 
     def __init__(self, node: PageContext, handlers: Mapping[str, Handler]) -> None:
         self._node = node
@@ -68,35 +50,12 @@ class LivePage:
             return self._cached[0]
 
     async def _current_view(self) -> LiveView:
-        status: Any = await self._handlers["status"](NoParams(), NOBODY)
-        results: dict[str, Any] = {}
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._call_health, results, status.uptime_s)
-            nursery.start_soon(self._call, results, "programs", "programs.list", ProgramsParams())
-            nursery.start_soon(self._call, results, "data", "programs.data", DataParams())
-            nursery.start_soon(self._call, results, "topology", "topology", NoParams())
-        return LiveView(wall=self._clock.wall(), status=status, events=self._events(), **results)
+        status = await self._ask("status", NoParams())
+        events = [*map(item_of, islice(self._node.events(), EVENTS_READ))]
+        wall = self._clock.wall()
+        return await collect_view(
+            self._ask, self._clock.move_on_after, wall=wall, status=status, events=events
+        )
 
-    def _events(self) -> list[EventItem]:
-        """The newest events, each kind of each subject once: a program may fail all the time."""
-        newest: dict[tuple[str, object], EventItem] = {}
-        for event in islice(self._node.events(), EVENTS_READ):
-            newest.setdefault((event.kind, event.subject), item_of(event))
-            if len(newest) == EVENTS:
-                break
-        return list(newest.values())
-
-    async def _call_health(self, results: dict[str, Any], uptime_s: float) -> None:
-        """Ask for the vital signs, and for the history of those that the page shows."""
-        await self._call(results, "health", "health", NoParams())
-        health: HealthResult | None = results.get("health")
-        if health is not None:
-            shown = {gauge.sign: None for host in health.hosts for gauge in gauges(host)}
-            last_s = min(max(uptime_s, HISTORY_S_MIN), HISTORY_S)
-            params = HistoryParams(signs=list(shown)[:SIGNS_MAX], last_s=last_s, points=POINTS)
-            await self._call(results, "history", "health.history", params)
-
-    async def _call(self, results: dict[str, Any], name: str, method: str, params: Params) -> None:
-        """Call a method. Without an answer in time, the page says that its data is not known."""
-        with self._clock.move_on_after(REPLY_TIMEOUT_S), contextlib.suppress(MusterError):
-            results[name] = await self._handlers[method](params, NOBODY)
+    async def _ask(self, method: str, params: Params) -> Any:
+        return await self._handlers[method](params, NOBODY)

@@ -120,7 +120,9 @@ def _host(host: HostHealth, programs: Sequence[str], view: LiveView) -> Html:
     role = ", leader" if host.role == "leader" else ""
     here = ", this host" if host.name == view.status.name else ""
     parts = [tag("h3", host.name), tag("p", _marked(tone, words), role, here)]
-    if host.age_s is None:
+    if view.health is None:
+        parts.append(_dim("Its vital signs are not shown."))
+    elif host.age_s is None:
         parts.append(_dim("It has reported no vital signs."))
     elif is_stale(host):
         parts.append(_dim(f"Values from {format_duration(host.age_s)} ago:"))

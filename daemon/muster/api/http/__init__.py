@@ -1,0 +1,1 @@
+"""The HTTP and JSON API: a starlette application that passes requests on to the daemon."""

@@ -1,0 +1,102 @@
+"""The API's clients of the daemon: one for each token and remote address.
+
+The daemon checks the token of each connection, and closes those of a revoked one. So nothing here
+decides about rights, and a client that is kept gives none.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any, Final
+
+import trio
+
+from muster.api.http.errors import ApiError, describe
+from muster.client.aio import AsyncClient, _LoopClock
+from muster.client.calls import TIMEOUT_S
+from muster.client.target import Target
+from muster_protocol.access.tokens import parse_token
+from muster_protocol.control.bases import Params
+from muster_protocol.errors import MusterError
+
+CLIENTS_MAX: Final = 256
+"""Clients that are kept. Each has about one idle connection, of the 4,096 that a daemon takes."""
+
+IDLE_TIMEOUT_S: Final = 5.0
+"""A client is dropped after one to two such periods without a request."""
+
+
+class DaemonClient(AsyncClient):
+    """A client that many unrelated requests share."""
+
+    def __init__(self, path: str, *, token: str, peer: str) -> None:
+        super().__init__(Target(path, token, peer), TIMEOUT_S, "muster-api", _LoopClock())
+        self._state = self._loop_state()
+        self.used_at = trio.current_time()
+        self.single_agents: dict[str, float] = {}
+        """Agents that had only one instance, and until when that is believed."""
+        self.page: tuple[bytes, float] | None = None
+        """The status page for this token, and when it expires."""
+
+    async def ask(self, method: str, params: Params, *, timeout_s: float = TIMEOUT_S) -> Any:
+        """Send a request at once. Unlike `call`, it never waits for other changes, so a change
+        needs a session of its own."""
+        return await self._call(self._state, method, params, timeout_s)
+
+    async def call_agent(self, name: str, action: str, params: Any, *, within_s: float) -> Any:
+        """Call an agent with the library's sessions and flow control. Returns a `CallResult`."""
+        fields = {"name": name, "action": action, "params": params, "within_s": within_s}
+        return await self._call_agent(fields)
+
+    def keep_connections(self) -> None:
+        """Leave a connection open between requests, until `release`."""
+        self._state.pool.keeps_idle = True
+
+    def release(self) -> None:
+        """Close each connection once it is idle. Requests in flight go on."""
+        self._state.pool.release()
+
+
+class Clients:
+    """The clients whose tokens the daemon has accepted, the most recently used last."""
+
+    def __init__(self, socket_path: str) -> None:
+        self._path = socket_path
+        self._clients = OrderedDict[tuple[str, str], DaemonClient]()
+
+    async def get(self, token: str, peer: str) -> DaemonClient:
+        """Errors: ApiError if this is no token; those of `AsyncClient.greet`."""
+        key = token, peer
+        if key not in self._clients:
+            if parse_token(token) is None:
+                hint = "`muster token create` prints one"
+                raise ApiError("unauthenticated", "this is not a token of muster", hint)
+            new = DaemonClient(self._path, token=token, peer=peer)
+            await new.greet()
+            self._clients.setdefault(key, new).keep_connections()
+        client = self._clients[key]
+        client.used_at = trio.current_time()
+        self._clients.move_to_end(key)
+        if len(self._clients) > CLIENTS_MAX:
+            self._clients.popitem(last=False)[1].release()
+        return client
+
+    def failed(self, client: DaemonClient, error: MusterError) -> None:
+        """Forget a client if the daemon is away, or has refused its token. The next request then
+        begins with a hello, and fails at once."""
+        if describe(error).code in ("unavailable", "unauthenticated"):
+            self._drop(lambda each: each is client)
+
+    async def close_idle(self) -> None:
+        """Drop the clients that nobody uses, and all of them when this task is cancelled."""
+        try:
+            while True:
+                await trio.sleep(IDLE_TIMEOUT_S)
+                self._drop(lambda each: trio.current_time() - each.used_at >= IDLE_TIMEOUT_S)
+        finally:
+            self._drop(lambda _: True)
+
+    def _drop(self, is_chosen: Callable[[DaemonClient], bool]) -> None:
+        for key in [key for key, client in self._clients.items() if is_chosen(client)]:
+            self._clients.pop(key).release()

@@ -1,0 +1,145 @@
+"""The routes that call agents, and read their states."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final
+
+import msgspec
+import trio
+
+from muster.api.http.clients import DaemonClient
+from muster.api.http.declarations import IDEMPOTENCY_KEY, WAIT_S_MAX, Incoming, Named, Route
+from muster.api.http.errors import ApiError
+from muster.client.agents import MARGIN_S, answer
+from muster_protocol.agents.link import CALL_S
+from muster_protocol.control.bases import Result
+from muster_protocol.control.programs import AgentCallParams, StateResult
+from muster_protocol.programs.agent_names import KEY_BYTES_MAX, with_key
+
+SINGLE_TTL_S: Final = 5.0
+"""How long an agent is believed to have one instance. Only the leader knows it."""
+
+AgentKey = Annotated[
+    str,
+    msgspec.Meta(
+        min_length=1,
+        max_length=KEY_BYTES_MAX,
+        description="The key of an agent, which may have slashes, or one of several instances.",
+    ),
+]
+
+
+class CallQuery(Named, frozen=True, kw_only=True):
+    action: Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
+    timeout_s: Annotated[
+        float,
+        msgspec.Meta(gt=0, le=WAIT_S_MAX, description="Seconds for the call, with a failover."),
+    ] = CALL_S
+
+
+class KeyedCallQuery(CallQuery, frozen=True, kw_only=True):
+    key: AgentKey
+
+
+class KeyedName(Named, frozen=True, kw_only=True):
+    key: AgentKey
+
+
+class Reply(Result, frozen=True, kw_only=True):
+    """`value`: what the action has returned."""
+
+    value: Any
+
+
+async def call(
+    request: Incoming[Any, Any], agent: str, action: str, params: dict[str, Any], within_s: float
+) -> Any:
+    """Call an agent, once for each `Idempotency-Key`, and return its reply. Errors: those of
+    `AgentOf.call`; ApiError."""
+    client = request.client
+    session = request.idempotent_id(agent, action, params)
+    if session is None:
+        result = await client.call_agent(agent, action, params, within_s=within_s)
+    else:
+        await _check_single(client, agent)
+        sent = AgentCallParams(
+            session=session, request=1, name=agent, action=action, params=params, within_s=within_s
+        )
+        result = await client.ask("programs.call", sent, timeout_s=within_s + MARGIN_S)
+    if result.progress is not None:
+        raise ApiError("unavailable", result.why, "the call has not begun: try again")
+    return answer(result)
+
+
+async def _check_single(client: DaemonClient, agent: str) -> None:
+    """Only the instance that did a call remembers it. Errors: ApiError if a repeated call could go
+    to another one."""
+    now = trio.current_time()
+    if "/" in agent or now < client.single_agents.get(agent, now):
+        return
+    row = await client.programs.get(agent)
+    if row is None or (program := row.program) is None or program.keyed:
+        return  # the call itself says what is wrong
+    if program.everywhere or program.replicas > 1:
+        why = f"{agent} has several instances, and each knows only its own idempotency keys"
+        hint = f"name one, as in /v1/agents/{agent}/INSTANCE/ACTION, or leave the header out"
+        raise ApiError("usage", why, hint)
+    client.single_agents[agent] = now + SINGLE_TTL_S
+
+
+def _agent(params: Named) -> str:
+    return with_key(params.name, getattr(params, "key", ""))
+
+
+async def call_agent(request: Incoming[CallQuery, dict[str, Any]]) -> Reply:
+    query = request.params
+    value = await call(request, _agent(query), query.action, request.body, query.timeout_s)
+    return Reply(value=value)
+
+
+async def get_state(request: Incoming[Named, None]) -> StateResult:
+    return await request.client.programs.state(_agent(request.params))
+
+
+_CALL: Final = Route(
+    id="callAgent",
+    call="POST /v1/agents/{name}/{action}",
+    summary="Call an action of an agent",
+    description="The body has the arguments by name. The reply comes once the state is saved.",
+    request="programs.call",
+    handler=call_agent,
+    params=CallQuery,
+    body=dict[str, Any],
+    result=Reply,
+    headers=(IDEMPOTENCY_KEY,),
+    errors=(404,),
+)
+
+_STATE: Final = Route(
+    id="getState",
+    call="GET /v1/states/{name}",
+    summary="The saved state of an agent",
+    request="programs.state",
+    handler=get_state,
+    params=Named,
+    errors=(404,),
+)
+
+ROUTES: Final = (
+    _CALL,
+    msgspec.structs.replace(
+        _CALL,
+        id="callKeyedAgent",
+        call="POST /v1/agents/{name}/{key:path}/{action}",
+        summary="Call an action of the agent with this key",
+        params=KeyedCallQuery,
+    ),
+    _STATE,
+    msgspec.structs.replace(
+        _STATE,
+        id="getKeyedState",
+        call="GET /v1/states/{name}/{key:path}",
+        summary="The saved state of the agent with this key",
+        params=KeyedName,
+    ),
+)
