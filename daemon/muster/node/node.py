@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from muster.base.config.reloading import RELOADED_BY_WORKER, ReloadedSettings, apply_reload
+from muster.base.config.reloading import RELOADED_BY_OTHERS, ReloadedSettings, apply_reload
 from muster.base.identity import load_or_create
 from muster.base.net.mesh import Mesh
 from muster.base.net.packets import PacketChannel
@@ -186,7 +186,7 @@ class Node(NodeView):
             discovery.rejoin(self.config.join_addresses, self.config.join_names)
         if taken.applied:
             self.notify(Notify("config.applied", fields={"keys": list(taken.applied)}))
-        if restart := [key for key in taken.waiting if key not in RELOADED_BY_WORKER]:
+        if restart := [key for key in taken.waiting if key not in RELOADED_BY_OTHERS]:
             fields = {"keys": restart, "hint": "restart this node to apply them"}
             self.notify(Notify("config.needs.restart", Severity.WARNING, fields))
         if not (secrets or taken.applied or restart):

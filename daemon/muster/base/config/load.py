@@ -31,6 +31,7 @@ from muster.base.config.schema import (
     RENAMED,
     SECTIONS,
     AlertsSection,
+    ApiSection,
     Config,
     GossipSection,
     Section,
@@ -65,6 +66,8 @@ _HINTS: Final[Mapping[str, str]] = {
     "control.group": "the name of a group on this host",
     "node.bind": "an IP address of this host; the port is a setting of its own",
     "http.bind": "127.0.0.1 or ::1; put a reverse proxy in front to publish it",
+    "api.bind": 'an IP address of this host, or "" for all',
+    "api.names": 'a list of host names and IP addresses, such as ["muster.example.org"]',
     "cluster.join": "a list of IP addresses or host names, with optional ports",
     "worker.users": "a list of users of this host",
     "worker.units": 'a list of services and mounts, such as ["nginx.service", "mnt-nas.mount"]',
@@ -494,6 +497,7 @@ def _check(config: Config, layers: _Layers) -> None:
             "set bootstrap_expect = 0",
         )
     path_keys = ["node.state_dir", "control.socket", "cluster.secret_file"]
+    path_keys += ["api.certificate", "api.key"]
     path_keys += [
         key for key in ("worker.socket", "worker.state_dir") if is_set(layers.origins[key])
     ]
@@ -514,10 +518,22 @@ def _check(config: Config, layers: _Layers) -> None:
             )
     _check_probes(config.gossip, layers)
     _check_alerts(config.alerts, layers)
+    _check_api(config.api, layers)
     try:
         limits_of(config.health.limits)
     except UsageError as error:
         layers.fault("health.limits", str(error))
+
+
+def _check_api(api: ApiSection, layers: _Layers) -> None:
+    if api.bind and _ip(api.bind) is None:
+        layers.fault("api.bind", f"{api.bind!r} is not an IP address", _HINTS["api.bind"])
+    if api.certificate and not api.key:
+        layers.fault("api.certificate", "is set without api.key", "set both")
+    if api.key and not api.certificate:
+        layers.fault("api.key", "is set without api.certificate", "set both")
+    if api.certificate and api.names:
+        layers.fault("api.names", "has no effect with api.certificate", "remove one of them")
 
 
 def _check_alerts(alerts: AlertsSection, layers: _Layers) -> None:

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from muster.base.config.load import Loaded
-from muster.base.config.schema import AlertsSection
+from muster.base.config.schema import AlertsSection, ApiSection
 
 LIVE: Final = (
     "cluster.join",
@@ -40,6 +40,11 @@ RELOADED_BY_WORKER: Final = (
 """Settings that only `muster-worker` uses, and applies when it is reloaded. The daemon says so
 once."""
 
+READ_BY_API: Final = tuple(f"api.{name}" for name in ApiSection.__struct_fields__)
+"""The same for `muster-api`."""
+
+RELOADED_BY_OTHERS: Final = (*RELOADED_BY_WORKER, *READ_BY_API)
+
 
 class ReloadedSettings(msgspec.Struct, frozen=True):
     """The keys of the settings that a node has applied, and of those that wait for its restart.
@@ -67,7 +72,7 @@ def apply_reload(running: Loaded, new: Loaded) -> SettingsInForce:
     applied = tuple(key for key in changed if key in LIVE)
     waiting = tuple(key for key in changed if key not in LIVE)
     config = running.config
-    reloadable = (*LIVE, *RELOADED_BY_WORKER)
+    reloadable = (*LIVE, *RELOADED_BY_OTHERS)
     for key in filter(reloadable.__contains__, changed):
         section, _, name = key.partition(".")
         value = getattr(getattr(new.config, section), name)

@@ -25,6 +25,7 @@ from muster_protocol.volumes.start_rules import BOOT_S
 NODE_PORT = 7411
 HTTP_PORT = 7412
 DNS_PORT = 7414
+API_PORT = 7415
 JOIN_MAX = 100
 """The most addresses in `cluster.join`. `muster join` takes as many at once."""
 
@@ -36,6 +37,9 @@ Duration = Annotated[float, msgspec.Meta(gt=0, le=366 * 86_400)]
 
 Multiplier = Annotated[float, msgspec.Meta(ge=1, le=100)]
 UserName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z_][A-Za-z0-9_.-]{0,31}\Z")]
+CertificateName = Annotated[
+    str, msgspec.Meta(pattern=r"^(\*\.)?[A-Za-z0-9:][A-Za-z0-9_.:-]{0,250}\Z")
+]
 FullPath = Annotated[str, msgspec.Meta(pattern=r"^/[^\0]*\Z")]
 UnitName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9:_.\\@-]{1,247}\.(service|mount)\Z")]
 Label = Annotated[
@@ -159,6 +163,29 @@ class HttpSection(Section, frozen=True, kw_only=True):
     """A loopback address. Others are refused, because HTTP has no authentication here."""
     port: Port = HTTP_PORT
     """The default is the number after the node's port. 0: any (tests)."""
+
+
+class ApiSection(Section, frozen=True, kw_only=True):
+    """[api]: TLS for remote clients. Only `muster-api` reads this section."""
+
+    bind: str = ""
+    """The IP address to listen on. "": all of IPv4 and IPv6, since nothing runs unless enabled."""
+    port: Annotated[int, msgspec.Meta(ge=1, le=65535)] = API_PORT
+    """TCP, for HTTP and for the CLI and the library alike."""
+    names: Annotated[tuple[CertificateName, ...], msgspec.Meta(max_length=32)] = ()
+    """More host names and addresses for the certificate, besides this host's own."""
+    certificate: str = ""
+    """The operator's own certificate with its chain, in PEM. "": one from the cluster's CA."""
+    key: str = ""
+    """The private key of `certificate`."""
+    connections_max: Annotated[int, msgspec.Meta(ge=1, le=3_072)] = 1_024
+    """Connections with a valid token, and as many without. Each may take one of the daemon's 4,096
+    slots, and the rest is for local clients."""
+    peer_connections_max: Annotated[int, msgspec.Meta(ge=1, le=3_072)] = 256
+    """The same for one client address."""
+    requests_per_s_max: Annotated[int, msgspec.Meta(ge=10, le=1_000_000)] = 5_000
+    """Requests of all remote clients together; further ones wait. The daemon can do several times
+    as many, and so has time left for Raft and for local clients."""
 
 
 class NamesSection(Section, frozen=True, kw_only=True):
@@ -400,6 +427,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     gossip: GossipSection = GossipSection()
     control: ControlSection = ControlSection()
     http: HttpSection = HttpSection()
+    api: ApiSection = ApiSection()
     names: NamesSection = NamesSection()
     agents: AgentsSection = AgentsSection()
     health: HealthSection = HealthSection()

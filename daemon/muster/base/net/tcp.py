@@ -48,7 +48,7 @@ KEEP_ALIVE_INTERVAL_S: Final = 2
 breaks at the first probe after `USER_TIMEOUT_S`, so only after three lost probes. If probing began
 after 20 s, one lost probe would break it."""
 
-_OPTIONS: Final = (
+KEEP_ALIVE_OPTIONS: Final = (
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
     (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEP_ALIVE_IDLE_S),
     (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEP_ALIVE_INTERVAL_S),
@@ -129,7 +129,7 @@ class TcpStream(SocketStream):
 
     def __init__(self, connected: trio.socket.SocketType, listener: TcpListener | None) -> None:
         remote = _address_of(connected.getpeername())
-        for level, option, value in _OPTIONS:
+        for level, option, value in KEEP_ALIVE_OPTIONS:
             connected.setsockopt(level, option, value)
         super().__init__(connected, remote)
         self._listener = listener

@@ -18,7 +18,7 @@ import msgspec
 
 from muster.base.config.load import CREDENTIAL, ConfigHost, Loaded, is_set
 from muster.base.config.paths import client_socket
-from muster.base.config.reloading import LIVE, RELOADED_BY_WORKER
+from muster.base.config.reloading import LIVE, RELOADED_BY_OTHERS
 from muster.base.config.schema import NODE_PORT
 from muster.client.blocking import Client
 from muster.client.errors import SocketForbidden, TimedOut
@@ -236,7 +236,7 @@ def check_applied(running: m.ConfigResult, loaded: Loaded) -> Finding:
         for item in running.items
         if configured.get(item.key, item.value) != item.value
         and not (item.origin.startswith(("flag", "environment")) or CREDENTIAL in item.origin)
-        and item.key not in RELOADED_BY_WORKER
+        and item.key not in RELOADED_BY_OTHERS
     ]
     if not differing:
         return ok("applied", "the daemon runs with the settings in the configuration")

@@ -228,7 +228,7 @@ def _host(context: Context) -> ConfigHost:
 
 def _reloaded_view(result: ReloadResult) -> list[Block]:
     """The settings that the reload has applied, and those that it has not."""
-    from muster.base.config.reloading import RELOADED_BY_WORKER
+    from muster.base.config.reloading import READ_BY_API, RELOADED_BY_WORKER
 
     blocks: list[Block] = []
     if result.secrets:
@@ -239,7 +239,10 @@ def _reloaded_view(result: ReloadResult) -> list[Block]:
     if worker:
         how = "systemctl reload muster-worker"
         blocks.append(Styled(f"only muster-worker reads {', '.join(worker)}: {how}", "warn"))
-    if restart := [key for key in result.waiting if key not in worker]:
+    if api := [key for key in result.waiting if key in READ_BY_API]:
+        how = "systemctl try-restart muster-api"
+        blocks.append(Styled(f"only muster-api reads {', '.join(api)}: {how}", "warn"))
+    if restart := [key for key in result.waiting if key not in (*worker, *api)]:
         both = any(key.startswith("worker.") for key in restart)
         what = f"musterd{' and muster-worker' if both else ''}"
         blocks.append(Styled(f"needs a restart of {what}: {', '.join(restart)}", "warn"))

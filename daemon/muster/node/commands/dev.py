@@ -32,6 +32,7 @@ export MUSTER_SOCKET=/tmp/demo/n2/muster.sock
 muster dev kill n1                        # n1 dies, with all that it runs
 muster dev revive n1
 muster dev stop
+muster dev --api                          # also serve HTTP and remote clients, on port 7415
 muster dev --demo                         # watch a service and an agent survive their host
 muster dev --tour                         # watch a cluster lose its leader, and then its quorum
 """
@@ -56,6 +57,9 @@ def arguments(parser: Parser) -> None:
         metavar="A.B.C",
         help=f"first three parts of the nodes' addresses (default: those of DIR, or {NETWORK}); "
         "lets two clusters run at once",
+    )
+    parser.add_argument(
+        "--api", action="store_true", help="also start muster-api on each node, for remote clients"
     )
     modes = parser.add_mutually_exclusive_group()
     modes.add_argument(
@@ -96,6 +100,8 @@ def run(args: argparse.Namespace, context: Context) -> int:
         raise UsageError("--detach needs --dir, by which `muster dev stop` finds the cluster")
     if args.demo and (args.n is not None or args.dir):
         raise UsageError("--demo starts three new nodes of its own: leave out -n and --dir")
+    if args.api and (args.demo or args.tour):
+        raise UsageError("--demo and --tour do not use the API: leave out --api")
     result: int = importlib.import_module("muster.node.commands.dev_cluster").run(args)
     return result
 
@@ -106,7 +112,7 @@ def _control(args: argparse.Namespace, context: Context) -> int:
     from muster.node.commands.local_cluster import wait_for
     from muster_protocol.control.bases import DoneResult
 
-    if args.n is not None or args.network or args.detach or args.demo or args.tour:
+    if args.n is not None or any((args.network, args.detach, args.demo, args.tour, args.api)):
         raise UsageError(f"muster dev {args.verb} starts no cluster: its only option is --dir")
     socket = context.socket or context.environ.get("MUSTER_SOCKET", "")
     if not (args.dir or socket):

@@ -78,11 +78,15 @@ def run(args: argparse.Namespace) -> int:
         if len(dead) < len(nodes) or not is_ours:
             if args.detach or not dead:
                 raise LocalError(f"a cluster already runs in {directory}")
+            if args.api:
+                raise LocalError(f"a cluster already runs in {directory}: use `muster dev revive`")
             return _start_dead(dead)
         size = TOUR_NODES if args.tour else args.n or len(nodes) or NODES
         network = args.network or _network_of(nodes)
         voters = size if size <= VOTERS_MAX else VOTERS_OF_MANY
-        cluster = LocalCluster(directory, size, founders=voters, network=network)  # writes files
+        cluster = LocalCluster(  # writes files
+            directory, size, founders=voters, has_api=args.api, network=network
+        )
         if args.detach:
             return _detach(lambda when_up: _run_cluster(cluster, args, when_up), directory)
         return _run_cluster(cluster, args, lambda: None)
@@ -126,6 +130,9 @@ def _start(cluster: LocalCluster) -> None:
         node.start_host()
     leader = _leader(cluster)
     _wait_for_workers(cluster, leader)
+    if cluster.has_api:
+        for node in cluster.nodes:
+            node.wait_for_api()
     nodes = "1 node is" if cluster.size == 1 else f"{cluster.size} nodes are"
     print(f"{nodes} up, {leader.name} is the leader")
 
@@ -226,6 +233,12 @@ def _explain(cluster: LocalCluster) -> None:
     socket = quote(str(cluster.nodes[-1].socket))
     stop = "Ctrl-C or `muster dev stop`" if _is_in_foreground() else "`muster dev stop`"
     print(f"try:  export MUSTER_SOCKET={socket}; muster status")
+    if cluster.has_api:
+        first = cluster.nodes[0]
+        curl = f'curl --cacert {quote(str(first.ca_file))} -H "Authorization: Bearer $TOKEN"'
+        print(f"API:  {','.join(node.api_url for node in cluster.nodes)}")
+        print("      TOKEN=$(muster token create me --role admin)")
+        print(f"      {curl} {first.api_url}/v1/status")
     print(f"logs: {cluster.directory}/n*/log        {stop} stops the cluster")
 
 

@@ -105,3 +105,5 @@ def _wait_until_up(node: LocalNode) -> None:
         return ask(node, "status") is not None
 
     wait_for(answers, START_TIMEOUT_S, f"{node.name} does not answer")
+    if node.cluster.has_api:
+        node.wait_for_api()

@@ -22,6 +22,7 @@ from typing import Any, Final, TypeVar
 
 import psutil
 
+from muster.base.config.schema import API_PORT
 from muster.base.config.secret_file import write_secret_file
 from muster.base.config.text_files import parse_toml
 from muster.client.blocking import Client
@@ -39,6 +40,9 @@ stop."""
 REPLY_TIMEOUT_S: Final = 20.0
 """How long a daemon may take to answer. It may itself wait 10 s for its quorum."""
 
+API_TIMEOUT_S: Final = 60.0
+"""How long `muster-api` may take to listen. It may itself wait 30 s for its first certificate."""
+
 JOINED_MAX: Final = 9
 """The nodes of a larger cluster join these first ones."""
 
@@ -46,6 +50,7 @@ VOTERS_NICE: Final = -10
 
 DAEMON: Final = "muster"
 WORKER: Final = "muster.worker"
+API: Final = "muster.api"
 HTTP_PORT: Final = 7412
 
 _LIBC: Final = ctypes.CDLL(None)
@@ -88,14 +93,15 @@ def launch(
     *,
     environ: Mapping[str, str] | None = None,
     prefix: tuple[str, ...] = (),
+    options: tuple[str, ...] = (),
 ) -> subprocess.Popen[bytes]:
-    """Start a node's `DAEMON` or `WORKER`. It writes to the file `log` beside its configuration.
-    Programs find their node by $MUSTER_SOCKET. With -P, a `queue.py` in the user's directory does
-    not hide the standard library's."""
+    """Start a node's `DAEMON`, `WORKER` or `API`. It writes to the file `log` beside its
+    configuration. Programs find their node by $MUSTER_SOCKET. With -P, a `queue.py` in the user's
+    directory does not hide the standard library's."""
     socket = {"MUSTER_SOCKET": str(config.with_name("muster.sock"))}
     with config.with_name("log").open("ab") as log:
         return subprocess.Popen(  # noqa: S603 (our own interpreter and module)
-            [*prefix, sys.executable, "-P", "-m", module, "--config", str(config)],
+            [*prefix, sys.executable, "-P", "-m", module, "--config", str(config), *options],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
@@ -127,6 +133,9 @@ class LocalNode:
         self.process: subprocess.Popen[bytes] | None = None
         self.worker: subprocess.Popen[bytes] | None = None
         """Runs programs on this node; it goes on when the daemon ends."""
+        self.api: subprocess.Popen[bytes] | None = None
+        """Serves remote clients; it goes on when the daemon ends, too."""
+        self.ca_file = self.directory / "api" / "ca.pem"
         self.prefix: tuple[str, ...] = ()
         """A command that runs the daemon, such as `ip netns exec NAME`."""
         self._is_favoured = cluster.size > JOINED_MAX and number <= cluster.founders
@@ -173,7 +182,9 @@ class LocalNode:
             "worker": {
                 "socket": str(self.directory / "worker.sock"),
                 "state_dir": str(self.directory / "worker"),
-                "users": [pwd.getpwuid(os.geteuid()).pw_name],
+                "users": [pwd.getpwuid(os.geteuid()).pw_name]
+                if os.geteuid()
+                else ["root", "nobody"],
                 "data": ["/"],
                 "data_below": str(self.directory / "data"),
             },
@@ -203,12 +214,50 @@ class LocalNode:
         """Start the node's worker, which ends like the daemon."""
         self.worker = launch(WORKER, self.config_path, prefix=self.prefix)
 
+    @property
+    def api_url(self) -> str:
+        return f"https://{self.host}:{self._api_port}"
+
+    @property
+    def _api_port(self) -> int:
+        settings = parse_toml(self.config_path.read_text(encoding="utf-8"), self.config_path)
+        return int(settings.get("api", {}).get("port", API_PORT))
+
+    def start_api(self) -> None:
+        """Start the node's `muster-api`, which ends like the daemon. Its address is not in the
+        configuration file, which earlier releases have to read, too."""
+        self.api = launch(
+            API,
+            self.config_path,
+            environ={"MUSTER_API_BIND": self.host},
+            prefix=self.prefix,
+            options=("--state-dir", str(self.ca_file.parent)),
+        )
+
+    def wait_for_api(self) -> None:
+        """Wait until it listens. Errors: LocalError."""
+        address = (self.host, self._api_port)
+
+        def listens() -> bool:
+            assert self.api is not None
+            if self.api.poll() is not None:
+                why = self.log().rpartition("muster-api: ")[2].partition("\n")[0]
+                raise LocalError(f"the API of {self.name} has ended: {why}")
+            with contextlib.suppress(psutil.NoSuchProcess):
+                sockets = psutil.Process(self.api.pid).net_connections("tcp")
+                return any(tuple(each.laddr) == address for each in sockets)
+            return False
+
+        wait_for(listens, API_TIMEOUT_S, f"the API of {self.name} does not listen")
+
     def start_host(self) -> None:
-        """Start the daemon and the worker, unless they run."""
+        """Start the daemon, the worker, and the API if the cluster has one, unless they run."""
         if not self.is_running:
             self.start()
         if self.worker is None or self.worker.poll() is not None:
             self.start_worker()
+        if self.cluster.has_api and (self.api is None or self.api.poll() is not None):
+            self.start_api()
 
     def restart_ended_worker(self) -> None:
         """Start the worker again if it has ended and the daemon runs, as systemd does."""
@@ -216,8 +265,8 @@ class LocalNode:
             self.start_worker()
 
     def kill_host(self) -> None:
-        """Kill daemon and worker with all that they run, as when the host dies."""
-        started = [process for process in (self.process, self.worker) if process is not None]
+        """Kill daemon, worker and API with all that they run, as when the host dies."""
+        started = [each for each in (self.process, self.worker, self.api) if each is not None]
         dying = [
             process for process in started if process.poll() is None
         ]  # an ended one's pid is not ours
@@ -285,18 +334,21 @@ class LocalCluster:
         *,
         founders: int | None = None,
         has_witness: bool = False,
+        has_api: bool = False,
         network: str = "127.0.0",
         port: int = 7411,
         settings: Settings | None = None,
     ) -> None:
         """`founders`: how many nodes, from n1 on, create the cluster (default: all). The others
         join it. `has_witness`: whether the last node is a witness, which is not a founder by
-        default. `network`: the first three parts of the nodes' addresses. `settings`: settings of
-        every node, in addition to those that `LocalNode` writes, or in their place. An empty
-        section leaves out that of `LocalNode`."""
+        default. `has_api`: whether `start_host` also starts `muster-api`. `network`: the first
+        three parts of the nodes' addresses. `settings`: settings of every node, in addition to
+        those that `LocalNode` writes, or in their place. An empty section leaves out that of
+        `LocalNode`."""
         self.directory = directory
         self.size = size
         self.has_witness = has_witness
+        self.has_api = has_api
         if founders is None:
             founders = size - 1 if has_witness else size
         self.founders = founders
@@ -335,6 +387,9 @@ class LocalCluster:
         for node in self.nodes:
             if node.worker is not None:
                 node.worker.terminate()
+            if node.api is not None:
+                node.api.kill()
+                node.api.wait()
             if node.is_running:
                 node.signal(signal.SIGCONT)
                 node.signal(signal.SIGTERM)
