@@ -31,6 +31,7 @@ class Acceptance(NamedTuple):
 TESTS: Final = {
     "noise": Acceptance(),
     "compose": Acceptance("--seeds 100", is_by_name=True),
+    "api": Acceptance("--examples 10", packages=("npm", "curl", "jq"), is_by_name=True),
     "orders": Acceptance("--orders 30 --kills 3"),
     "jobs": Acceptance("--jobs 1500 --faults 2"),
     "shared": Acceptance("--minutes 0.25 --idle 0", True, ("iproute2", "libfaketime")),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import re
+from contextlib import aclosing
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote_to_bytes
 
@@ -106,12 +107,13 @@ async def body_of(request: Request, route: Route) -> Any:
     if announced.isdecimal() and float(announced) > bytes_max:
         raise ApiError("too-large", too_large)
     body = bytearray()
-    async for chunk in request.stream():
-        body += chunk
-        if len(body) > bytes_max:
-            raise ApiError("too-large", too_large)
+    async with aclosing(request.stream()) as chunks:
+        async for chunk in chunks:
+            body += chunk
+            if len(body) > bytes_max:
+                raise ApiError("too-large", too_large)
     if route.body is None:
-        if body.strip() not in (b"", b"{}"):
+        if bytes(body).strip() not in (b"", b"{}"):
             raise UsageError(f"{route.id} takes no body")
         return None
     return bytes(body) if route.body is bytes else from_json(bytes(body), route.body)

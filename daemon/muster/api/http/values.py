@@ -28,7 +28,7 @@ def _plain(value: Any) -> Any:
     if isinstance(value, msgspec.Struct):
         value = msgspec.structs.asdict(value)
     if isinstance(value, dict):
-        return {_key(key): _plain(item) for key, item in value.items()}
+        return {_key(key): _plain(item) for key, item in value.items() if item is not msgspec.UNSET}
     if isinstance(value, list | tuple):
         return [_plain(item) for item in value]
     return value.data if isinstance(value, msgspec.msgpack.Ext) else value

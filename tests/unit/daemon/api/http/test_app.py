@@ -1,0 +1,348 @@
+"""The HTTP application, called as a server would, in front of a fake daemon."""
+
+from __future__ import annotations
+
+import base64
+import functools
+import json
+import math
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import trio
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from muster.api.http import clients, openapi, streams
+from muster.api.http.app import create_app
+from muster.api.http.catalog import ROUTES
+from muster.api.http.errors import STATUSES
+from muster.api.http.values import to_json
+from muster_protocol.control.connection import FORGOTTEN, UNAUTHENTICATED, Code, Failure
+from muster_protocol.control.programs import CallResult
+from muster_protocol.control.store import KeyRow, KvResult, KvWatchItem
+from testkit.fake_daemon import SILENCE, FakeDaemon, Stream, a_status, refusal
+
+TOKEN = f"muster_{'a' * 48}_{'b' * 32}"
+OTHER_TOKEN = f"muster_{'c' * 48}_{'b' * 32}"
+ALL_ROUTES = [route for group in ROUTES.values() for route in group]
+WRITTEN = KvResult(
+    outcome="committed",
+    revision=7,
+    entry=KeyRow(key="k", value=b"", revision=7, created=7, version=1),
+)
+
+document = functools.cache(openapi.document)
+
+
+class Answer:
+    def __init__(self, messages: list[dict[str, Any]]) -> None:
+        self.status = messages[0]["status"]
+        self.headers = {name.decode(): value.decode() for name, value in messages[0]["headers"]}
+        self.body = b"".join(message["body"] for message in messages[1:])
+
+    @property
+    def json(self) -> Any:
+        return json.loads(self.body)
+
+
+class Api:
+    def __init__(self, daemon: FakeDaemon) -> None:
+        self.app = create_app(str(daemon.path), authority_pem="PEM")
+        self.has_left = trio.Event()
+
+    async def ask(
+        self, call: str, body: bytes = b"", token: str = TOKEN, **headers: str
+    ) -> Answer | Any:
+        method, target = call.split(" ")
+        path, _, query = target.partition("?")
+        sent = ({"authorization": f"Bearer {token}"} if token else {}) | headers
+        scope = {
+            "type": "http",
+            "method": method,
+            "raw_path": path.encode(),
+            "query_string": query.encode(),
+            "headers": [(key.replace("_", "-").encode(), sent[key].encode()) for key in sent],
+            "client": ("192.0.2.1", 4711),
+        }
+        unread = [{"type": "http.request", "body": body}]
+        messages = []
+
+        async def receive() -> Any:
+            if unread:
+                return unread.pop()
+            await self.has_left.wait()
+            return {"type": "http.disconnect"}
+
+        async def send(message: Any) -> None:
+            messages.append(message)
+
+        with trio.fail_after(5):
+            await self.app(scope, receive, send)
+        return Answer(messages) if messages else None
+
+
+@pytest.fixture
+def daemon(tmp_path: Path) -> Iterator[FakeDaemon]:
+    with FakeDaemon(tmp_path / "s") as fake:
+        yield fake
+
+
+@pytest.fixture
+async def api(daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Api]:
+    monkeypatch.setattr(openapi, "document", document)  # it takes longer than a test
+    made = Api(daemon)
+    async with made.app.router.lifespan_context(made.app):
+        yield made
+
+
+async def until(condition: Any) -> None:
+    with trio.fail_after(5):
+        while not condition():  # noqa: ASYNC110 (the fake daemon's threads have no events)
+            await trio.sleep(0.002)
+
+
+# --- tokens ---------------------------------------------------------------------------------------
+
+
+async def test_no_route_asks_the_daemon_without_a_bearer_token(
+    api: Api, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MUSTER_TOKEN", TOKEN)
+    basic = "Basic " + base64.b64encode(f":{TOKEN}".encode()).decode()
+    for route in ALL_ROUTES:
+        for header in ("", "Bearer ", "Bearer guess", basic):
+            answer = await api.ask(f"{route.call}?token={TOKEN}", token="", authorization=header)
+            assert (answer.status, answer.json["code"]) == (401, "unauthenticated"), route.id
+            assert answer.headers["www-authenticate"].startswith("Bearer")
+    assert daemon.connections == 0
+    assert (await api.ask("GET /v1/ca.pem", token="")).body == b"PEM"
+
+
+async def test_a_token_that_the_daemon_refuses_gets_401(api: Api, daemon: FakeDaemon) -> None:
+    daemon.greeting = Failure(0, Code.PERMISSION, "revoked", details={UNAUTHENTICATED: True})
+    assert (await api.ask("GET /v1/status")).status == 401
+    page = await api.ask("GET /")
+    assert (page.status, page.headers["www-authenticate"][:5]) == (401, "Basic")
+
+
+async def test_an_error_never_quotes_a_token(api: Api) -> None:
+    for target in (f"/v1/{TOKEN}", f"/v1/status?{TOKEN}"):
+        assert "a" * 48 not in (await api.ask(f"GET {target}")).body.decode()
+
+
+async def test_only_so_many_clients_are_kept(
+    api: Api, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(clients, "CLIENTS_MAX", 1)
+    daemon.answers("status", a_status())
+    counts = []
+    for token in (TOKEN, TOKEN, OTHER_TOKEN, TOKEN):
+        await api.ask("GET /v1/status", token=token)
+        counts.append(daemon.connections)
+    assert counts == [2, 2, 4, 6]  # a new client has a connection for its hello, and one to keep
+
+
+# --- errors ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("outcome", "status", "fields"),
+    [
+        (
+            CallResult(refusal="sold-out", why="no tea"),
+            422,
+            {"code": "refused", "reason": "sold-out"},
+        ),
+        (CallResult(refusal="failed", why="KeyError"), 422, {"reason": "failed"}),
+        (CallResult(refusal="usage", why="no such action"), 400, {"code": "usage"}),
+        (CallResult(refusal="not-found", why="no such job"), 404, {"code": "not-found"}),
+        (CallResult(refusal="unknown-outcome", why="lost"), 504, {"code": "unknown-outcome"}),
+        (CallResult(refusal="overload", why="busy", deferred=3), 503, {"code": "unavailable"}),
+        (refusal(Code.NOT_QUORATE, hint="wait"), 503, {"code": "not-quorate", "hint": "wait"}),
+        (refusal(Code.TIMED_OUT), 503, {"code": "timed-out"}),
+        (Failure(0, Code.UNKNOWN_OUTCOME, "old", details={FORGOTTEN: True}), 504, {}),
+        (Failure(0, Code.PERMISSION, "no", details={"needs": "use:c"}), 403, {"needs": "use:c"}),
+    ],
+)
+async def test_a_call_that_does_not_succeed_has_a_status_of_its_own(
+    api: Api, daemon: FakeDaemon, outcome: Any, status: int, fields: dict[str, str]
+) -> None:
+    daemon.answers("programs.call", outcome)
+    answer = await api.ask("POST /v1/agents/cart/anna/add", idempotency_key="1")
+    assert answer.status == status
+    assert answer.json.items() >= fields.items()
+    assert ("retry-after" in answer.headers) == (status == 503)
+
+
+def test_each_code_of_the_daemon_has_a_status() -> None:
+    assert set(Code) <= set(STATUSES)
+
+
+async def test_a_host_without_a_daemon_answers_503(api: Api, daemon: FakeDaemon) -> None:
+    daemon.path.unlink()
+    answer = await api.ask("GET /v1/status")
+    assert (answer.status, answer.json["code"]) == (503, "unavailable")
+
+
+@pytest.mark.parametrize(
+    ("call", "body", "headers", "status", "words"),
+    [
+        ("POST /v1/agents/c/add", b'{"a":' + b"[" * 300 + b"]" * 300 + b"}", {}, 400, "nested"),
+        ("POST /v1/agents/c/add", b'{"a":' + b"[" * 100_000, {}, 400, "nested"),
+        ("POST /v1/agents/c/add", b'{"a":' + b"9" * 30 + b"}", {}, 400, "too large"),
+        ("POST /v1/agents/c/add", rb'{"a":"\ud800"}', {}, 400, "not valid"),
+        ("POST /v1/agents/c/add", b'{"a":"\xff"}', {}, 400, "not valid"),
+        ("POST /v1/agents/c/add", b"[]", {}, 400, "object"),
+        ("POST /v1/agents/c/add", b" " * (2**20 + 1), {}, 413, "1048576"),
+        ("POST /v1/agents/c%2Fanna/add", b"", {}, 400, "name"),
+        ("POST /v1/agents/c/add?timeout_s=nan", b"", {}, 400, "timeout_s"),
+        ("PUT /v1/keys/k", b"", {"content_length": "262145"}, 413, "262144"),
+        ("PUT /v1/keys/%ff", b"", {}, 400, "UTF-8"),
+        ("PUT /v1/keys/k?key=other", b"", {}, 400, "twice"),
+        ("PUT /v1/keys/k?expected=3", b"", {}, 400, "no parameter 'expected'"),
+        ("PUT /v1/keys/k", b"", {"if_match": "3"}, 400, 'such as "12"'),
+        ("PUT /v1/keys/k", b"", {"if_match": '"3"', "if_none_match": "*"}, 400, "not both"),
+        ("POST /v1/programs/p/stop", b'{"now":true}', {}, 400, "no body"),
+        ("POST /v1/programs/p/restart", b"", {"idempotency_key": "1"}, 400, "no effect"),
+        ("POST /v1/shared/n/increment", b"", {"idempotency_key": "1"}, 400, "no effect"),
+        ("POST /v1/queues/q/jobs", b'{"id":"7"}', {"idempotency_key": "1"}, 400, "leave out"),
+        ("PATCH /v1/keys/k", b"", {}, 405, "DELETE, GET, HEAD, PUT"),
+        ("GET /v1/status/", b"", {}, 404, "no route"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+async def test_bad_input_is_refused_before_the_daemon_gets_it(
+    api: Api, daemon: FakeDaemon, *, call: str, body: bytes, headers: Any, status: int, words: str
+) -> None:
+    answer = await api.ask(call, body, **headers)
+    assert answer.status == status
+    assert words in answer.json["message"]
+    assert not daemon.requests
+
+
+# --- names and values -----------------------------------------------------------------------------
+
+
+async def test_names_may_have_slashes_and_any_character(api: Api, daemon: FakeDaemon) -> None:
+    daemon.answers("kv.put", WRITTEN)
+    daemon.answers("programs.call", CallResult())
+    for path in ("a//b/", "a%2F..%2Fb", "%C3%A4%20%3F%25+", "a%0A"):
+        await api.ask(f"PUT /v1/keys/{path}")
+    assert [each.key for each in daemon.params("kv.put")] == ["a//b/", "a/../b", "ä ?%+", "a\n"]
+    for path in ("c/add", "c/a/b/add", "c/a%2Fb/add"):
+        await api.ask(f"POST /v1/agents/{path}", b'{"timeout_s": 1}')
+    sent = [(each.name, each.action, each.params) for each in daemon.params("programs.call")]
+    assert sent == [(name, "add", {"timeout_s": 1}) for name in ("c", "c/a/b", "c/a/b")]
+
+
+LEAVES = (
+    st.none()
+    | st.booleans()
+    | st.integers(-(2**63), 2**64 - 1)
+    | st.floats()
+    | st.text(max_size=3)
+    | st.binary(max_size=3)
+)
+VALUES = st.recursive(
+    LEAVES | st.builds(msgspec.msgpack.Ext, st.just(5), st.binary(max_size=3)),
+    lambda inner: (
+        st.lists(inner, max_size=3) | st.dictionaries(LEAVES | st.tuples(LEAVES), inner, max_size=3)
+    ),
+    max_leaves=6,
+)
+
+
+@settings(max_examples=25, derandomize=True)
+@given(VALUES)
+def test_each_value_of_an_agent_becomes_strict_json(value: Any) -> None:
+    json.loads(to_json(CallResult(value=value)), parse_constant=pytest.fail)
+
+
+def test_values_that_json_lacks_have_a_documented_form() -> None:
+    value = {1: b"\xff", None: math.nan, (1, "a"): 2**64 - 1}
+    assert json.loads(to_json(value)) == {"1": "/w==", "null": None, '[1,"a"]': 2**64 - 1}
+
+
+# --- idempotency ----------------------------------------------------------------------------------
+
+
+async def test_a_session_follows_from_the_token_the_key_and_the_request(
+    api: Api, daemon: FakeDaemon
+) -> None:
+    daemon.answers("programs.call", CallResult())
+
+    async def session(
+        at: Api = api, path: str = "c/k/add", body: bytes = b'{"a":1,"b":2}', **more: str
+    ) -> str:
+        await at.ask(f"POST /v1/agents/{path}", body, **{"idempotency_key": "1"} | more)
+        return daemon.params("programs.call")[-1].session
+
+    first = await session()
+    other_host = Api(daemon)
+    async with other_host.app.router.lifespan_context(other_host.app):
+        assert await session(other_host, "c/k/add?timeout_s=3", b'{"b": 2, "a": 1}') == first
+    others = {
+        await session(token=OTHER_TOKEN),
+        await session(idempotency_key="2"),
+        await session(path="c/other/add"),
+        await session(path="c/k/remove"),
+        await session(body=b'{"a":1,"b":3}'),
+    }
+    assert len(others - {first}) == 5
+
+
+# --- streams and waits ----------------------------------------------------------------------------
+
+
+async def test_a_stream_has_a_status_for_an_early_error_and_a_line_for_a_late_one(
+    api: Api, daemon: FakeDaemon
+) -> None:
+    first = KvWatchItem(revision=3)
+    lost = KvWatchItem(revision=9, forgotten=True)
+    daemon.answers("kv.watch", refusal(Code.PERMISSION), Stream([first, lost]), Stream([first]))
+    assert (await api.ask("GET /v1/watch")).status == 403
+    for code in ("compacted", "unavailable"):
+        answer = await api.ask("GET /v1/watch?after=3")
+        begin, end = map(json.loads, answer.body.splitlines())
+        assert (answer.status, begin) == (200, {"revision": 3, "changes": []})
+        assert end["error"]["code"] == code
+
+
+async def test_a_quiet_stream_has_heartbeats(
+    api: Api, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(streams, "START_TIMEOUT_S", 0.001)
+    monkeypatch.setattr(streams, "HEARTBEAT_INTERVAL_S", 0.001)
+    daemon.answers("events", SILENCE)
+    answer = await api.ask("GET /v1/events/stream?duration_s=0.1")
+    assert answer.body.startswith(b"\n\n")
+    assert not answer.body.strip()
+
+
+@pytest.mark.parametrize("call", ["POST /v1/queues/q/take", "GET /v1/watch"])
+async def test_a_client_that_leaves_ends_its_request(
+    api: Api, daemon: FakeDaemon, call: str
+) -> None:
+    daemon.answers("programs.call", SILENCE)
+    daemon.answers("kv.watch", SILENCE)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(api.ask, call)
+        await until(lambda: daemon.requests)
+        api.has_left.set()
+    await until(lambda: not any(thread.is_alive() for thread in daemon._threads[1:]))
+
+
+# --- the document and the manual ------------------------------------------------------------------
+
+
+def test_the_document_and_the_manual_have_each_route() -> None:
+    manual = (Path(__file__).parents[5] / "docs/http-api.md").read_text()
+    assert len({route.id for route in ALL_ROUTES}) == len(ALL_ROUTES)
+    for route in ALL_ROUTES:
+        path = route.path.replace(":path", "")
+        assert document()["paths"][path][route.method.lower()]["operationId"] == route.id
+        assert f"`{route.method} {path}`" in manual
