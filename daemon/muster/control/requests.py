@@ -270,8 +270,8 @@ async def answer_agent(handlers: HandlerTable, call: AgentCall, process: Process
     params = _PARAMS[call.action].decode(call.params)
     if METHODS[call.action].kind == "command" and call.since is not None:
         raise OutcomeUnknown("the daemon has ended before it answered, and may have done this")
-    who = {"rights": process.rights, "kind": "program", "name": process.program}
-    caller = msgspec.structs.replace(Caller(0, os.getuid(), os.getgid()), **who)
+    caller = Caller(0, os.getuid(), os.getgid(), (), process.rights, "program", process.program)
+    check_right(call.action, params, caller)
     if (stream := handlers.streams.get(call.action)) is not None:
         return [item async for item in stream(params, caller)]
     return await handlers.single[call.action](params, caller)

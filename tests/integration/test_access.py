@@ -1,0 +1,169 @@
+"""Roles and tokens on a real host, as the commands and the library show them."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+import muster
+from integration.conftest import fresh_network
+from muster.node.commands.local_cluster import LocalCluster
+from testkit import daemons
+
+pytestmark = [pytest.mark.integration, pytest.mark.thorough]
+
+IS_ROOT = os.geteuid() == 0
+USER = ("--user", "nobody") if IS_ROOT else ()
+SLEEP = ("--", "sleep", "1000")
+
+
+@pytest.fixture(scope="module")
+def host():
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory).chmod(0o755)
+        with LocalCluster(Path(directory), 1, network=fresh_network()) as cluster:
+            node = daemons.with_workers(cluster)
+            create_token(node, "first", "view")  # this waits for the cluster version
+            for name in ("shop", "bank"):
+                daemons.muster(node, "run", "--name", name, *USER, "--env", "PIN=4711", *SLEEP)
+            yield node
+
+
+def create_token(host, name, role, *only):
+    with muster.Client(str(host.socket)) as admin:
+        return admin.admin.create_token(name, role, only=only).token
+
+
+def run(host, token, *argv, code=0):
+    done = subprocess.run(
+        [sys.executable, "-m", "muster.control.cli.main", "--socket", str(host.socket), *argv],
+        env={**os.environ, "MUSTER_TOKEN": token},
+        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=60, check=False,
+    )  # fmt: skip
+    assert done.returncode == code, done.stdout
+    return done.stdout
+
+
+def test_a_token_releases_its_program_and_the_history_names_it(host):
+    argv = ("token", "create", "ci", "--role", "deploy", "--only", "shop*", "--json")
+    token = json.loads(daemons.muster(host, *argv))["token"]
+    assert "token ci on n1: deploy:shop*" in run(host, token, "whoami")
+    run(host, token, "run", "--replace", "--name", "shop", *USER, "--env", "PIN=1", *SLEEP)
+    assert "token ci" in run(host, token, "history", "shop")
+    run(host, token, "rollback", "shop")
+    said = run(host, token, "logs", "bank", code=6)
+    assert "the role deploy for 'bank', but token ci has deploy:shop*" in said
+    assert "token ci" in daemons.muster(host, "events")
+    daemons.muster(host, "token", "revoke", "ci")
+    assert "revoked" in run(host, token, "ps", code=6)
+    secret = token.split("_")[1].encode()
+    files = [path for path in host.socket.parent.rglob("*") if path.is_file()]
+    assert any(b"token ci" in path.read_bytes() for path in files)
+    assert [path for path in files if secret in path.read_bytes()] == []
+
+
+BEYOND_A_RELEASE = [
+    ("--user", "root", *SLEEP),
+    ("--unit", "ssh.service"),
+    ("--image", "docker.io/library/debian", "--volume", "/:/host"),
+    *(
+        (*USER, *options, *SLEEP)
+        for options in [
+            ("--data", "/srv/bank"),
+            ("--directory", "/root"),
+            ("--address", "192.0.2.9/24"),
+            ("--health", "cat /etc/shadow"),
+            ("--may", "use:bank"),
+            ("--everywhere",),
+            ("--cron", "@hourly"),
+            ("--email-to", "somebody@example.org"),
+            ("--port", "80"),
+            ("--fence",),
+        ]
+    ),
+]
+
+
+def test_a_limited_deploy_gets_no_further_than_a_release(host, tmp_path):
+    token = create_token(host, "limited", "deploy", "shop*")
+    before = daemons.muster(host, "history", "shop", "--json")
+    for options in BEYOND_A_RELEASE:
+        said = run(host, token, "run", "--replace", "--name", "shop", *options, code=6)
+        assert "a limited deploy cannot change" in said, options
+    assert "create a program" in run(host, token, "run", "--name", "shop2", *USER, *SLEEP, code=6)
+    run(host, token, "run", "--replace", "--name", "bank", *USER, *SLEEP, code=6)
+    (tmp_path / "shop.toml").write_text('[shop]\ncommand = ["sleep", "1"]\nuser = "root"\n')
+    run(host, token, "apply", str(tmp_path / "shop.toml"), code=6)
+    assert daemons.muster(host, "history", "shop", "--json") == before
+
+
+@pytest.mark.skipif(not IS_ROOT, reason="only root's test cluster can run a program as root")
+def test_a_limited_deploy_changes_nothing_of_a_command_that_runs_as_root(host):
+    token = create_token(host, "for-root", "deploy", "backup")
+    daemons.muster(host, "run", "--name", "backup", *SLEEP)
+    declare = ("run", "--replace", "--name", "backup")
+    run(host, token, *declare, *SLEEP)
+    said = run(host, token, *declare, "--env", "LD_PRELOAD=/tmp/x", *SLEEP, code=6)
+    assert "runs as root" in said
+
+
+def test_a_viewer_sees_only_its_programs_and_no_values(host):
+    token = create_token(host, "viewer", "view", "shop")
+    commands = [("ps",), ("explain", "shop"), ("history", "shop"), ("events",), ("names",)]
+    seen = "".join(run(host, token, *argv, "--json") for argv in commands)
+    assert "shop" in seen
+    assert "PIN" in seen
+    assert "bank" not in seen
+    assert '"4711"' not in seen
+
+
+def test_lists_and_watches_have_only_the_keys_of_the_caller(host):
+    keys = ["a", "cart", "cart-x", "cart/1", "cart/2", "m", "shop/1", "shopping", "z"]
+    own = ["cart", "cart/1", "cart/2", "shop/1", "shopping"]
+    token = create_token(host, "keys", "use", "cart", "shop*")
+    with muster.Client(str(host.socket)) as admin, muster.Client(admin.path, token=token) as user:
+        items = user.stream("kv.watch", item_timeout_s=20)
+        next(items)
+        for key in [*keys, "shop/end"]:
+            admin.kv.put(key, b"")
+            admin.call("shared.count", key=key)
+        watched = []
+        while watched[-1:] != ["shop/end"]:
+            watched += [change.key for change in next(items).changes]
+        items.close()
+        assert watched == [*own, "shop/end"]
+        for limit in (1, 2, 4, 100):
+            listed = []
+            more = True
+            while more:
+                page = user.call("kv.list", limit=limit, after="".join(listed[-1:]))
+                assert 0 < len(page.entries) <= limit
+                listed += [entry.key for entry in page.entries]
+                more = page.more
+            assert listed == sorted(watched)
+        assert [row.key for row in user.call("shared").keys] == sorted(watched)
+        with admin.lock("bank"), user.lock("cart/1") as lock:
+            assert [row.name for row in user.locks()] == ["cart/1"]
+            assert user.kv.transact([lock.held], then=[muster.Put("cart/3", b"")])
+
+
+@pytest.mark.skipif(not IS_ROOT, reason="only root can become another user")
+def test_another_user_gets_in_by_a_grant_for_one_of_its_groups(host):
+    def as_nobody(*argv):
+        command = [sys.executable, "-m", "muster.control.cli.main", "--socket", str(host.socket)]
+        options = {"user": "nobody", "group": "nogroup", "extra_groups": ["staff"], "cwd": "/"}
+        return subprocess.run([*command, *argv], timeout=60, check=False, **options).returncode
+
+    host.socket.parent.chmod(0o755)
+    assert as_nobody("ps") == 6
+    daemons.muster(host, "access", "grant", "use", "--group", "staff", "--only", "notes")
+    assert [as_nobody("kv", "put", key, "1") for key in ("notes/1", "bank")] == [0, 6]
+    assert "use:notes" in daemons.muster(host, "access", "list")
+    daemons.muster(host, "access", "revoke", "--group", "staff")
+    assert as_nobody("ps") == 6

@@ -1,0 +1,136 @@
+"""Each field of a program is either part of a release, or refused to a limited `deploy`."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from muster_protocol.access.rights import rights_of
+from muster_protocol.errors import Refused
+from muster_protocol.programs import releases
+from muster_protocol.programs.records import (
+    AgentCode,
+    ConfigFile,
+    Container,
+    DataRules,
+    Health,
+    Program,
+    Task,
+)
+
+CI = rights_of(["deploy:shop*"])
+IMAGE = Container(image="registry.example:5000/shop:1")
+AGENT = AgentCode(module="shop", digest="1")
+
+ALLOWED = {
+    Program: {"on_failure", "healthy_within_s"},
+    Task: {"command", "environment", "files", "secrets"},
+    Container: set(),
+    AgentCode: {"module", "kind", "digest"},
+}
+SET_BY_THE_DAEMON = {
+    *("task", "version", "is_wanted", "declared_wall", "asked_wall", "alike_since", "number"),
+    *("secrets_id", "is_paused", "not_as_root"),
+}
+OTHERS = {
+    "health": Health(command=("true",)),
+    "agent": AGENT,
+    "container": IMAGE,
+    "members": (Task(command=("true",)),),
+    "files": (ConfigFile(path="a", content=b""),),
+}
+
+
+def other(name, value):
+    if isinstance(value, bool):
+        return not value
+    if name in OTHERS:
+        return OTHERS[name]
+    by_type = {str: "x", tuple: ("x",), dict: {"x": "y"}, int: 7, float: 7.0}
+    return by_type.get(type(value), DataRules() if name == "data" else ("x",))
+
+
+def is_refused(before, after):
+    try:
+        releases.released(CI, before, after, who="token ci")
+    except Refused as error:
+        return error.details == {"needs": "deploy:*"}
+    return False
+
+
+WRAPPERS = {
+    "program": (Program(task=Task(command=("true",))), lambda program: program),
+    "task": (Task(command=("true",)), lambda task: Program(task=task)),
+    "member": (Task(command=("true",)), lambda task: Program(task=Task(members=(task,)))),
+    "container": (IMAGE, lambda container: Program(task=Task(container=container))),
+    "agent": (AGENT, lambda agent: Program(task=Task(agent=agent))),
+}
+
+
+@pytest.mark.parametrize("level", WRAPPERS)
+def test_only_the_fields_of_a_release_may_change(level):
+    record, wrap = WRAPPERS[level]
+    allowed = {
+        name
+        for name, value in msgspec.structs.asdict(record).items()
+        if name not in SET_BY_THE_DAEMON
+        and not is_refused(wrap(record), wrap(replace(record, **{name: other(name, value)})))
+    }
+    assert allowed == ALLOWED[type(record)]
+
+
+@pytest.mark.parametrize(
+    ("image", "is_release"),
+    [
+        ("registry.example:5000/shop:2", True),
+        ("registry.example:5000/shop@sha256:ab", True),
+        ("registry.example:5001/shop:1", False),
+        ("registry.example:5000/shop/x:1", False),
+        ("registry.example", False),
+    ],
+)
+def test_an_image_may_get_another_tag_but_not_another_repository(image, is_release):
+    after = Program(task=Task(container=Container(image=image)))
+    assert is_refused(Program(task=Task(container=IMAGE)), after) is not is_release
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_privileged"),
+    [
+        ({"cap_add": ("SYS_ADMIN",)}, True),
+        ({"security_options": ("seccomp=unconfined",)}, True),
+        *(
+            ({"volumes": (f"{path}:/x:ro",)}, True)
+            for path in ("/", "/etc", "/var", "/var/lib", "/var/run/docker.sock", "/run/muster")
+        ),
+        *(
+            ({"volumes": (f"{path}:/x",)}, False)
+            for path in ("/srv/shop", "/var/lib/shop", "/var/www", "/etc/localtime", "db")
+        ),
+    ],
+)
+def test_a_container_with_power_over_its_host_takes_no_release(fields, is_privileged):
+    task = Task(members=(Task(container=replace(IMAGE, **fields)),))
+    if is_privileged:
+        with pytest.raises(Refused, match="whose container"):
+            releases.check_unprivileged(CI, task, who="token ci")
+    else:
+        assert releases.check_unprivileged(CI, task, who="token ci") is None
+
+
+def with_may(*grants):
+    return Program(task=Task(command=("true",), may=grants))
+
+
+def test_nobody_gains_rights_through_a_program():
+    deploy = rights_of(["deploy"])
+    releases.check_grants(deploy, None, with_may("use", "deploy:shop"), who="ci")
+    releases.check_grants(CI, with_may("use:cart"), with_may("use:cart"), who="ci")
+    for rights, before, after in [
+        (deploy, None, with_may("admin")),
+        (deploy, with_may("admin"), with_may()),
+        (CI, with_may("deploy"), with_may("deploy")),
+    ]:
+        with pytest.raises(Refused, match="`may "):
+            releases.check_grants(rights, before, after, who="ci")
