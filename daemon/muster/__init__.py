@@ -1,7 +1,7 @@
 """The Python library of muster, which keeps programs running on a small cluster of Linux hosts.
 
-A client talks to the daemon of its own host. It gives access to the key-value store, locks, shared
-data, agents and queues (docs/library.md):
+A client talks to the daemon of its own host, or to a remote cluster (docs/remote.md). It gives
+access to the key-value store, locks, shared data, agents and queues (docs/library.md):
 
     async with muster.connect() as cluster:  # asyncio or trio
         await cluster.kv.put("colour", b"blue")

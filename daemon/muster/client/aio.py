@@ -34,7 +34,8 @@ from muster.client.calls import TIDY_S, TIMEOUT_S, Call, Identity, Lanes, Lost, 
 from muster.client.errors import LeaseLost, RequestError, Unreachable, error_of
 from muster.client.pool import Pool
 from muster.client.renewal import Renewal
-from muster.client.target import Target, target_of
+from muster.client.settings import target_of
+from muster.client.target import Target
 from muster.client.typed.cluster import AsyncAdmin, AsyncCluster, AsyncSignals
 from muster.client.typed.programs import AsyncPrograms
 from muster.client.typed.shared import AsyncShared
@@ -82,13 +83,14 @@ async def connect(
     token: str | None = None,
     peer: str = "",
 ) -> AsyncGenerator[AsyncClient]:
-    """Connect to this host's daemon, and yield an `AsyncClient`. It works with asyncio and trio.
+    """Connect to a daemon, and yield an `AsyncClient`. It works with asyncio and trio.
 
         async with muster.connect() as cluster:
             await cluster.kv.put("colour", b"blue")
 
-    - `path`: the daemon's Unix socket. By default `$MUSTER_SOCKET`, or else the standard one. It
-      cannot be a network address.
+    - `path`: the daemon's Unix socket, or addresses such as "ssh://web1" or
+      "https://web1,https://web2" (docs/remote.md). By default `$MUSTER_SOCKET`, `$MUSTER_ADDRESS`,
+      those of `muster login`, or else the standard socket.
     - `timeout_s`: seconds for each request, including retries while the daemon restarts or a leader
       is elected. Calls to agents have their own timeout.
     - `name`: identifies this program in the daemon's log.
@@ -148,7 +150,7 @@ class AsyncClient(AsyncCluster):
     ) -> None:
         self._target = target_of(path, os.environ)
         self.path = self._target.path
-        """The path of the daemon's socket."""
+        """The path of the daemon's socket, or the addresses of remote hosts."""
         self.server: ServerHello | None = None
         """The handshake of the daemon that answered last, with its versions."""
         self._seen = Seen()
@@ -343,6 +345,7 @@ class AsyncClient(AsyncCluster):
 
     async def _call(self, state: _LoopState, method: str, params: Params, timeout_s: float) -> Any:
         call = Call(method, params, was_reached=self.server is not None, seen=self._seen)
+        call.awaits_failover = self._target.has_failover
         backend = state.pool.backend
         deadline = backend.now() + timeout_s
         while True:
@@ -370,7 +373,7 @@ class AsyncClient(AsyncCluster):
 
     async def _connect(self) -> _Connection:
         """Connect, and exchange hellos. Errors: Unreachable, Incompatible, RequestError."""
-        while (sock := self._target.dial()) is None:
+        while (sock := self._target.dial(self._name)) is None:
             await self._clock.sleep(calls.CROWDED_S)
         connection = _Connection(sock)
         try:

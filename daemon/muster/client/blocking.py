@@ -75,8 +75,9 @@ class Client(BaseClient, Cluster):
     ) -> None:
         """Create a client. It connects at its first request.
 
-        - `path`: the daemon's Unix socket. By default `$MUSTER_SOCKET`, or else the standard one.
-          It cannot be a network address.
+        - `path`: the daemon's Unix socket, or addresses such as "ssh://web1" or
+          "https://web1,https://web2" (docs/remote.md). By default `$MUSTER_SOCKET`,
+          `$MUSTER_ADDRESS`, those of `muster login`, or else the standard socket.
         - `timeout_s`: seconds for each request, including retries while the daemon restarts or a
           leader is elected. Calls to agents have their own timeout.
         - `name`: identifies this program in the daemon's log.

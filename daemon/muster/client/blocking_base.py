@@ -10,8 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
-import socket
 import time
 from collections.abc import Generator
 from types import TracebackType
@@ -23,7 +21,9 @@ from muster.client import calls
 from muster.client.agents import AgentOf
 from muster.client.calls import TIDY_S, TIMEOUT_S, Call, Identity, Lanes, Lost, Seen
 from muster.client.errors import RequestError, Unreachable, error_of
-from muster.client.target import Target, target_of
+from muster.client.portable import NO_SIGPIPE, READABLE, WRITABLE, new_poll
+from muster.client.settings import target_of
+from muster.client.target import Target
 from muster_protocol.agents.link import CALL_S
 from muster_protocol.control.connection import (
     ClientSession,
@@ -65,7 +65,7 @@ class BaseClient:
         """The parameters are those of `muster.Client`."""
         self._target = target_of(path, os.environ, token=token, peer=peer)
         self.path = self._target.path
-        """The path of the daemon's socket."""
+        """The path of the daemon's socket, or the addresses of remote hosts."""
         self._seen = Seen()
         self._timeout_s = timeout_s
         self._name = name
@@ -147,7 +147,9 @@ class BaseClient:
             channel = _Channel(self._target, self._name)
         try:
             params = channel.identity.numbered(params)
-            call = Call(method, params, was_reached=self.was_reached, seen=self._seen)
+            was_reached = self.was_reached or channel.connection is not None
+            call = Call(method, params, was_reached=was_reached, seen=self._seen)
+            call.awaits_failover = self._target.has_failover
             return self._call(channel, call, timeout_s)
         finally:
             self._idle.append(channel)
@@ -288,6 +290,8 @@ class _Channel:
         Incompatible, RequestError."""
         if self.connection is not None and self.connection.pid != os.getpid():
             self.close()  # this process was forked, and the connection is its parent's
+        if self._target.is_remote and self.connection is not None and self.connection.is_old:
+            self.close()  # a retry on another host needs a recent revision: see `pool`
         if self.connection is None:
             self.connection = _Connection(self._target, self._name, deadline)
         elif not call.may_repeat and self.connection.has_ended:
@@ -318,11 +322,12 @@ class _Connection:
         self._received: list[FromServer] = []
         self.request_id = 0
         self.pid = os.getpid()
-        while (sock := target.dial()) is None:
+        self._fresh_until = time.monotonic() + target.fresh_s
+        while (sock := target.dial(name)) is None:
             time.sleep(min(calls.CROWDED_S, _left_s(deadline)))  # too many clients are connecting
         self._socket = sock
-        self._poll = select.poll()
-        self._poll.register(sock, select.POLLIN)
+        self._poll = new_poll()
+        self._poll.register(sock, READABLE)
         try:
             self.send(target.hello(name), deadline)
             self.server = target.greeted(self.receive(deadline))
@@ -332,6 +337,10 @@ class _Connection:
         except BaseException:
             self.close()
             raise
+
+    @property
+    def is_old(self) -> bool:
+        return time.monotonic() >= self._fresh_until
 
     @property
     def has_ended(self) -> bool:
@@ -345,10 +354,10 @@ class _Connection:
         while left:
             left_s = _left_s(deadline)
             try:
-                left = left[self._socket.send(left, socket.MSG_NOSIGNAL) :]
+                left = left[self._socket.send(left, NO_SIGPIPE) :]
             except BlockingIOError:
-                writable = select.poll()
-                writable.register(self._socket, select.POLLOUT)
+                writable = new_poll()
+                writable.register(self._socket, WRITABLE)
                 writable.poll(1000 * min(left_s, POLL_S_MAX))
             except OSError:
                 return False

@@ -88,6 +88,10 @@ DEFERRED_S: Final = 0.5
 """The longest backoff of a thread whose call an agent has deferred. It has jitter, so that the
 threads do not retry together."""
 
+FAILOVER_RETRIES: Final = 6
+"""A client with several addresses retries so often if its host has no quorum. The backoffs add up
+to 2.5 s, in which `remote.hosts` finds a better host."""
+
 RECEIVE_BYTES: Final = 64 * 1024
 
 READS: Final = frozenset(
@@ -251,6 +255,9 @@ class Call:
         """If it cannot be reached now, it is restarting."""
         self._unreachable: Unreachable | None = None
         """Why the last attempt did not reach a daemon."""
+        self.awaits_failover = False
+        """Whether another host may serve a request that this one refuses for lack of a quorum."""
+        self._refusals: list[MusterError] = []
         self._seen = seen or Seen()
         self._min_revision = _min_revision(params, self._seen)
 
@@ -313,6 +320,10 @@ class Call:
             return None
         if self._in_doubt and failure.code not in _DEFINITIVE:
             return None
+        if self.awaits_failover and failure.code is Code.NOT_QUORATE:
+            self._refusals.append(error_of(failure))
+            if len(self._refusals) <= FAILOVER_RETRIES:
+                return None
         return error_of(failure)
 
     def lost(self) -> MusterError | None:
@@ -355,6 +366,8 @@ class Call:
             return Unknown(why, "it is safe to repeat")
         if self._in_doubt or (self._in_flight and not self._is_read):
             return self._unknown(f"no final answer within {timeout_s:g} s")
+        if self._refusals and not self._in_flight:
+            return self._unreachable or self._refusals[-1]
         return self._unreachable or no_answer(timeout_s)
 
     def _unknown(self, what: str) -> Unknown:
@@ -471,6 +484,8 @@ def greeted(message: FromServer) -> ServerHello:
 def dial(path: str) -> socket.socket | None:
     """A non-blocking socket that is connected to the daemon; None if its listen backlog is full. An
     event loop would take that for success. Errors: Unreachable."""
+    if not hasattr(socket, "AF_UNIX"):
+        raise Unreachable("no daemon runs on this system", "name a cluster with muster login")
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     sock.setblocking(False)
     try:

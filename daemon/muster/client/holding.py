@@ -19,6 +19,9 @@ RENEW_S: Final = 2.0
 RENEW_TIMEOUT_S: Final = 2.0
 """How long the client waits for the answer to a renewal."""
 
+_CLOCK: Final[int | None] = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
+"""On macOS, CLOCK_MONOTONIC goes on during sleep, but `time.monotonic` does not."""
+
 
 class Holding:
     """One lease. The client opens it first, with a request that counts like a renewal."""
@@ -57,8 +60,8 @@ class Holding:
 
 
 def now() -> float:
-    """Seconds of CLOCK_BOOTTIME."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
+    """Seconds of CLOCK_BOOTTIME, or of its equivalent on another system."""
+    return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
 
 
 def who() -> str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
-import signal
+import socket
 import sys
 import threading
 import weakref
@@ -21,7 +21,9 @@ from typing import Any, Final
 from muster.client import holding
 from muster.client.agents import AgentOf
 from muster.client.blocking_base import BaseClient
-from muster.client.target import Target, target_of
+from muster.client.portable import block_signals
+from muster.client.settings import target_of
+from muster.client.target import Target
 from muster.client.vouching import Vouching
 from muster_protocol.agents.jobs import PREFETCH_HOLD_S, EndedJob, TakenJob
 from muster_protocol.control.queues import BEGUN, FINISHED, PREFETCHED, RENEWALS, HeldJob, renewals
@@ -157,8 +159,7 @@ class Leases:
 
     def run(self) -> None:
         """The thread."""
-        # Signals must interrupt the main thread and not this one.
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        block_signals()
         with self._client:
             while self.turn(POLL_INTERVAL_S):
                 pass
@@ -309,7 +310,7 @@ class LeaseRenewer:
 
 def consumer_name() -> str:
     """A description of this process for `muster queue`."""
-    return f"{os.uname().nodename}: {holding.who()}"
+    return f"{socket.gethostname()}: {holding.who()}"
 
 
 def _end(thread: threading.Thread, left: SimpleQueue[Work]) -> None:

@@ -9,10 +9,10 @@ reads at a time. Further requests get a further connection.
 **A caller may cancel.** The daemon then gets a `Cancel`. If nobody else waits on the connection, it
 is closed instead: a daemon that was stalled then drops the request unread.
 
-**A connection takes requests for `FRESH_S`.** A retry of a write carries the revision from the
-hello of its first connection (`calls`). The older that is, the more often the cluster cannot tell
-whether it has applied the write. Revisions from answers would not do: the answers of agents have
-none, and an idle client gets no answers.
+**A connection takes requests for `Target.fresh_s`.** A retry of a write carries the revision from
+the hello of its first connection (`calls`). The older that is, the more often the cluster cannot
+tell whether it has applied the write. Revisions from answers would not do: the answers of agents
+have none, and an idle client gets no answers.
 
 **Commands get a new connection,** because they are not idempotent, and are sent only once. A daemon
 that stops reads no more from its old connections, so the outcome of a command there would be
@@ -31,6 +31,7 @@ from typing import Final
 from muster.client import calls
 from muster.client.backends.base import Backend, Callback, Waiter
 from muster.client.calls import Call, Lost
+from muster.client.portable import NO_SIGPIPE
 from muster.client.target import Target
 from muster_protocol.control.connection import (
     REQUESTS_AT_ONCE_MAX,
@@ -48,9 +49,6 @@ from muster_protocol.errors import MusterError
 IN_FLIGHT_BYTES_MAX: Final = 192 * 1024
 """The unanswered requests of a connection, unless it has only one. At 256 KiB, the daemon would
 stop reading, and so miss a `Cancel`."""
-
-FRESH_S: Final = 1.0
-"""How long a connection takes new requests. The next one costs as much as a few requests."""
 
 
 class Pool:
@@ -105,9 +103,9 @@ class Pool:
         for connection in self.connections[:]:
             if now >= connection.fresh_until:
                 connection.drain()
-        if (sock := self.target.dial()) is None:
+        if (sock := self.target.dial(self.name)) is None:
             return None
-        return _Connection(self, sock, now + FRESH_S if call.may_repeat else -math.inf)
+        return _Connection(self, sock, now + self.target.fresh_s if call.may_repeat else -math.inf)
 
 
 class _Exchange:
@@ -212,7 +210,7 @@ class _Connection:
         still be there to read."""
         is_open = True
         try:
-            del self._output[: self._socket.send(self._output, socket.MSG_NOSIGNAL)]
+            del self._output[: self._socket.send(self._output, NO_SIGPIPE)]
         except BlockingIOError:
             pass
         except OSError:

@@ -6,13 +6,13 @@ also while it computes. Otherwise it could lose them in the middle of its work w
 
 from __future__ import annotations
 
-import signal
 import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from muster.client.errors import Forbidden, NotFound
 from muster.client.holding import RENEW_TIMEOUT_S, Holding, now
+from muster.client.portable import block_signals
 from muster_protocol.errors import MusterError
 
 if TYPE_CHECKING:
@@ -51,8 +51,7 @@ class Renewal:
         self._has_ended.set()
 
     def _run(self) -> None:
-        # Signals must interrupt the main thread and not this one.
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        block_signals()
         with self._client:
             while self.is_held and not self._has_ended.wait(self._delay_s()):
                 self._renew()

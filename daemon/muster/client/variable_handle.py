@@ -11,7 +11,6 @@ while the cluster, or the daemon, is down.
 
 from __future__ import annotations
 
-import signal
 import threading
 import time
 import weakref
@@ -22,6 +21,7 @@ import msgspec
 from muster.client.agents import AgentOf
 from muster.client.blocking_base import BaseClient
 from muster.client.errors import Forbidden
+from muster.client.portable import block_signals
 from muster.client.target import Target
 from muster_protocol.errors import MusterError
 from muster_protocol.shared.values import VALUE, VARIABLES
@@ -84,8 +84,7 @@ class VariableHandle:
 
 
 def _follow(variable: weakref.ref[VariableHandle], client: BaseClient, key: str) -> None:
-    # Signals must interrupt the main thread and not this one.
-    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    block_signals()
     is_needed = True
     with client:
         while is_needed:

@@ -1,7 +1,7 @@
 """Ask the daemon to renew this process's job leases, which it can do without the GIL.
 
 Nothing here waits, and no failure matters: the library's thread renews the leases, too. That is
-all that is left with an earlier daemon, a forwarded socket, or without /proc.
+all that is left with an earlier daemon, a remote one, or without /proc.
 `muster_protocol.control.queues` describes the request.
 """
 
@@ -46,6 +46,8 @@ class Vouching:
 
     def publish(self, jobs: list[HeldJob]) -> None:
         """Replace the list of jobs. Connect if necessary, as after a restart of the daemon."""
+        if self._target.is_remote:
+            return
         parts = [msgspec.Raw(encode(job)) for job in jobs]
         listed = encode(parts)
         end = PREFIX_BYTES + len(listed) - sum(map(len, parts))

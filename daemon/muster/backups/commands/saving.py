@@ -16,6 +16,7 @@ import msgspec
 from muster.backups.commands import manifest as m
 from muster.control.cli import render
 from muster.control.cli.context import Exit
+from muster.control.cli.failover import repeated
 from muster.control.cli.render import Block, Styled, Table
 from muster.scheduler.commands.archive_files import replacing
 from muster.scheduler.commands.data_transfer import export
@@ -80,7 +81,9 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
     """Write all parts. Errors: MusterError if the store cannot be saved; OSError."""
 
     hosts = [member.name for member in context.ask("members").members if member.state != "left"]
-    store = save_store(context.items("backup.store"), stage / m.STORE, replace=False)
+    store = repeated(
+        context, lambda: save_store(context.items("backup.store"), stage / m.STORE, replace=False)
+    )
     header = store.header
     state = state_of(store)
     programs = programs_of(state)
@@ -89,7 +92,7 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
     shared_keys = 0
     volumes = {}
     try:
-        shared, shared_keys = _save_shared(context, stage / m.SHARED)
+        shared, shared_keys = repeated(context, lambda: _save_shared(context, stage / m.SHARED))
     except MusterError as error:
         missing[m.SHARED] = str(error)
     for name in _names_with_volumes(state):

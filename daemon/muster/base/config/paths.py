@@ -31,6 +31,8 @@ def client_socket(environ: Mapping[str, str]) -> str:
     Cron and su do not set $XDG_RUNTIME_DIR, neither for the client nor for the daemon."""
     if explicit := environ.get("MUSTER_SOCKET"):
         return explicit
+    if not hasattr(os, "getuid"):  # no daemon runs on such a system
+        return SYSTEM_SOCKET
     uid = os.getuid()
     runtime = environ.get("XDG_RUNTIME_DIR") or f"{RUNTIME_DIRECTORIES}/{uid}"
     candidates = (
@@ -38,6 +40,13 @@ def client_socket(environ: Mapping[str, str]) -> str:
         f"{state_directory(environ, uid=uid)}/muster.sock",
     )
     return next(filter(os.path.exists, candidates), SYSTEM_SOCKET)
+
+
+def login_file(environ: Mapping[str, str]) -> str:
+    """The file of `muster login`; "" for a user without a home."""
+    home = environ.get("HOME") or environ.get("USERPROFILE")
+    base = environ.get("XDG_CONFIG_HOME") or (f"{home}/.config" if home else "")
+    return f"{base}/muster/login.json" if base else ""
 
 
 def users_socket(control_socket: str) -> str:

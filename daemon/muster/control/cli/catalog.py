@@ -99,6 +99,9 @@ GROUPS = {
     "Control access": {
         "access": ("access.grants", "give users and groups a role, or list all grants"),
         "token": ("access.grants", "create, list or revoke tokens, such as for CI"),
+        "login": ("access.login", "use a cluster from this machine, through ssh or with a token"),
+        "logout": ("access.login", "delete the stored login"),
+        "relay": ("access.login", "connect standard input and output to the daemon, for ssh://"),
         "whoami": ("access.grants", "show who you are to the cluster, and what you may do"),
     },
     "Back up and restore": {
@@ -139,6 +142,23 @@ and its file: `store.kv` is `store/commands/kv.py`, and `simulator.replay` is
 `KV`, or `SAFE_TO_STOP` for `safe-to-stop`."""
 
 COMMANDS = {word: row for group in GROUPS.values() for word, row in group.items()}
+
+ON_HOST_ONLY = {
+    "init": (),
+    "join": (),
+    "leave": (),
+    "safe-to-stop": (),
+    "bootstrap": (),
+    "restore": (),
+    "doctor": (),
+    "debug": (),
+    "page": (),
+    "config": ("reload",),
+    "keys": ("list", "add", "use", "remove"),
+    "store": ("restore",),
+}
+"""Commands that need the files of a host, or mean the host that they run on. They refuse a remote
+address. Each has the verbs for which this holds; none means all."""
 
 OLD_NAMES = {"agents": "components"}
 """Old names of commands that still work, each with its usual name."""

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     import argparse
 
     from muster.client.blocking import Client
+    from muster.client.target import Target
     from muster.control.cli.parser import Parser
     from muster.control.cli.render import Block, Terminal
 
@@ -177,10 +178,13 @@ class Context:
         self.as_json = as_json
         self.environ = os.environ if environ is None else environ
         self.socket = socket
-        """The daemon's control socket, or None for the default one. A command may set it, if it
-        finds another one in the configuration."""
+        """The daemon's control socket, or addresses; None for the default. A command may set it, if
+        it finds another one in the configuration."""
+        self.token: str | None = None
+        """Replaces the token of the environment, and that of `muster login`."""
         self._timeout_s = timeout_s
         self._stdin = stdin
+        self._target: Target | None = None
         self._client: Client | None = None
 
     def take(self, args: argparse.Namespace) -> None:
@@ -201,16 +205,33 @@ class Context:
         if self._client is None:
             from muster.client.blocking import Client
             from muster.client.calls import TIMEOUT_S
-            from muster.client.target import target_of
 
-            target = target_of(self.socket, self.environ)
-            self._client = Client(target, timeout_s=self._timeout_s or TIMEOUT_S, name="muster")
+            self._client = Client(
+                self.target, timeout_s=self._timeout_s or TIMEOUT_S, name="muster"
+            )
         return self._client
+
+    @property
+    def target(self) -> Target:
+        """The daemon or the remote hosts that `client` asks, and its token."""
+        if self._target is None:
+            from muster.client.settings import target_of
+
+            self._target = target_of(self.socket, self.environ, token=self.token)
+        return self._target
+
+    @property
+    def address(self) -> str:
+        """The addresses of the remote cluster in use; "" for a daemon on this host."""
+        from muster.client.settings import login_of
+
+        login = login_of(self.socket, self.environ)
+        return login.address if login is not None else ""
 
     @property
     def names_socket(self) -> bool:
         """Whether the user named a daemon. Otherwise the command asks this host's default one."""
-        return bool(self.socket or self.environ.get("MUSTER_SOCKET"))
+        return bool(self.socket or self.environ.get("MUSTER_SOCKET") or self.address)
 
     def ask(self, method: str, **fields: Any) -> Any:
         """A method's result. Errors: as `Client.call`."""

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from muster.control.cli.catalog import ALIASES, COMMANDS, EXAMPLES, GROUPS, OLD_NAMES
+from muster.control.cli.catalog import ALIASES, COMMANDS, EXAMPLES, GROUPS, OLD_NAMES, ON_HOST_ONLY
 from muster.control.cli.context import Context, Exit, exit_of, hint_of
 from muster.control.cli.parser import HelpWanted, Misused, Parser, add_global_options, command_index
 from muster.control.cli.render import Terminal, standard_terminal
@@ -117,6 +117,7 @@ def run(argv: Sequence[str], terminal: Terminal, **context_options: Any) -> int:
             **context_options,
         )
         context.warn_of_repeats(args)
+        _require_host(word, getattr(args, "verb", None), context)
         return int(command.run(args, context))
     except HelpWanted as wanted:
         terminal.write_data(str(wanted))
@@ -134,6 +135,18 @@ def run(argv: Sequence[str], terminal: Terminal, **context_options: Any) -> int:
     finally:
         if context is not None:
             context.close()
+
+
+def _require_host(word: str, verb: str | None, context: Context) -> None:
+    """Errors: Misused if this command cannot work with the remote cluster that the user named."""
+    verbs = ON_HOST_ONLY.get(word)
+    if verbs is None or (verbs and verb not in verbs) or not context.address:
+        return
+    command = f"{word} {verb}" if verbs else word
+    raise Misused(
+        f"muster {command} works only on the host itself, not through a remote address",
+        "run it there. For this machine, unset MUSTER_ADDRESS, or use muster logout",
+    )
 
 
 def _usual_name(word: str) -> str:
@@ -226,9 +239,11 @@ def _overview() -> str:
 
 
 def _message(error: BaseException) -> str:
+    from muster_protocol.access.tokens import without_tokens
+
     if isinstance(error, OSError) and error.strerror:
         return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
-    return str(error)
+    return without_tokens(str(error))  # a usage error may quote one
 
 
 if __name__ == "__main__":

@@ -242,7 +242,8 @@ def add_global_options(parser: argparse.ArgumentParser, *, asks_daemon: bool = T
         "--socket",
         metavar="PATH",
         default=argparse.SUPPRESS,
-        help="the daemon's control socket (default: $MUSTER_SOCKET, or the standard place)"
+        help="the daemon's control socket, or ssh:// and https:// addresses (default: "
+        "$MUSTER_SOCKET, $MUSTER_ADDRESS, those of muster login, or the standard place)"
         if asks_daemon
         else argparse.SUPPRESS,
     )

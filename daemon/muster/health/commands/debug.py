@@ -33,6 +33,7 @@ from muster.client.errors import SocketForbidden, TimedOut, Unreachable
 from muster.control.cli.context import Command, Exit, exit_of
 from muster.control.cli.parser import Verbs
 from muster.control.cli.render import Block, size, to_json
+from muster_protocol.access.tokens import without_tokens
 from muster_protocol.errors import MusterError, UsageError
 
 if TYPE_CHECKING:
@@ -105,12 +106,12 @@ class Bundle:
     def add(self, name: str, content: Any) -> None:
         """Add a file: bytes, text, or a value as JSON."""
         text = content if isinstance(content, bytes | str) else to_json(content)
-        self.files[name] = text.encode() if isinstance(text, str) else text
+        self.files[name] = without_tokens(text).encode() if isinstance(text, str) else text
 
     def lack(self, name: str, reason: object) -> None:
         """List a file as missing, unless the bundle has it. The first reason counts."""
         if name not in self.files:
-            self._missing.setdefault(name, str(reason))
+            self._missing.setdefault(name, without_tokens(str(reason)))
 
     def manifest(self, created: float) -> BundleManifest:
         """The list of the files."""

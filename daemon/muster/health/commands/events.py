@@ -13,6 +13,7 @@ from muster_protocol.errors import UsageError
 
 if TYPE_CHECKING:
     import argparse
+    from collections.abc import Generator
 
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
@@ -76,9 +77,14 @@ def _events(args: argparse.Namespace, context: Context) -> int:
     if args.since is not None:
         params["since"] = args.since
     if args.follow:
+        from muster.control.cli.failover import resumed
         from muster.control.cli.follow import follow
 
-        follow(context, context.client.stream("events", follow=True, **params), _event_view)
+        def items(is_resumed: bool) -> Generator[Any, None, None]:
+            only_new = {"limit": 0} if is_resumed else {}  # each host has events of its own
+            return context.client.stream("events", follow=True, **params | only_new)
+
+        follow(context, resumed(context, items, "events in between are missing"), _event_view)
     events = list(context.items("events", **params))
     context.show(EventsResult(events=events), _events_view)
     return Exit.OK

@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from muster.client.settings import environment_for
 from muster.node.commands.local_cluster import (
     POLL_INTERVAL_S,
     LocalCluster,
@@ -89,7 +90,7 @@ class Demo:
             process = subprocess.Popen(  # noqa: S603 (our own interpreter and module)
                 command,
                 cwd=self._cluster.directory,
-                env={**os.environ, "MUSTER_SOCKET": str(self._cluster.nodes[1].socket)},
+                env=environment_for(str(self._cluster.nodes[1].socket), os.environ),
                 stdin=subprocess.DEVNULL,
                 stdout=written,
                 stderr=written,

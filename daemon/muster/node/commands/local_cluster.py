@@ -313,7 +313,7 @@ class LocalNode:
 
     def client(self, timeout_s: float = REPLY_TIMEOUT_S) -> Client:
         """A client of this node's control socket."""
-        return Client(str(self.socket), timeout_s=timeout_s)
+        return Client(str(self.socket), timeout_s=timeout_s, token="")
 
     def log(self) -> str:
         """Everything that the daemon has logged."""

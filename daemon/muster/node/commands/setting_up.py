@@ -218,7 +218,7 @@ class NewNode:
             why = "this host is set up, but musterd does not start"
             raise NotDone(why, f"journalctl -u musterd says why; then: {self.start_command}")
         try:
-            with Client(self._load().config.control.socket) as client:
+            with Client(self._load().config.control.socket, token="") as client:
                 return self._until_healthy(client, is_restored=is_restored)
         finally:
             self._context.terminal.progress("")

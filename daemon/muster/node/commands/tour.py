@@ -7,6 +7,7 @@ check, but the cluster: a node gets the wrong secret, a process is not killed, o
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import sys
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from muster.client.errors import NotQuorate
+from muster.client.settings import environment_for
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
 from muster_protocol.control.store import KvChangeParams, KvGetParams, KvPutParams, KvResult
 from muster_protocol.errors import LocalError, MusterError
@@ -295,8 +297,9 @@ def muster(node: LocalNode, *argv: str) -> str:
         str(node.socket),
         *argv,
     ]
+    environment = environment_for(str(node.socket), os.environ)
     done = subprocess.run(  # noqa: S603 (our own interpreter and module)
-        command, capture_output=True, text=True, check=False
+        command, env=environment, capture_output=True, text=True, check=False
     )
     if done.returncode:
         raise LocalError(done.stderr.strip())

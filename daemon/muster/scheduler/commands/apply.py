@@ -106,20 +106,21 @@ def _is_down(row: ProgramRow) -> bool:
 def _change(context: Context, wanted: list[dict[str, Any]], removed: list[str]) -> dict[str, int]:
     """Declare and remove these programs. If the daemon fails meanwhile, a note names those that
     are missing. Returns the `rollout_number` of each declared one. Errors: as `Context.ask`."""
+    from muster.scheduler.commands import repeats
     from muster.scheduler.commands.verdicts import rollout_number
 
     numbers = {}
-    steps = [("programs.put", {"replace": True, **fields}) for fields in wanted]
-    steps += [("programs.remove", {"name": name}) for name in removed]
-    for done, (method, fields) in enumerate(steps):
-        try:
-            result = context.ask(method, **fields)
-        except MusterError:
-            missing = ", ".join(fields["name"] for _, fields in steps[done:])
-            context.terminal.note(f"not changed yet: {missing}; repeat this command")
-            raise
-        if method == "programs.put":
-            numbers[fields["name"]] = rollout_number(result)
+    missing = [fields["name"] for fields in wanted] + removed
+    try:
+        for fields in wanted:
+            numbers[missing[0]] = rollout_number(repeats.put(context, replace=True, **fields))
+            del missing[0]
+        for name in removed:
+            repeats.end(context, "programs.remove", name)
+            del missing[0]
+    except MusterError:
+        context.terminal.note(f"not changed yet: {', '.join(missing)}; repeat this command")
+        raise
     return numbers
 
 
@@ -205,6 +206,7 @@ def _plan(
 ) -> ApplyResult:
     """Plan the changes, and check that the cluster can have all these programs together. Errors:
     UsageError if it refuses one."""
+    from muster.scheduler.commands import repeats
     from muster_protocol.control.programs import ApplyResult
     from muster_protocol.programs.addresses import address_conflicts, check_address
     from muster_protocol.programs.declare import check_no_overlap
@@ -221,7 +223,7 @@ def _plan(
         with faults.of(name):
             if name in address_conflicts({**running, name: fields["program"]}):
                 fields["takes_address"] = True
-            step = context.ask("programs.put", replace=True, dry_run=True, **fields)
+            step = repeats.put(context, replace=True, dry_run=True, **fields)
             is_new = step.outcome == "created"
             programs.append(replace(step, after=fields["program"]) if is_new else step)
     after = {name: running[name] for name in retained}

@@ -19,6 +19,7 @@ import msgspec
 from muster.client.errors import Conflict, RequestError
 from muster.control.cli import render
 from muster.control.cli.context import Exit
+from muster.control.cli.failover import Interrupted, repeated
 from muster.scheduler.commands.archive_files import is_stream, parts_of, writing
 from muster.scheduler.commands.local_volume import local_export, local_volume
 from muster.scheduler.commands.run import await_start
@@ -26,7 +27,7 @@ from muster.volumes.archives.volumes import replace_volume
 from muster.volumes.messages import Begin
 from muster_protocol.control.backups import SYNC_S, StreamItem, VolumeHostRow
 from muster_protocol.control.bases import DoneResult
-from muster_protocol.errors import LocalError, UsageError
+from muster_protocol.errors import UsageError
 from muster_protocol.volumes.archives import (
     BROKEN,
     OLD_DAEMON,
@@ -94,14 +95,17 @@ def export(
     """Write the volume as it is now. A failure leaves an earlier file of this name as it was.
     `within_s`: how long to wait for a snapshot. Errors: MusterError, OSError."""
 
+    def attempt() -> ExportResult:
+        return _export_once(context, name, file, within_s or SYNC_S, stale=stale)
+
     for _ in range(0 if is_stream(file) else TRIES - 1):
         try:
-            return _export_once(context, name, file, within_s or SYNC_S, stale=stale)
+            return repeated(context, attempt)
         except RequestError as error:
             if not str(error).endswith((BROKEN, RUNS_THERE)):
                 raise
             context.terminal.note(f"{name}: {error}; trying again")
-    return _export_once(context, name, file, within_s or SYNC_S, stale=stale)
+    return attempt()
 
 
 def _items(context: Context, name: str, timeout_s: float, *, stale: bool) -> Generator[StreamItem]:
@@ -116,6 +120,7 @@ def _items(context: Context, name: str, timeout_s: float, *, stale: bool) -> Gen
         )
     except RequestError as error:
         is_older = OLD_WORKER in str(error) or OLD_DAEMON in str(error)  # so no byte has come
+        is_older &= not context.target.is_remote
         if not is_older or (items := local_export(context, name, timeout_s, stale=stale)) is None:
             raise
         yield from items
@@ -141,7 +146,7 @@ def _export_once(
             size += len(item.data)
             context.terminal.progress(f"{name}: {render.size(size)} from {node}")
         else:
-            raise LocalError(ENDED)
+            raise Interrupted(ENDED)
     sha256 = digest.hexdigest()
     return ExportResult(name=name, file=file, node=node, wall=wall, bytes=size, sha256=sha256)
 
@@ -162,7 +167,8 @@ def run_import(args: argparse.Namespace, context: Context) -> int:
     parts = itertools.chain([next(rest, b"")], rest)  # a missing file is reported before all else
     answers = context.client.call("volumes.hosts", timeout_s=REPLY_TIMEOUT_S, name=name).hosts
     hosts = {host.node: host for host in answers}
-    metadata = local_volume(result) if hosts[result.here].why_not == OLD_WORKER else None
+    is_local = hosts[result.here].why_not == OLD_WORKER and not context.target.is_remote
+    metadata = local_volume(result) if is_local else None
     if metadata is not None:
         hosts[result.here] = VolumeHostRow(node=result.here, labels=dict(program.labels))
     to = context.ask("info", node=args.to).member.name if args.to is not None else ""
@@ -192,7 +198,7 @@ def send_archive(context: Context, name: str, node: str, parts: Iterable[bytes])
     with contextlib.closing(items), contextlib.ExitStack() as stack:
         stack.callback(context.terminal.progress, "")
         if (opened := next(items, None)) is None:
-            raise LocalError(ENDED)
+            raise Interrupted(ENDED)
         offset = 0
         for data in itertools.chain(filter(None, parts), [b""]):
             try:
@@ -208,4 +214,4 @@ def send_archive(context: Context, name: str, node: str, parts: Iterable[bytes])
             offset += len(data)
             context.terminal.progress(f"{name}: {render.size(offset)} to {node}")
         if not any(item.is_last for item in items):
-            raise LocalError(ENDED)
+            raise Interrupted(ENDED)

@@ -81,6 +81,9 @@ def declared(
         **({"healthy_within_s": args.healthy_within} if args.healthy_within else {}),
         **({"delay_s": args.random_delay} if args.random_delay else {}),
     )
+    if args.cron and not args.zone and context.address:
+        zone = f"this machine's time zone, {program.zone}"
+        context.terminal.note(f"the schedule of {name} uses {zone}: `zone` names another")
     secrets = _secrets(args.secret, context, directory)
     declared = {"name": name, "program": program, "secrets": secrets}
     return {**declared, "code": code} if code else declared

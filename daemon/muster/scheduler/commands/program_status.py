@@ -161,9 +161,11 @@ def _logs(args: argparse.Namespace, context: Context) -> int:
         "quiet": args.quiet,
     }
     if args.follow:
+        from muster.control.cli.failover import resumed
         from muster.control.cli.follow import follow
+        from muster.scheduler.commands.followed_logs import FollowedLogs
 
-        follow(context, context.client.stream("programs.logs", follow=True, **params), view)
+        follow(context, resumed(context, FollowedLogs(context, params).items), view)
     has_lines = False
     for item in context.items("programs.logs", **params):
         has_lines = has_lines or not item.is_note

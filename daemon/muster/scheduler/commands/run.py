@@ -148,6 +148,7 @@ def _address(args: argparse.Namespace, context: Context) -> int:
 def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any]) -> int:
     """Store a program, and wait until it runs. `args`: `replace` and `detach`."""
     from muster.client.errors import Conflict
+    from muster.scheduler.commands import repeats
     from muster.scheduler.commands.verdicts import rollout_number
     from muster.scheduler.commands.waiting import ask_hosts, ask_patiently
 
@@ -156,7 +157,7 @@ def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any])
     # The packages or the module of an agent may have changed on the hosts.
     restart = program.task.once or program.task.agent is not None
     try:
-        result = context.ask("programs.put", replace=args.replace, restart=restart, **fields)
+        result = repeats.put(context, replace=args.replace, restart=restart, **fields)
     except Conflict as error:
         error.hint = f"muster explain {name} shows it; --replace changes it"
         raise

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from muster.client.errors import RequestError
+from muster.client.errors import RequestError, Unreachable
 from muster.scheduler.commands import program_views as views
 from muster.scheduler.commands import waiting
 from muster.scheduler.commands.progress import (
@@ -368,5 +368,5 @@ def _last_lines(context: Context, name: str, slot: str, epoch: int) -> list[str]
             "programs.logs", name=name, copy=slot, last=LINES_SEARCHED, quiet=True
         )
         return [f"  {item.text}" for item in items if item.epoch == epoch][-LINES:]
-    except RequestError as error:  # the verdict matters more
+    except (RequestError, Unreachable) as error:  # the verdict matters more
         return [f"its last lines are not available now: {error}"]

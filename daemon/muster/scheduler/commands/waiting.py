@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from muster.client.errors import NotFound, NotQuorate, SocketForbidden, TimedOut, Unreachable
 from muster.control.cli import render
 from muster.control.cli.context import Exit, exit_of, hint_of
+from muster.scheduler.commands import repeats
 from muster.scheduler.commands.progress import Activity, Reporter, activities, activity_of
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import LocalError
@@ -40,6 +41,7 @@ DAEMON_TIMEOUT_S: Final = 30.0
 """How long it waits for its own daemon, which systemd restarts within seconds."""
 
 NO_DAEMON: Final = Activity(name="", text="waiting for this host's musterd")
+NO_HOST: Final = Activity(name="", text="waiting for a host that answers")
 NO_LEADER: Final = Activity(name="", text="waiting for the cluster's leader")
 OPEN: Final = "the outcome is open"
 
@@ -117,7 +119,7 @@ def ask_patiently(
                     f"the change is stored, and goes on: {command} on any host shows the outcome"
                 )
                 raise
-            awaited = NO_DAEMON
+            awaited = NO_HOST if context.target.is_remote else NO_DAEMON
         reporter.show([awaited], now=now())
         sleep(None)
         reporter.clear()
@@ -218,7 +220,7 @@ def end_each(context: Context, method: str, names: list[str], done: Callable[[st
     makes. Returns the exit code."""
 
     def end(name: str) -> int:
-        context.ask(method, name=name)
+        repeats.end(context, method, name)
         until_gone(context, name)
         context.show(DoneResult(message=done(name)), render.done)
         return Exit.OK

@@ -51,6 +51,7 @@ def run(args: argparse.Namespace, context: Context) -> int:
 
 
 def _tail(pattern: str, context: Context) -> int:
+    from muster.control.cli.failover import resumed
     from muster.control.cli.follow import follow
 
     if "." not in pattern and pattern != "**":
@@ -58,7 +59,9 @@ def _tail(pattern: str, context: Context) -> int:
             f"no signal matches {pattern!r}: each type has two words or more",
             f"did you mean '{pattern}.**'?",
         )
-    follow(context, context.client.stream("signals.tail", pattern=pattern), _signal_view)
+    gap = "signals in between are missing"
+    items = resumed(context, lambda _: context.client.stream("signals.tail", pattern=pattern), gap)
+    follow(context, items, _signal_view)
 
 
 # --- output ---------------------------------------------------------------------------------------

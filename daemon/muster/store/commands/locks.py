@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
@@ -71,7 +72,11 @@ def _lock(args: argparse.Namespace, context: Context) -> int:
 
 def _hold(args: argparse.Namespace, context: Context, *, places: int, value: str) -> int:
     """Run the command under a lock. Returns its exit code. Errors: as `Client.lock`."""
+    if not hasattr(time, "CLOCK_BOOTTIME"):
+        why = "only Linux can end a command reliably when its lock is lost"
+        raise UsageError(f"{why}: use cluster.lock() of the Python library")
     from muster.base.container_init import fork_if_pid_1
+    from muster.client.settings import INHERITED_TOKEN
     from muster.store.commands import leased
 
     if not args.command:
@@ -92,6 +97,8 @@ def _hold(args: argparse.Namespace, context: Context, *, places: int, value: str
             context.terminal.progress("")
         variables = {"LOCK": lock.name, "TOKEN": str(lock.token), "LEASE": lock.holding.lease}
         environment = {f"MUSTER_{name}": text for name, text in variables.items()}
+        if context.environ.get("MUSTER_TOKEN") == context.target.token:
+            environment[INHERITED_TOKEN] = context.target.token
         return leased.run(args.command, environment, lock.holding)
 
 

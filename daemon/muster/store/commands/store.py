@@ -132,6 +132,8 @@ def run(args: argparse.Namespace, context: Context) -> int:
 
 
 def _backup(args: argparse.Namespace, context: Context) -> None:
+    from muster.control.cli.failover import repeated
+
     path = Path(args.file)
     if args.file == "-":
         raise UsageError("name the file for the backup")
@@ -143,7 +145,11 @@ def _backup(args: argparse.Namespace, context: Context) -> None:
         raise LocalError(f"{path} is not a regular file: muster does not replace it")
     if path.exists() and not args.force:
         raise LocalError(f"{path} exists: use --force to replace it")
-    backup = save_store(context.items("store.backup", stale=args.stale), path, replace=args.force)
+
+    def attempt() -> Backup:
+        return save_store(context.items("store.backup", stale=args.stale), path, replace=args.force)
+
+    backup = repeated(context, attempt)
     result = _described(path, backup)
     context.show(result, _written_view)
     if args.stale:
@@ -152,11 +158,12 @@ def _backup(args: argparse.Namespace, context: Context) -> None:
 
 def save_store(items: Iterator[BackupItem], path: Path, *, replace: bool) -> Backup:
     """Write the answer of a daemon to a file, and read it back. Errors: MusterError, OSError."""
+    from muster.control.cli.failover import Interrupted
     from muster.store.disk.backups import BACKUP_FORMAT, BackupFileHeader, read_backup, write_backup
 
     first = next(items, None)
     if first is None:
-        raise LocalError(ENDED)
+        raise Interrupted(ENDED)
     sent: BackupHeader | None = first.header
     assert sent is not None, "the header comes first"
     header = BackupFileHeader(format=BACKUP_FORMAT, **msgspec.structs.asdict(sent))
@@ -166,13 +173,15 @@ def save_store(items: Iterator[BackupItem], path: Path, *, replace: bool) -> Bac
 
 def _slices(items: Iterator[BackupItem]) -> Iterator[bytes]:
     """The parts of a backup. Errors: LocalError if the daemon ends before all have arrived."""
+    from muster.control.cli.failover import Interrupted
+
     for count, item in enumerate(items):
         if item.slices is not None:
             if item.slices != count:
                 raise LocalError(f"only {count} of {item.slices} parts of the backup arrived")
             return
         yield item.slice
-    raise LocalError(ENDED)
+    raise Interrupted(ENDED)
 
 
 def _described(path: Path, backup: Backup) -> BackupResult:

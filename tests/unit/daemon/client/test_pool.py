@@ -14,8 +14,9 @@ import anyio
 import pytest
 
 import muster
-from muster.client import bursts, calls, pool
+from muster.client import bursts, calls
 from muster.client.errors import Unreachable
+from muster.client.target import Target
 from muster.control.requests import CLIENT_BYTES_MAX
 from muster_protocol.agents.link import PING
 from muster_protocol.control.connection import (
@@ -36,7 +37,7 @@ on_both = pytest.mark.parametrize("backend", ["asyncio", "trio"])
 @pytest.fixture(autouse=True)
 def lasting_connections(monkeypatch):
     """Their number must not depend on the speed of the machine."""
-    monkeypatch.setattr(pool, "FRESH_S", 600.0)
+    monkeypatch.setattr(Target, "fresh_s", 600.0)
 
 
 class Daemon:
@@ -160,7 +161,7 @@ def test_waiting_requests_block_no_other_and_their_end_is_heard(backend, waiting
 
 
 def test_a_retry_names_a_revision_from_a_fresh_connection(tmp_path, monkeypatch):
-    monkeypatch.setattr(pool, "FRESH_S", 0.01)
+    monkeypatch.setattr(Target, "fresh_s", 0.01)
     since = []
 
     async def lose_the_second(request):
@@ -170,7 +171,7 @@ def test_a_retry_names_a_revision_from_a_fresh_connection(tmp_path, monkeypatch)
     async def scenario():
         async with Daemon(lose_the_second).client(tmp_path / "s") as client:
             await client.kv.put("k", b"")
-            await anyio.sleep(0.02)  # longer than `FRESH_S`
+            await anyio.sleep(0.02)  # longer than `fresh_s`
             await client.kv.put("k", b"")
 
     anyio.run(scenario)

@@ -1,0 +1,181 @@
+"""`muster login`, `muster logout` and `muster relay`: the use of a cluster from another machine."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from muster.control.cli import render
+from muster.control.cli.context import Command, Exit
+from muster_protocol.errors import LocalError, UsageError
+
+if TYPE_CHECKING:
+    import argparse
+    import socket
+
+    from muster.control.cli.context import Context
+    from muster.control.cli.parser import Parser
+
+# --- muster login ---------------------------------------------------------------------------------
+
+LOGIN_EXAMPLES = """
+muster login ssh://web1,ssh://web2                     # with the rights of your user there
+muster login https://web1,https://web2                 # asks for a token
+muster login https://web1,https://web2 < token.txt
+"""
+
+LOGIN_HELP = """
+The token comes from MUSTER_TOKEN or MUSTER_TOKEN_FILE, or else from the terminal or standard input.
+ssh:// needs none. The command checks the login, and stores it with MUSTER_CA_FILE in
+~/.config/muster/login.json. Later commands and the Python library use it, unless --socket,
+MUSTER_SOCKET or MUSTER_ADDRESS is set. docs/remote.md shows more.
+"""
+
+INPUT_BYTES_MAX: Final = 1024
+
+
+def _login_arguments(parser: Parser) -> None:
+    parser.add_argument(
+        "addresses",
+        metavar="ADDRESSES",
+        help="ssh://[USER@]HOST[:PORT] or https://HOST[:PORT]; several, with commas, give failover",
+    )
+    parser.epilog = LOGIN_HELP
+
+
+def _login(args: argparse.Namespace, context: Context) -> int:
+    from muster.client.remote.addresses import parse_addresses
+    from muster.client.settings import Login, token_of
+
+    if args.socket:
+        raise UsageError("muster login takes its addresses as an argument, and no --socket")
+    path = _path(context)
+    addresses = parse_addresses(args.addresses)
+    token = token_of(context.environ)
+    if not token and any(address.is_tls for address in addresses):
+        token = _read_token(context)
+    ca_file = context.environ.get("MUSTER_CA_FILE", "")
+    text = ",".join(address.text for address in addresses)
+    login = Login(text, token, ca_file and os.path.abspath(ca_file))
+    context.socket = text
+    context.token = token
+    who = context.ask("whoami")
+    _write_private(path, msgspec.json.encode(login))
+    line = f"logged in at {who.node} as the {who.kind} {who.name}: {', '.join(who.grants)}"
+    context.show(who, lambda _: [line])
+    for name in ("MUSTER_SOCKET", "MUSTER_ADDRESS"):
+        if context.environ.get(name):
+            context.terminal.note(f"{name} is set, and overrides this login")
+    return Exit.OK
+
+
+def _path(context: Context) -> str:
+    from muster.base.config.paths import login_file
+
+    if not (path := login_file(context.environ)):
+        raise UsageError("there is no place for a login: set HOME or XDG_CONFIG_HOME")
+    return path
+
+
+def _read_token(context: Context) -> str:
+    if not context.may_prompt:
+        return context.stdin.readline(INPUT_BYTES_MAX).decode(errors="replace").strip()
+    import getpass
+
+    try:
+        return getpass.getpass("Token from `muster token create`: ").strip()
+    except EOFError:
+        raise UsageError("no token was given") from None
+
+
+def _write_private(path: str, data: bytes) -> None:
+    """Replace a file at once, by one that only its owner may read."""
+    import tempfile
+
+    directory = os.path.dirname(path)
+    os.makedirs(directory, mode=0o700, exist_ok=True)
+    descriptor, temporary = tempfile.mkstemp(dir=directory)
+    try:
+        with open(descriptor, "wb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(descriptor)
+        os.replace(temporary, path)
+    except BaseException:
+        os.unlink(temporary)
+        raise
+
+
+# --- muster logout --------------------------------------------------------------------------------
+
+LOGOUT_EXAMPLES = """
+muster logout              # the token stays valid until: muster token revoke NAME
+"""
+
+
+def _logout(_args: argparse.Namespace, context: Context) -> int:
+    from muster_protocol.control.bases import DoneResult
+
+    message = "logged out"
+    try:
+        os.unlink(_path(context))
+    except FileNotFoundError:
+        message = "there was no login"
+    context.show(DoneResult(message=message), render.done)
+    return Exit.OK
+
+
+# --- muster relay ---------------------------------------------------------------------------------
+
+RELAY_EXAMPLES = """
+MUSTER_ADDRESS=ssh://web1 muster status     # runs `muster relay` on web1
+"""
+
+RELAY_HELP = """
+In authorized_keys, restrict,command="muster relay" lets a key use the cluster with the rights of
+its user, and gives it no shell.
+"""
+
+RELAY_BYTES: Final = 64 * 1024
+
+
+def _relay_arguments(parser: Parser) -> None:
+    parser.epilog = RELAY_HELP
+
+
+def _relay(_args: argparse.Namespace, context: Context) -> int:
+    import threading
+
+    from muster.base.config.paths import client_socket
+    from muster.client.target import Target
+
+    if context.may_prompt:
+        raise UsageError("muster relay is for ssh:// addresses, and does not talk to a terminal")
+    daemon = Target(context.socket or client_socket(context.environ)).dial()
+    if daemon is None:
+        raise LocalError("the daemon has too many clients")
+    daemon.setblocking(True)
+    threading.Thread(target=_pass_requests, args=(daemon,), daemon=True).start()
+    with contextlib.suppress(ConnectionResetError):
+        while data := daemon.recv(RELAY_BYTES):
+            context.terminal.write_bytes(data)
+    return Exit.OK
+
+
+def _pass_requests(daemon: socket.socket) -> None:
+    """At the end of the input, the daemon cancels what is left, and closes the connection."""
+    from socket import SHUT_WR
+
+    with contextlib.suppress(OSError):  # the daemon has closed it first
+        while data := os.read(0, RELAY_BYTES):  # a buffered read would block the exit
+            daemon.sendall(data)
+    with contextlib.suppress(OSError):
+        daemon.shutdown(SHUT_WR)
+
+
+LOGIN = Command(_login, LOGIN_EXAMPLES, _login_arguments)
+LOGOUT = Command(_logout, LOGOUT_EXAMPLES, asks_daemon=False)
+RELAY = Command(_relay, RELAY_EXAMPLES, _relay_arguments)

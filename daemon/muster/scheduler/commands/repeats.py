@@ -1,0 +1,55 @@
+"""Changes of programs that a remote command repeats if its host fails before it answers.
+
+Each first attempt may have taken effect, so only those are repeated for which that does no harm.
+The outcome of all others stays unknown: a job that starts, a restart, a rollback, a move.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from muster.client.errors import Conflict, NotFound
+from muster.control.cli.failover import repeated
+
+if TYPE_CHECKING:
+    from muster.control.cli.context import Context
+    from muster_protocol.control.programs import PutResult
+
+
+def put(context: Context, *, replace: bool, restart: bool = False, **fields: Any) -> PutResult:
+    """Declare a program. `fields`: the other parameters of `programs.put`."""
+    is_first = True
+
+    def attempt() -> PutResult:
+        nonlocal is_first
+        may_be_stored = not is_first
+        is_first = False
+        result: PutResult
+        try:
+            result = context.ask("programs.put", replace=replace, restart=restart, **fields)
+        except Conflict:
+            if not may_be_stored:
+                raise
+            result = context.ask("programs.put", replace=True, dry_run=True, **fields)
+            if result.outcome != "unchanged":  # the program is somebody else's
+                raise
+        return result
+
+    return attempt() if restart and fields["program"].task.once else repeated(context, attempt)
+
+
+def end(context: Context, method: str, name: str) -> None:
+    """Stop or remove a program."""
+    is_first = True
+
+    def attempt() -> None:
+        nonlocal is_first
+        may_be_removed = not is_first and method == "programs.remove"
+        is_first = False
+        try:
+            context.ask(method, name=name)
+        except NotFound:
+            if not may_be_removed:
+                raise
+
+    repeated(context, attempt)
