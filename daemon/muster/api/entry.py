@@ -74,8 +74,9 @@ async def _serve(prepared: Prepared, load: Callable[[], Prepared]) -> None:
     from muster.api.http.app import create_app  # the step that runs as root does without these
     from muster.api.server import Server
 
-    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    files, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if files < files_max:  # the unit sets both, and forbids this call
+        resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     clock = RunClock()
     logger = make_logger(level=prepared.log.level, format=prepared.log.format, wall=clock.wall)
     notifier = Notifier.from_environment(os.environ)

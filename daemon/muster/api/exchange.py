@@ -57,9 +57,9 @@ class Exchange:
             await self._call(app, scope)
         finally:
             visitor.set_idle()
-        if token and self.status == 401:
-            self.refusal = "the token is not valid"
-            self._logins.forget(token)
+            if token and self.status == 401:
+                self.refusal = "the token is not valid"
+                self._logins.forget(token)
 
     async def _call(self, app: ASGIApp, scope: Scope) -> None:
         login = self._login or Login(0.0)

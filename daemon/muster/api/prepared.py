@@ -78,7 +78,9 @@ def prepare(config: Config, directory: Path, *, user: str, logger: Logger) -> Pr
         pem=own or f"{issued.certificate}\n{issued.key}",
     )
     try:
-        directory.mkdir(mode=0o755, parents=True, exist_ok=True)
+        if not directory.exists():
+            directory.mkdir(parents=True)
+            directory.chmod(0o755)  # whatever the umask is
         _replace(directory / AUTHORITY_FILE, issued.authority.encode(), mode=0o644)
         mode = 0o600 if group is None else 0o640
         _replace(directory / PREPARED_FILE, msgspec.json.encode(prepared), mode=mode, group=group)

@@ -53,6 +53,14 @@ _PLAIN_REPLY: Final = (
 )
 
 
+class _HttpConnection(TCPServer):
+    """Ends with its input. hypercorn would wait for its idle timeout, and so hold the slot."""
+
+    async def _read_data(self) -> None:
+        await super()._read_data()
+        raise trio.BrokenResourceError("the connection has ended")
+
+
 class Server:
     """Serves `app` and the relay on one port."""
 
@@ -162,7 +170,7 @@ class Server:
                 self._refused(visitor, f"relay {refusal.code}", refusal.message)
             return
         app = ASGIWrapper(cast("Any", functools.partial(self._request, visitor)))
-        await TCPServer(app, self._config, self._context, self._state, tls).run()
+        await _HttpConnection(app, self._config, self._context, self._state, tls).run()
 
     async def _request(self, visitor: Visitor, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -171,9 +179,11 @@ class Server:
             await PlainTextResponse("muster-api speaks HTTP/1.1\n", 505)(scope, receive, send)
         else:
             exchange = Exchange(receive, send, self._logins, self._clock)
-            await exchange.run(self._app, scope, visitor, self._visitors)
-            if exchange.refusal:
-                self._refused(visitor, f"http {exchange.status}", exchange.refusal)
+            try:
+                await exchange.run(self._app, scope, visitor, self._visitors)
+            finally:  # a client may hang up as soon as it has its response
+                if exchange.refusal:
+                    self._refused(visitor, f"http {exchange.status}", exchange.refusal)
 
     def _refused(self, visitor: Visitor, kind: str, why: str) -> None:
         """Log a refusal, once a minute for each kind."""
