@@ -1,7 +1,7 @@
 """`make deb`: a Debian package with muster and all that it needs of Python, in dist/.
 
     /usr/lib/muster            a private virtual environment: the packages of requirements.lock
-    /usr/bin/muster, musterd, muster-worker   into it
+    /usr/bin/muster, musterd, muster-worker, muster-api   into it
     /etc/muster/muster.toml    a conffile
     /usr/lib/systemd, sysusers.d, tmpfiles.d, manual pages, completions, documents
 
@@ -53,6 +53,7 @@ PROGRAMS: Final = {
     "muster": "muster.control.cli.entry",
     "musterd": "muster.node.entry",
     "muster-worker": "muster.worker.entry",
+    "muster-api": "muster.api.entry",
 }
 SYSTEMD_MIN: Final = 252
 """Debian 12's, with which `make test-systemd` runs."""
@@ -69,6 +70,9 @@ INSTALLED: Final = {
     "systemd/muster-command@.service": "usr/lib/systemd/system/muster-command@.service",
     "systemd/muster-worker.service": "usr/lib/systemd/system/muster-worker.service",
     "systemd/muster-units.service": "usr/lib/systemd/system/muster-units.service",
+    "systemd/muster-api.service": "usr/lib/systemd/system/muster-api.service",
+    "systemd/muster-api-renew.service": "usr/lib/systemd/system/muster-api-renew.service",
+    "systemd/muster-api-renew.timer": "usr/lib/systemd/system/muster-api-renew.timer",
     "systemd/muster.sysusers": "usr/lib/sysusers.d/muster.conf",
     "systemd/muster.tmpfiles": "usr/lib/tmpfiles.d/muster.conf",
     "configs/example.toml": "usr/share/doc/muster/examples/example.toml",

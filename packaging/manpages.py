@@ -1,6 +1,6 @@
 """The manual pages, from what they describe. deb.py puts them into the package.
 
-muster(1) and musterd(8) come from the parsers of the two programs and the tables of
+muster(1), musterd(8) and muster-api(8) come from the parsers of the programs and the tables of
 docs/exit-codes.md, muster.toml(5) from configs/example.toml. So there is no second text that could
 become untrue.
 """
@@ -14,6 +14,7 @@ from typing import Final
 
 from grammar import ROOT, Option, example_settings, options, usage, verbs
 from muster import __version__
+from muster.api.arguments import argument_parser as api_parser
 from muster.control.cli.catalog import COMMANDS, EXAMPLES
 from muster.control.cli.main import command_of, complete_parser
 from muster.node.arguments import argument_parser
@@ -28,7 +29,12 @@ FILES: Final = (
 
 def pages() -> dict[str, str]:
     """File name -> roff."""
-    made = {"muster.1": _muster(), "musterd.8": _musterd(), "muster.toml.5": _toml()}
+    made = {
+        "muster.1": _muster(),
+        "musterd.8": _musterd(),
+        "muster-api.8": _api(),
+        "muster.toml.5": _toml(),
+    }
     return {name: "\n".join(lines) + "\n" for name, lines in made.items()}
 
 
@@ -139,6 +145,24 @@ def _musterd() -> Iterator[str]:
     yield from _exit_codes("## `musterd`")
     yield from _files()
     yield from (".SH SEE ALSO", "muster(1), muster.toml(5), systemctl(1)")
+
+
+def _api() -> Iterator[str]:
+    parser = api_parser()
+    yield from _head("muster-api", 8, "serve a muster cluster to remote clients")
+    yield from (".SH SYNOPSIS", f"{_bold('muster-api')} [\\fIOPTION\\fR ...]", ".SH DESCRIPTION")
+    yield _text(f"{parser.description} It is off until you enable it:")
+    yield from _example("systemctl enable --now muster-api")
+    yield ".SH OPTIONS"
+    yield from _options(options(parser))
+    yield ".SH SIGNALS"
+    yield from _item("SIGTERM, SIGINT", "Stop. Open requests get two seconds.")
+    yield from _item("SIGHUP", "Reload the certificate and the limits. Connections stay open.")
+    yield ".SH EXIT STATUS"
+    yield from _exit_codes("## `muster-api`")
+    yield ".SH FILES"
+    yield from _item("/var/lib/muster-api/ca.pem", "the cluster's CA certificate, for clients")
+    yield from (".SH SEE ALSO", "muster(1), musterd(8), muster.toml(5)")
 
 
 def _options(listed: Iterable[Option]) -> Iterator[str]:

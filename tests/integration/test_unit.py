@@ -19,7 +19,7 @@ from muster.node import daemon
 
 ROOT = Path(__file__).parents[2]
 UNIT = ROOT / "systemd/musterd.service"
-UNITS = (UNIT, ROOT / "systemd/muster-worker.service", ROOT / "systemd/muster-units.service")
+UNITS = (UNIT, *(ROOT / f"systemd/muster-{name}.service" for name in ("worker", "units", "api")))
 EXPOSURE_TENTHS = 15
 
 needs_analyze = pytest.mark.skipif(

@@ -1,11 +1,11 @@
 """Test the Debian package under systemd, in containers: `make test-systemd` (as root).
 
 This builds two versions of the package and boots Debian 12 in systemd-nspawn. `journey` tests the
-lifecycle of one host with the package, `worker` one that runs programs of the cluster, `data` a
-service that takes its data along, and `cluster` three hosts together. Only `--only` runs `images`,
-three hosts with Podman, `stack`, in which PostgreSQL and an application fail over, and `page`,
-which follows docs/stack.md. The exit code is 0 if all checks pass, 1 if not, and 2 if this machine
-lacks something.
+lifecycle of one host with the package, `worker` one that runs programs of the cluster, `api` one
+with `muster-api`, `data` a service that takes its data along, and `cluster` three hosts together.
+Only `--only` runs `images`, three hosts with Podman, `stack`, in which PostgreSQL and an
+application fail over, and `page`, which follows docs/stack.md. The exit code is 0 if all checks
+pass, 1 if not, and 2 if this machine lacks something.
 
 This process creates namespaces (mounts, network, processes) for the containers. So the containers
 do not touch the machine's own interfaces, and end with the process that holds the namespaces. This
@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Final
 
 from systemd import stack_hosts
+from systemd.api import api
 from systemd.cluster import cluster
 from systemd.containers import Container, Failed, prepare, remove_groups
 from systemd.data import data
@@ -63,7 +64,7 @@ REVISIONS: Final = ("1", "2")
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make test-systemd", description=__doc__)
-    parts = ("journey", "worker", "data", "cluster", *MORE_PACKAGES)
+    parts = ("journey", "worker", "api", "data", "cluster", *MORE_PACKAGES)
     parser.add_argument("--only", choices=parts, help="one of them")
     parser.add_argument("--inside", nargs=2, type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
@@ -149,6 +150,9 @@ def _inside(tree: Path, work: Path, *, only: str | None) -> int:
             hosts[0].close()
         if only in (None, "worker"):
             worker(report, make([5])[0], first, second)
+            hosts[0].close()
+        if only in (None, "api"):
+            api(report, make([8])[0], first, second)
             hosts[0].close()
         if only in (None, "data"):
             data(report, make([6, 7]), first, second)
