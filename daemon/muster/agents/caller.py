@@ -25,7 +25,7 @@ import msgspec
 import trio
 
 from muster.agents.lookup import AgentFinder, Target
-from muster.agents.process_link import AgentProcessLink, ProcessServices
+from muster.agents.process_link import MALFORMED, AgentProcessLink, ProcessServices
 from muster.agents.saving import StateWriter
 from muster.agents.store_client import StoreClient
 from muster.base.histogram import Histogram
@@ -409,7 +409,7 @@ class AgentCaller(Agent):
             pass
         except* (UsageError, msgspec.MsgspecError) as errors:  # it must not end this component
             assert process is not None
-            process.log_refusal(f"its message is malformed: {first_of(errors)}")
+            process.log_refusal(MALFORMED, first_of(errors))
         finally:
             if process is not None:
                 process.end()

@@ -10,7 +10,7 @@ import functools
 import hashlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from math import inf
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import msgspec
 import trio
@@ -56,10 +56,11 @@ from muster_protocol.types import Scope, Severity
 
 if TYPE_CHECKING:
     from muster.agents.ports import CallerContext
-    from muster.agents.saving import StateWriter
+    from muster.agents.saving import OnSaved, StateWriter
     from muster.agents.store_client import StoreClient
     from muster.base.world import Clock
 
+MALFORMED: Final = "its message is malformed"
 
 AskShared = Callable[[link.AgentCall, ProcessRights], Awaitable[Any]]
 """Answers a call that is a request about shared data (`link.SHARED`)."""
@@ -166,13 +167,13 @@ class AgentProcessLink:
         """Drop and log the messages that are about other programs. Errors: RemoteError."""
         reasons = [self.rights.why_foreign(message) for message in messages]
         for why in filter(None, reasons):
-            self.log_refusal(why)
+            self.log_refusal("it names another program", why)
         return [message for message, why in zip(messages, reasons, strict=True) if not why]
 
-    def log_refusal(self, why: str) -> None:
-        """Log what the process must not do, if no answer reports it."""
-        fields = {"program": self.rights.program, "reason": why}
-        self._notices.report("refused", Notify("agents.refused", Severity.WARNING, fields))
+    def log_refusal(self, kind: str, why: object) -> None:
+        """Log a message that is refused without an answer, once a minute for each `kind`."""
+        fields = {"program": self.rights.program, "reason": f"{kind}: {why}"}
+        self._notices.report(kind, Notify("agents.refused", Severity.WARNING, fields))
 
     def receive(self, messages: Sequence[link.Message]) -> None:
         """Take messages that have come together, none of them foreign. Errors: RemoteError."""
@@ -185,13 +186,21 @@ class AgentProcessLink:
         # These states are saved together, which costs the store one commit.
         states = [write for write in writes if not (write.is_apart or self._refuse_entries(write))]
         if states:
-            self._writer.write(states, self._saved)
+            self._writer.write(states, functools.partial(self._guarded, self._saved))
         for write in writes:
             # Such a state comes from an agent that ran on in a partition while another host
             # replaced it.
             if write.is_apart:
                 on_saved = functools.partial(self._saved_apart, APARTS.decode(write.value))
-                self._writer.write([write], on_saved)
+                self._writer.write([write], functools.partial(self._guarded, on_saved))
+
+    def _guarded(self, on_saved: OnSaved, write: link.SaveState, saved: link.StateSaved) -> None:
+        """The store calls this while it applies an entry. Malformed parts of a save must not end
+        that component."""
+        try:
+            on_saved(write, saved)
+        except (MusterError, ValueError, OverflowError) as error:
+            self.log_refusal(MALFORMED, error)
 
     def _refuse_entries(self, write: link.SaveState) -> bool:
         """Refuse entries until every member knows them."""
@@ -264,7 +273,7 @@ class AgentProcessLink:
     def _publish(self, message: link.PublishSignal) -> None:
         signal = signals.decode(message.signal)
         if not self.rights.may_use(signal.type):
-            self.log_refusal(f"its signal is dropped: {self.rights.refusal(signal.type)}")
+            self.log_refusal("its signal is dropped", self.rights.refusal(signal.type))
         elif not link.is_reserved_signal(signal.type):  # a process may send anything
             agent = signal.source.partition("/")[2]  # the process does not know its node
             source = f"{self._node.me}/{agent}"
@@ -272,7 +281,7 @@ class AgentProcessLink:
 
     def _deliver(self, opened: link.OpenAgent | link.OpenShard, signal: signals.Signal) -> bool:
         """Pass a signal on. A shard gets those that name one of its agents."""
-        if not self.rights.may_use(signal.type):
+        if not self.rights.may_receive(signal.type):
             return True
         if isinstance(opened, link.OpenShard):
             program, slot = instance_of(opened.agent)

@@ -168,8 +168,9 @@ class Caller(msgspec.Struct, frozen=True):
     """The client's process, as the kernel reports it (SO_PEERCRED). `files`: those that it has
     passed with its hello. They are closed with its connection.
 
-    `kind`, `name`: a user, a token or a program. A user of the control group has no `name`, which
-    would cost a lookup. `peer`: as in `ClientHello`. The defaults are for the daemon's own calls.
+    `kind`, `name`: a user, a token or a program. An administrator of the control socket has no
+    `name`, which would cost a lookup. `peer`: as in `ClientHello`. The defaults are for the
+    daemon's own calls.
     """
 
     pid: int
@@ -376,7 +377,7 @@ few descriptors, `muster.node.descriptors` lowers this limit."""
 OPEN_SOCKETS_FRACTION: Final = 3 / 4
 USER_FRACTION: Final = 1 / 2
 """Any user may connect to the sockets beside the control socket. These clients get only a part of
-the connections, and those of one user less, so that the control group always gets in."""
+the connections, and those of one user less, so that administrators always get in."""
 
 CLIENT_BYTES_MAX: Final = 256 * 1024
 """The limit for one client's unanswered requests, and for its unread replies. While a client has

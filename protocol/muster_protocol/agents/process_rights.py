@@ -60,17 +60,23 @@ class ProcessRights:
         elif isinstance(message, link.PublishSignal):
             agent = signals.decode(message.signal).source.partition("/")[2]
         elif isinstance(message, link.Fetch) and message.digest != self.scope.digest:
-            return "it has asked for the code of another program"
+            return "Fetch for other code than its own"
         else:
             return ""
         program = agent.partition("/")[0]
         if program in self._programs:
             return ""
-        return f"it has sent {type(message).__name__} for {program!r}, which it does not run"
+        return f"{type(message).__name__} for {program!r}"
 
     def may_use(self, name: str) -> bool:
-        """Whether it may call this agent, or publish and receive signals of this type."""
+        """Whether it may call this agent, or publish signals of this type."""
         return not self._is_limited or self.rights.covers("use", name)
+
+    def may_receive(self, signal_type: str) -> bool:
+        """muster's own signals may name any program or key, so they need `use` for all names."""
+        if self._is_limited and link.is_reserved_signal(signal_type):
+            return self.rights.has_everywhere("use")
+        return self.may_use(signal_type)
 
     def refusal(self, name: str) -> Refused:
         """The error for a name that it may not use."""

@@ -7,8 +7,12 @@ import pytest
 
 from muster_protocol.agents import link
 from muster_protocol.agents.process_rights import ProcessRights
+from muster_protocol.agents.state import has_saved
 from muster_protocol.base.wire.framing import encode
+from muster_protocol.programs.records import STATES
 from muster_protocol.signals import signal as signals
+from muster_protocol.store.commands import Command, Put
+from muster_protocol.store.registry import Registry
 from muster_protocol.worker.messages import HELLOS, WorkerHello
 
 
@@ -51,6 +55,19 @@ def test_only_grants_limit_the_names_that_it_uses() -> None:
     limited = rights("use:orders*", "view:bank", "deploy:mails")
     assert [name for name in names if not limited.may_use(name)] == ["carts", "bank"]
     assert limited.refusal("bank").details == {"needs": "use:bank"}
+
+
+def test_the_signals_of_muster_itself_need_use_for_all_names() -> None:
+    assert rights("use:c*").may_receive("cart.item.added")
+    assert not rights("use:c*").may_receive("cluster.node.failed")
+    assert rights("use").may_receive("cluster.node.failed")
+    assert rights().may_receive("cluster.node.failed")
+
+
+def test_the_leader_survives_a_state_that_no_agent_could_have_saved() -> None:
+    store = Registry()
+    store.apply(Command("0" * 32, 1, 0, 0.0, Put(STATES + "cart", b"\xc1")))
+    assert has_saved(store.read, "cart", "abc")
 
 
 def test_workers_and_daemons_of_two_releases_read_each_others_hello() -> None:
