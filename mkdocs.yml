@@ -74,6 +74,9 @@ nav:
       - Web shop: examples/webshop/README.md
   - Operate:
       - Install: docs/operating/install.md
+      - Roles and tokens: docs/access.md
+      - Remote access: docs/remote.md
+      - The API service: docs/operating/api.md
       - The worker: docs/operating/worker.md
       - Hosts: docs/operating/members.md
       - Discovery: docs/operating/discovery.md
@@ -91,6 +94,7 @@ nav:
       - Commands: docs/reference/commands.md
       - Settings: docs/reference/settings.md
       - Python API: docs/reference/python.md
+      - HTTP API: docs/http-api.md
       - Built-in signals: docs/reference/signals.md
       - Limits and times: docs/limits.md
       - Problems and alert rules: docs/operating/alarms.md

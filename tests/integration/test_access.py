@@ -83,7 +83,7 @@ BEYOND_A_RELEASE = [
             ("--everywhere",),
             ("--cron", "@hourly"),
             ("--email-to", "somebody@example.org"),
-            ("--port", "80"),
+            ("--port", "http=80"),
             ("--fence",),
         ]
     ),

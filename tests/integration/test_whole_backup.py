@@ -14,8 +14,10 @@ from pathlib import Path
 
 import pytest
 
+from muster.backups.commands import saving
 from muster.client.errors import RequestError
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
+from testkit import commandline
 from testkit.daemons import IN_TIME_S, muster, with_workers
 
 pytestmark = pytest.mark.integration
@@ -116,6 +118,25 @@ def test_an_export_yields_to_a_move_and_a_missing_volume_fails_the_backup(
         file.seek(1_000_000)
         file.write(b"damage")
     assert "volumes/app.tar is damaged" in muster(n1, "backup", "check", backups, code=1)
+
+
+def test_a_backup_leaves_out_a_volume_that_a_newer_version_may_have_migrated(
+    make_cluster: Callable[..., LocalCluster], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = with_workers(make_cluster(1))
+    declare = ("run", "--name", "app", "--replace", "--data", "/srv/app", "--once", "--", "touch")
+    muster(node, *declare, str(node.directory / "data/srv/app/v1"))
+    save_shared = saving._save_shared
+
+    def deploy_meanwhile(*arguments):
+        muster(node, *declare, str(node.directory / "data/srv/app/v2"))
+        return save_shared(*arguments)
+
+    monkeypatch.setattr(saving, "_save_shared", deploy_meanwhile)
+    done = commandline.muster("--socket", str(node.socket), "backup", str(tmp_path / "backups"))
+    assert done.code == 1
+    assert "a new version was deployed meanwhile" in done.stderr
+    assert list(tmp_path.glob("backups/*/volumes/*")) == []
 
 
 def test_a_running_program_without_a_replica_is_exported_at_one_moment(

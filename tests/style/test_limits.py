@@ -142,6 +142,19 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
                                                 protocol("health.day:DAY_S")],
         "nodes that `muster doctor` checks": [daemon("health.doctor.peer_check:CHECKS_MAX")],
     },
+    "Access": {
+        "users, groups and tokens with grants": [protocol("access.table:ENTRIES_MAX"),
+                                                 limits.VALUE_BYTES_MAX],
+        "grants of each": [protocol("access.rights:GRANTS_MAX")],
+        "pattern": [protocol("access.rights:PATTERN_CHARACTERS_MAX")],
+        "lifetime of a token": [protocol("control.access:TOKEN_LIFETIME_S"),
+                                protocol("control.access:TOKEN_LIFETIME_S_MAX")],
+        "a host without a quorum trusts a token for": [
+            daemon("access.authenticator:UNCONFIRMED_AFTER_S")],
+        "connections of clients with a role or a token": [
+            daemon("control.requests:CONNECTIONS_MAX") * daemon(f"control.requests:{fraction}")
+            for fraction in ("OPEN_SOCKETS_FRACTION", "USER_FRACTION")],
+    },
     "Store": {
         "size of the store": [limits.STORE_BYTES_MAX, FULL_PERCENT, reserved("\0places/"),
                               reserve.SINCE_VERSION, reserved("\0states/")],
@@ -174,6 +187,9 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "instances of a program": [protocol("programs.records:REPLICAS_MAX")],
         "declaration with its configuration files and secrets": [
             protocol("programs.declare:DECLARATION_BYTES_MAX")],
+        "compose file": [daemon("scheduler.commands.compose.report:FILE_BYTES_MAX"),
+                         daemon("scheduler.commands.compose.report:WORK_MAX"),
+                         daemon("scheduler.commands.compose.stack:SERVICES_MAX")],
         "entries in each list of `[worker]`": [
             *{field(WorkerSection, name).max_length
               for name in ("users", "units", "images", "data", "addresses")},

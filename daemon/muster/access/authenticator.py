@@ -125,10 +125,10 @@ class Authenticator:
         named = replace(caller, name=user)
         return functools.partial(self._user_now, named, groups, credentials.door == "control")
 
-    def _user_now(self, caller: Caller, groups: Sequence[str], is_in_control_group: bool) -> Caller:
+    def _user_now(self, caller: Caller, groups: Sequence[str], is_in_socket_group: bool) -> Caller:
         grants = self._entries().rights_of(caller.name, groups).grants
         role = self._node.config.control.role
-        if is_in_control_group and role != "none":
+        if is_in_socket_group and role != "none":
             grants = tuple(dict.fromkeys((Grant(role), *grants)))
         if not (grants or self._table.is_known):
             raise _no_quorum()

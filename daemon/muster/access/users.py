@@ -57,9 +57,9 @@ def _rights_of_user(node: HostContext, table: AccessTable, name: str) -> Rights:
     gids = os.getgrouplist(name, account.pw_gid)
     groups = [group_name(gid) for gid in gids]
     control = node.config.control
-    is_in_control_group = control.group in groups if control.group else os.getegid() in gids
+    is_in_socket_group = control.group in groups if control.group else os.getegid() in gids
     grants = table.rights_of(name, groups).grants
-    if is_in_control_group and control.role != "none":
+    if is_in_socket_group and control.role != "none":
         return Rights((Grant(control.role), *grants))
     return Rights(grants)
 

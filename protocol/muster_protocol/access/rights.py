@@ -15,7 +15,7 @@ and watch. muster's own keys begin with a zero character, and only `admin` cover
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, Literal, cast, get_args
+from typing import Final, Literal, get_args
 
 import msgspec
 
@@ -64,7 +64,7 @@ def grant_of(role: str, pattern: str = EVERYTHING) -> Grant:
         raise UsageError(f"{pattern!r}: {why}")
     if role == "admin" and pattern != EVERYTHING:
         raise UsageError("the role admin cannot be limited to names")
-    return Grant(cast("Role", role), pattern)
+    return Grant(role, pattern)
 
 
 def parse_grant(text: str) -> Grant:

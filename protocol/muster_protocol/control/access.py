@@ -91,7 +91,7 @@ class AccessRow(Result, frozen=True, kw_only=True):
 
 
 class AccessResult(Result, frozen=True, kw_only=True):
-    """`control_role`: the role of the control group on the host that answers."""
+    """`control_role`: the role of the control socket's group on the host that answers."""
 
     schema: str = "muster.access/1"
     entries: list[AccessRow]

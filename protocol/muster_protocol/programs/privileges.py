@@ -1,4 +1,4 @@
-"""What a container asks for beyond Podman's defaults. Each host has to allow that."""
+"""A container's privileges beyond Podman's defaults. Each host has to allow them."""
 
 from __future__ import annotations
 

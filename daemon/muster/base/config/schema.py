@@ -148,10 +148,10 @@ class ControlSection(Section, frozen=True, kw_only=True):
     """"": /run/muster/muster.sock (systemd's RuntimeDirectory), or $XDG_RUNTIME_DIR/muster/ in a
     user's own run. If this is empty, $MUSTER_SOCKET sets it for daemon and client alike."""
     group: GroupName = ""
-    """The control group: its members may use the control socket, and so may root. "": the group of
-    the daemon's user, which has no members until somebody adds them."""
+    """Members of this group may use the control socket, and so may root. "": the group of the
+    daemon's user, which has no members until somebody adds them."""
     role: Literal["admin", "deploy", "use", "view", "none"] = "admin"
-    """The role of the control group on this host. Root and the daemon's user always have admin."""
+    """The role of that group on this host. Root and the daemon's user always have admin."""
 
 
 class HttpSection(Section, frozen=True, kw_only=True):
@@ -324,7 +324,7 @@ class WorkerSection(Section, frozen=True, kw_only=True):
     images: Annotated[tuple[str, ...], msgspec.Meta(max_length=100)] = ()
     """The container images that the cluster may run here, as root; * stands for any text."""
     privileges: Annotated[tuple[str, ...], msgspec.Meta(max_length=100)] = ()
-    """What containers may ask for beyond Podman's defaults: capabilities such as NET_ADMIN,
+    """Privileges for containers beyond Podman's defaults: capabilities such as NET_ADMIN,
     security options such as seccomp=unconfined, and ulimit=memlock; * stands for any text."""
     data: Annotated[tuple[FullPath, ...], msgspec.Meta(max_length=100)] = ()
     """Programs may have volumes in these directories on this host, and in all below them."""

@@ -243,7 +243,7 @@ MIGRATE: Final = Task(name="migrate", command=("migrate",), once=True)
 
 async def _crash(host: Host, name: str, *, after_s: float = 0.5) -> None:
     """Wait until a member runs, as the worker reports it, and end it."""
-    while name not in host.running or host.running[name].end.is_set():  # noqa: ASYNC110
+    while name not in host.running or host.running[name].end.is_set():  # noqa: ASYNC110 (polls)
         await trio.sleep(0.125)
     host.running[name].works()
     await trio.sleep(after_s)

@@ -165,7 +165,7 @@ def _name_ports(services: list[Service]) -> None:
 
 
 def _free_bytes(services: list[Service], data: str) -> int:
-    """What the declaration has left for files, or less. Errors: UsageError if it is far too large,
+    """The bytes that are left for files, or fewer. Errors: UsageError if it is far too large,
     because checking that would take long."""
     used = sum(
         MEMBER_COST + len(json.dumps(each.table, ensure_ascii=False).encode(errors="replace"))

@@ -102,7 +102,7 @@ def number(value: Any) -> float:
 
 
 def seconds(value: Any) -> float:
-    """Of a duration such as 1m30s."""
+    """The seconds of a duration such as 1m30s."""
     if text(value) != "0" and (not value or DURATION_PART.sub("", value)):
         raise UsageError(f"{value!r} is no duration such as 1m30s")
     return sum(float(amount) * UNITS_S[unit] for amount, unit in DURATION_PART.findall(value))
