@@ -145,8 +145,8 @@ class Group:
         script = shutil.copy(Path(__file__).with_name("pg-group"), self._directory)
         variables = f"PGPASSFILE={pgpass} PGDATA={self._directory}/$MUSTER_NODE.pg"
         self.muster("kv", "put", "postgres/complete", "n1")
-        self.muster("run", "-d", "--everywhere", "--name", "postgres", "--env",
-                    f"HOSTS={','.join(HOSTS)}", "--", "sh", "-c",
+        self.muster("run", "-d", "--everywhere", "--name", "postgres", "--may", "use:postgres",
+                    "--env", f"HOSTS={','.join(HOSTS)}", "--", "sh", "-c",
                     f"export {variables}; exec {script}")  # fmt: skip
         self.wait_until_complete()
 

@@ -283,3 +283,18 @@ async def test_what_a_limited_deploy_has_changed_does_not_run_as_root(
     assert fit.why_not.startswith("it would run as root, but somebody with a limited `deploy`")
     assert is_refusal(fit.why_not)
     assert not started
+
+
+async def test_the_command_of_where_gets_the_token_of_its_program(tmp_path: Path) -> None:
+    tokens = []
+
+    class Recording(Processes):
+        async def run_short(self, command: ProcessSpec, *, timeout_s: float) -> tuple[int, str]:
+            tokens.append(await trio.Path(command.environment["MUSTER_TOKEN_FILE"]).read_bytes())
+            return 0, ""
+
+    processes = Recording(clock=TrioClock(), lock=-1, cgroups=None)
+    admission = make_admission(tmp_path, processes, TrioClock())
+    task = Task(where=("true",), may=("view",))
+    assert (await admission.check(CheckProgram("web", 1, task, token=b"muster_1"))).why_not == ""
+    assert tokens == [b"muster_1"]

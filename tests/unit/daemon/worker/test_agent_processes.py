@@ -383,3 +383,12 @@ async def test_the_worker_writes_no_secret_into_a_directory_that_the_process_can
     assert set(files) == {b"k", b"t"}
     assert not any(path.is_relative_to(instance.process.directory) for path in files.values())
     assert not list((tmp_path / "agents").iterdir())
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can run an agent as root")
+async def test_an_agent_that_a_limited_deploy_has_changed_is_not_imported_as_root(
+    agents: AgentProcesses, run: Callable[[str], RunInstance]
+) -> None:
+    task = replace(run("").task, not_as_root=True)
+    with pytest.raises(CannotStart, match="it would run as root"):
+        await agents.check(CheckProgram("counter", 1, task))
