@@ -10,8 +10,12 @@ from typing import Any
 import pytest
 
 from integration.conftest import fresh_network
+from integration.test_worker import Worker
 from muster import Refused
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, wait_for
+from muster_protocol.agents import link
+from muster_protocol.programs.exchange import Phase, RunInstance
+from muster_protocol.programs.records import AgentCode, Task
 from testkit.daemons import IN_TIME_S, muster, with_workers
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("program-rights")]
@@ -129,7 +133,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalNode]:
 
 def call(node: LocalNode, name: str, action: str, /, **params: Any) -> Any:
     with node.client(IN_TIME_S) as client:
-        return client.agent(name).call(action, timeout_s=8.0, **params)
+        return client.agent(name).call(action, **params)
 
 
 def digest_of(node: LocalNode, name: str) -> str:
@@ -201,3 +205,17 @@ def test_a_malformed_message_ends_only_the_connection_of_its_process(node: Local
     wait_for(lambda: "its message is malformed" in node.log(), IN_TIME_S, "no refusal")
     assert call(node, "limited", "heard")[0] == "limited"
     assert "Traceback" not in node.log()
+
+
+def test_the_daemon_of_an_earlier_release_gets_no_scope(tmp_path: Path) -> None:
+    """It does not know that message, and would close each connection."""
+    worker = Worker(tmp_path, None)
+    worker.start()
+    try:
+        leader = worker.lead()
+        leader.order(RunInstance("cart", "0", 7, 1, Task(agent=AgentCode(module="cart"))))
+        leader.state(7, Phase.STARTING)
+        first, *_ = link.FRAMES.decode(worker.connect("agents").receive())
+    finally:
+        worker.close()
+    assert isinstance(first, link.Begin)
