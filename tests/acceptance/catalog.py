@@ -45,6 +45,7 @@ TESTS: Final = {
         True,
         ("iproute2", "e2fsprogs", "mount", "haproxy"),
     ),
+    "remote": Acceptance("--only silent", True, ("iproute2", "nftables")),
     "group": Acceptance("--faults 3", True, ("iproute2", "debootstrap", "systemd-container")),
     "health": Acceptance(
         "--fast --only clock,packets,cpu",

@@ -131,7 +131,7 @@ def _logout(_args: argparse.Namespace, context: Context) -> int:
 # --- muster relay ---------------------------------------------------------------------------------
 
 RELAY_EXAMPLES = """
-MUSTER_ADDRESS=ssh://web1 muster status     # runs `muster relay` on web1
+muster status --socket ssh://web1     # runs `muster relay` on web1
 """
 
 RELAY_HELP = """

@@ -20,6 +20,9 @@ ATTEMPTS: Final = 3
 
 RETRY_INTERVAL_S: Final = 0.5
 
+NO_QUORUM_S: Final = 2.5
+"""The wait after a host has refused for lack of a quorum. The client leaves it meanwhile."""
+
 
 class Interrupted(LocalError):
     """The daemon has stopped in the middle of a transfer."""
@@ -30,7 +33,7 @@ def repeated(context: Context, attempt: Callable[[], Result]) -> Result:
     for _ in range(ATTEMPTS - 1 if context.target.has_failover else 0):
         try:
             return attempt()
-        except (Unreachable, Interrupted, OutcomeUnknown) as error:
+        except (Unreachable, NotQuorate, Interrupted, OutcomeUnknown) as error:
             _await_host(context, error, "trying again")
     return attempt()
 
@@ -56,10 +59,10 @@ def _await_host(context: Context, cause: MusterError, next_step: str) -> None:
     """Wait until a host answers, and name it. Errors: `cause` if none does in time; Forbidden."""
     if not context.target.was_admitted:
         raise cause
-    time.sleep(RETRY_INTERVAL_S)
+    time.sleep(NO_QUORUM_S if isinstance(cause, NotQuorate) else RETRY_INTERVAL_S)
     context.client.was_reached = True  # so the request waits for a host
     try:
         node = context.ask("whoami").node
     except (Unreachable, NotQuorate, TimedOut):
         raise cause from None
-    context.terminal.note(f"the connection was lost, and {node} answers now: {next_step}")
+    context.terminal.note(f"the host in use has failed, and {node} answers now: {next_step}")

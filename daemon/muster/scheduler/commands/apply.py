@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Misused
 from muster.scheduler.commands import program_views as views
-from muster.scheduler.commands.declaring import declared, from_table
+from muster.scheduler.commands.declaring import declared, from_table, warn_of_zone
 from muster_protocol.errors import MusterError, UsageError
 from muster_protocol.programs.records import PROGRAMS_MAX
 
@@ -197,6 +197,7 @@ def _read(file: str, context: Context) -> dict[str, dict[str, Any]]:
             for each in (options, *options.members):
                 context.warn_of_repeats(each, f"{file}: [{name}]: ")
             wanted[name] = declared(name, options, context, directory=os.path.dirname(file))
+            warn_of_zone(name, options, context)
     faults.refuse()
     return wanted
 

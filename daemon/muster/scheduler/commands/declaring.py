@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from muster.control.cli.context import Context
 
-__all__ = ["OLD_KEYS", "add_options", "declared", "from_table", "host_zone"]
+__all__ = ["OLD_KEYS", "add_options", "declared", "from_table", "host_zone", "warn_of_zone"]
 
 SECRET_BYTES_MAX: Final = 64 * 1024
 """The largest secret file. A whole declaration may not be larger, either."""
@@ -81,9 +81,6 @@ def declared(
         **({"healthy_within_s": args.healthy_within} if args.healthy_within else {}),
         **({"delay_s": args.random_delay} if args.random_delay else {}),
     )
-    if args.cron and not args.zone and context.address:
-        zone = f"this machine's time zone, {program.zone}"
-        context.terminal.note(f"the schedule of {name} uses {zone}: `zone` names another")
     secrets = _secrets(args.secret, context, directory)
     declared = {"name": name, "program": program, "secrets": secrets}
     return {**declared, "code": code} if code else declared
@@ -253,6 +250,13 @@ def _typed(name: str, context: Context) -> bytes:
     import getpass
 
     return getpass.getpass(f"{name}: ").encode()
+
+
+def warn_of_zone(name: str, args: argparse.Namespace, context: Context) -> None:
+    """A laptop and a CI job would give one schedule different time zones."""
+    if args.cron and not args.zone and context.address:
+        zone = f"this machine's time zone, {host_zone(context.environ.get('TZ', ''))}"
+        context.terminal.note(f"the schedule of {name} uses {zone}: `zone` names another")
 
 
 def host_zone(variable: str = "") -> str:

@@ -9,7 +9,13 @@ from muster.agents.commands import packing
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Misused, values_of
 from muster.scheduler.commands import program_views as views
-from muster.scheduler.commands.declaring import OLD_KEYS, add_options, declared, from_table
+from muster.scheduler.commands.declaring import (
+    OLD_KEYS,
+    add_options,
+    declared,
+    from_table,
+    warn_of_zone,
+)
 from muster.scheduler.commands.run_options import NEWER_KEYS
 from muster_protocol.errors import UsageError
 
@@ -65,6 +71,7 @@ def _run(args: argparse.Namespace, context: Context) -> int:
     _refuse_late_options(args, context)
     fields = declared(name, args, context)  # this may read a secret from the input
     refuse_input(context)
+    warn_of_zone(name, args, context)
     return _declare(args, context, fields)
 
 

@@ -216,6 +216,18 @@ def test_a_flight_record_is_put_together_where_it_is_asked_for(
     assert contents(path)["flight/flight-0.rec"] == b"onetwo"
 
 
+def test_a_bundle_has_no_token(daemon: FakeDaemon, tmp_path: Path) -> None:
+    token = f"muster_{'7' * 48}_{'a' * 32}"
+    a_full_daemon(daemon)
+    daemon.answers("status", a_status(reason=f"a program has printed {token}"))
+    path = tmp_path / "b.tar.gz"
+    environ = {"MUSTER_SOCKET": str(daemon.path), "MUSTER_TOKEN": token}
+    assert muster("debug", "bundle", "--output", str(path), environ=environ).code == 0
+    held = b"".join(contents(path).values())
+    assert b"has printed muster_(hidden)" in held
+    assert b"7" * 48 not in held
+
+
 def test_a_bundle_is_its_owners_alone_and_overwrites_nothing(
     daemon: FakeDaemon, tmp_path: Path
 ) -> None:
