@@ -78,6 +78,7 @@ def images(report: Report, hosts: Sequence[Container], package: Path) -> None:
     step("its host loses the cluster", lambda: _change(hosts, _cut_off))
     step("its worker is killed", lambda: _change(hosts, _kill_worker))
     step("a published port", lambda: _publish(hosts))
+    step("--may: a token with one right, also after a restart of musterd", lambda: _may(hosts[0]))
     step("muster rm", lambda: _remove(hosts))
     step("power off all", lambda: each(hosts, lambda host: host.power_off()))
 
@@ -132,6 +133,30 @@ def _publish(hosts: Sequence[Container]) -> None:
     serve = f"--image {IMAGE} --port http=8081:80 --health {health} -- httpd -f -h /"
     hosts[0].run(f"muster run --name web {serve}")
     hosts[0].run("muster rm web")
+
+
+def _may(host: Container) -> None:
+    """The container borrows the command `muster` from its host."""
+    mounts = " ".join(f"--volume {path}:{path}:ro" for path in ("/usr", "/lib", "/lib64"))
+    options = f"--on {host.name} --image {IMAGE} --network none --user 1000 {mounts}"
+    host.run(f"muster run --name cart {options} --may 'use:cart*' --stop-after 1s -- sleep 600")
+    inside = "podman exec muster-cart-0 /usr/bin/muster"
+    host.run(f"{inside} kv put cart/anna tea")
+    refused = host.run(f"{inside} kv put bank 1 2>&1", code=6)
+    expect("use" in refused and "program cart" in refused, f"the refusal is: {refused}")
+    host.run("podman exec --user 1001 muster-cart-0 sh -c 'cat $MUSTER_TOKEN_FILE'", code=1)
+    as_root = "podman exec --user 0 --env MUSTER_TOKEN_FILE= muster-cart-0 /usr/bin/muster"
+    host.run(f"{as_root} kv get cart/anna", code=6)
+    started = "podman inspect --format '{{.Id}}' muster-cart-0"
+    before = host.run(started)
+    host.run("systemctl restart musterd")
+    host.until(
+        lambda: host.run(f"{inside} kv get cart/anna", code=None).strip() == "tea",
+        READY_S,
+        "the container does not reach the new daemon",
+    )
+    expect(host.run(started) == before, "the container has restarted")
+    host.run("muster rm cart")
 
 
 def _remove(hosts: Sequence[Container]) -> None:
