@@ -145,6 +145,22 @@ def detach(directory: Path, *options: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen([*command, "--dir", str(directory), *options], cwd=directory.parent)
 
 
+def test_the_api_dies_and_comes_back_with_its_host(tmp_path: Path, network: str) -> None:
+    local = {"MUSTER_SOCKET": str(tmp_path / "n1" / "muster.sock")}
+    try:
+        assert detach(tmp_path, "--network", network, "--api").wait(IN_TIME_S) == 0
+        token = muster("token", "create", "me", "--role", "view", environ=local).out.strip()
+        with Client(f"https://{network}.1", token=token) as remote:
+            assert remote.call("whoami").name == "me"
+            assert muster("dev", "kill", "n1", environ=local).code == 0
+            assert processes_of(tmp_path / "n1") == []
+            assert muster("dev", "revive", "n1", environ=local).code == 0
+            assert remote.call("whoami").name == "me"
+    finally:
+        muster("dev", "stop", environ=local)
+    assert processes_of(tmp_path / "n1") == []
+
+
 def test_of_two_starts_one_wins_and_it_ends_with_its_directory(
     tmp_path: Path, network: str
 ) -> None:

@@ -101,17 +101,19 @@ async def _serve(prepared: Prepared, load: Callable[[], Prepared]) -> None:
 async def _reload(
     running: Prepared, load: Callable[[], Prepared], logger: Logger
 ) -> Prepared | None:
-    """The new certificate and settings. None after an error: the old ones stay."""
+    """The new certificate and settings. None after an error: the old ones stay. Errors: LocalError
+    if the CA has changed, so that systemd restarts the server with the new one."""
     try:
         new = await trio.to_thread.run_sync(load)
     except LocalError as error:
         logger.error("api.not-reloaded", why=str(error))
         return None
+    if new.issued.authority != running.issued.authority:
+        raise LocalError("the cluster has a new CA, so this server has to start again")
     lasting = {
         "api.bind": new.api.bind != running.api.bind,
         "api.port": new.api.port != running.api.port,
         "control.socket": new.socket != running.socket,
-        "the cluster's CA": new.issued.authority != running.issued.authority,
     }
     if changed := [name for name, has_changed in lasting.items() if has_changed]:
         logger.warning("api.needs-restart", changed=", ".join(changed))

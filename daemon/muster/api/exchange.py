@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 import msgspec
@@ -12,7 +13,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from muster.api.http.errors import ApiError, Error
 from muster.api.http.reading import token_of
-from muster.api.logins import Login, Logins
+from muster.api.logins import REQUEST_BYTES, Login, Logins
 from muster.api.visitors import TooMany, Visitor, Visitors
 from muster.base.world import Clock
 
@@ -56,10 +57,16 @@ class Exchange:
         try:
             await self._call(app, scope)
         finally:
-            visitor.set_idle()
+            visitor.set_idle()  # before the response ends, since the next request may begin then
             if token and self.status == 401:
                 self.refusal = "the token is not valid"
                 self._logins.forget(token)
+        if self._handling.cancelled_caught and not self.status:
+            why = f"the body did not arrive within {BODY_TIMEOUT_S:.0f} s"
+            late = self._refuse(408, Error("too-slow", why, ""))
+            await late(scope, self._receive, self._send)
+        elif self._is_complete:
+            await self._finish()
 
     async def _call(self, app: ASGIApp, scope: Scope) -> None:
         login = self._login or Login(0.0)
@@ -69,24 +76,16 @@ class Exchange:
                 await app(scope, self._paced_receive, self._paced_send)
         finally:
             login.open_requests -= 1
-        if self._handling.cancelled_caught and not self.status:
-            why = f"the body did not arrive within {BODY_TIMEOUT_S:.0f} s"
-            late = self._refuse(408, Error("too-slow", why, ""))
-            await late(scope, self._receive, self._send)
-        elif self._is_complete:
-            await self._finish()
 
     async def _paced_receive(self) -> Message:
         if self._has_body:
             return await self._receive()
-        with self._clock.move_on_at(self._body_deadline):
-            message = await self._receive()
-            self._has_body = not message.get("more_body")
-            await self._pace(message)
-            return message
-        self._handling.cancel()
-        await trio.lowlevel.checkpoint()
-        raise AssertionError("not cancelled")
+        self._handling.deadline = self._body_deadline
+        message = await self._receive()
+        self._handling.deadline = math.inf
+        self._has_body = not message.get("more_body")
+        await self._pace(message)
+        return message
 
     async def _paced_send(self, message: Message) -> None:
         """Leaves the response open for `_finish`."""
@@ -99,7 +98,7 @@ class Exchange:
         await self._send(message)
 
     async def _pace(self, message: Message) -> None:
-        if self._login is not None and len(body := message.get("body", b"")) > 1024:
+        if self._login is not None and len(body := message.get("body", b"")) >= REQUEST_BYTES:
             await self._logins.pace(self._login, size_bytes=len(body))
 
     async def _finish(self) -> None:

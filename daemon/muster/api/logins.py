@@ -135,16 +135,15 @@ class Logins:
         self._check_attempts(visitor.peer, digest)  # others may have failed meanwhile
         with trio.CancelScope(shield=True):  # a client that hangs up must not free the slot sooner
             greeting = await self._greet(token, visitor.host)
-            now = self._clock.now()
-            if isinstance(greeting, ServerHello):
-                if len(self._valid) >= REMEMBERED_MAX:
-                    del self._valid[next(iter(self._valid))]
-                return self._valid.setdefault(digest, Login(now))
-            if greeting is not None and greeting.details.get(UNAUTHENTICATED):
-                self._by_peer.fail(visitor.peer, now=now)
-                self._by_token.fail((visitor.peer, digest), now=now)
-            await self._clock.sleep(FAILURE_PAUSE_S)
-        return greeting
+            if isinstance(greeting, Failure) and greeting.details.get(UNAUTHENTICATED):
+                self._by_peer.fail(visitor.peer, now=self._clock.now())
+                self._by_token.fail((visitor.peer, digest), now=self._clock.now())
+            if not isinstance(greeting, ServerHello):
+                await self._clock.sleep(FAILURE_PAUSE_S)
+                return greeting
+        if len(self._valid) >= REMEMBERED_MAX:
+            del self._valid[next(iter(self._valid))]
+        return self._valid.setdefault(digest, Login(self._clock.now()))
 
     def _check_attempts(self, peer: str, digest: bytes) -> None:
         now = self._clock.now()

@@ -7,6 +7,7 @@ handshake. So this uses its classes for one connection and for the lifespan.
 from __future__ import annotations
 
 import functools
+import math
 import socket
 import traceback
 from typing import Any, Final, cast
@@ -15,6 +16,7 @@ import hypercorn.config
 import hypercorn.logging
 import trio
 from hypercorn.app_wrappers import ASGIWrapper
+from hypercorn.events import Event, RawData, Updated
 from hypercorn.trio.lifespan import Lifespan
 from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
@@ -25,7 +27,7 @@ from muster.api.exchange import Exchange
 from muster.api.logins import Logins
 from muster.api.prepared import RELAY_PROTOCOL, Prepared, tls_context
 from muster.api.relay import LOST, RECEIVE_BYTES, Relay, greet
-from muster.api.visitors import IDLE_TIMEOUT_S, Visitor, Visitors
+from muster.api.visitors import Visitor, Visitors
 from muster.base.logs import Logger, log_notify
 from muster.base.net.tcp import KEEP_ALIVE_OPTIONS
 from muster.base.notices import NOTIFY_PERIOD_S, RateLimitedNotices
@@ -46,6 +48,8 @@ DRAIN_POLL_INTERVAL_S: Final = 0.02
 _TLS_HANDSHAKE: Final = b"\x16"
 """The first byte that a TLS client sends."""
 
+_NO_DATA: Final = RawData(b"")
+
 _USE_TLS: Final = b"This is muster-api, which speaks only TLS: use https://\n"
 _PLAIN_REPLY: Final = (
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n"
@@ -54,9 +58,16 @@ _PLAIN_REPLY: Final = (
 
 
 class _HttpConnection(TCPServer):
-    """Ends with its input. hypercorn would wait for its idle timeout, and so hold the slot."""
+    """Leaves the timeouts to the connection's `Visitor`."""
+
+    async def protocol_send(self, event: Event) -> None:
+        """Skip the idle timer, and the empty write at the end of a response: each costs a request
+        several turns of the loop."""
+        if not isinstance(event, Updated) and event != _NO_DATA:
+            await super().protocol_send(event)
 
     async def _read_data(self) -> None:
+        """End with the input. hypercorn would wait for its idle timer, and so hold the slot."""
         await super()._read_data()
         raise trio.BrokenResourceError("the connection has ended")
 
@@ -195,7 +206,7 @@ def _hypercorn_config(server: Server) -> hypercorn.config.Config:
     """hypercorn writes no log of its own, because a request's line may hold a token."""
 
     class Log(hypercorn.logging.Logger):
-        async def exception(self, *_arguments: Any, **_fields: Any) -> None:  # type: ignore[override]  # takes more
+        async def exception(self, *_arguments: Any, **_fields: Any) -> None:
             server.log_bug()
 
     config = hypercorn.config.Config()
@@ -204,6 +215,6 @@ def _hypercorn_config(server: Server) -> hypercorn.config.Config:
     config.include_server_header = False
     config.h11_max_incomplete_size = HEADER_BYTES_MAX
     config.h2_max_concurrent_streams = 1
-    config.keep_alive_timeout = IDLE_TIMEOUT_S
+    config.keep_alive_timeout = math.inf
     config.keep_alive_max_requests = 1_000_000
     return config

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import collections
+import math
 import random
 from typing import Any
 
 import pytest
 import trio
 from starlette.requests import Request
+from starlette.responses import Response
 
 from muster.api.exchange import Exchange
 from muster.api.logins import Greeting, Login, Logins
@@ -152,6 +154,25 @@ async def test_connections_stay_within_limits_and_authenticated_ones_are_never_e
 def test_the_addresses_of_an_ipv6_network_are_one_peer() -> None:
     assert peer_of("2001:db8::1") == peer_of("2001:db8::2:3") != peer_of("2001:db8:0:1::1")
     assert peer_of("fe80::1%eth0") == "fe80::/64"
+
+
+async def test_a_finished_request_sets_no_timeout_for_the_next_one(autojump_clock: Any) -> None:
+    """The next one may be a watch, and may begin while the last write of this one returns."""
+    client = visitor("192.0.2.1")
+
+    async def receive() -> dict[str, Any]:
+        return {"type": "http.request"}
+
+    async def send(message: Any) -> None:
+        if message["type"] == "http.response.body" and not message.get("more_body"):
+            assert client.scope.deadline < math.inf
+            client.set_busy()
+
+    visitors = Visitors(ApiSection())
+    visitors.add(client)
+    scope = {"type": "http", "headers": [(b"authorization", b"Bearer good")]}
+    await Exchange(receive, send, Daemon().logins, CLOCK).run(Response(), scope, client, visitors)
+    assert client.scope.deadline == math.inf
 
 
 async def test_a_body_that_trickles_gets_408_after_30_seconds(autojump_clock: Any) -> None:
