@@ -31,6 +31,7 @@ from typing import Final
 from acceptance.catalog import require
 from muster.node.commands.local_cluster import LocalCluster, LocalNode
 from testkit.api_shop import new_token, start_shop
+from testkit.daemons import muster
 
 JUDGES: Final = Path(__file__).with_name("api_judges")
 MANUAL: Final = Path(__file__).parents[2] / "docs/http-api.md"
@@ -46,13 +47,7 @@ CHECKS: Final = (
     "response_schema_conformance",
 )
 
-CONFIG: Final = """
-headers = { Authorization = "Bearer ${API_TOKEN}" }
-
-[checks]
-# A call with a tiny `timeout_s` rightly ends with one of these.
-not_a_server_error.expected-statuses = ["2xx", "4xx", "503", "504"]
-"""
+CONFIG: Final = 'headers = { Authorization = "Bearer ${API_TOKEN}" }'
 
 TIMEOUT_S: Final = 1_800
 
@@ -149,6 +144,7 @@ def main() -> int:
             node = cluster.wait_for_leader()
             node.start_api()
             node.wait_for_api()
+            muster(node, "run", "--name", "web", "--detach", "--", "/bin/true")
             token = new_token(node, "judge", "admin")
             fuzz(tools, node, token, "--include-tag", "programs", *options)
     return 0

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import atexit
+import collections
 import contextlib
+import json
 import zlib
 from typing import Any
 
 import schemathesis
 
 WAIT_S = 0.05
+STATUSES: collections.Counter[int] = collections.Counter()
 ACTIONS = ("add", "odd", "huge", "surrogate", "fail")
 
 
@@ -30,9 +34,11 @@ def before_call(_context: Any, case: Any, _options: Any) -> None:
         program.pop("email_to", None)  # no alert may go to a random address
     names = case.path_parameters or {}
     number = zlib.crc32(ascii((names, case.body)).encode())
-    if "name" not in names or number % 4 == 0:
+    if number % 4 == 0 or not names:
         return
-    if path.startswith("/v1/programs"):
+    if path.startswith("/v1/shared") and case.method == "POST":
+        names["key"] = path.rpartition("/")[2]  # a key has one type
+    elif path.startswith("/v1/programs") and case.method != "DELETE":
         names["name"] = "web"
     elif path.startswith("/v1/queues"):
         names["name"] = "mails"
@@ -40,3 +46,22 @@ def before_call(_context: Any, case: Any, _options: Any) -> None:
         names["name"] = "cart" if "key" in names else "counter"
         if "action" in names and number % 4 > 1:
             names["action"] = ACTIONS[number % len(ACTIONS)]
+
+
+@schemathesis.hook
+def after_call(_context: Any, _case: Any, response: Any) -> None:
+    STATUSES[response.status_code] += 1
+
+
+@atexit.register
+def print_statuses() -> None:
+    print("answers by status:", dict(sorted(STATUSES.items())))
+
+
+@schemathesis.deserializer("application/x-ndjson")
+def longest_line(_context: Any, response: Any) -> Any:
+    """schemathesis checks one value for each answer. For a stream without items, it gets a
+    stand-in that fits."""
+    lines = [json.loads(line) for line in response.content.splitlines() if line]
+    empty = {"error": {"code": "", "message": "", "hint": ""}}
+    return max(lines, key=lambda line: len(str(line)), default=empty)

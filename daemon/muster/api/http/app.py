@@ -21,13 +21,14 @@ from muster.api.http.clients import Clients
 from muster.api.http.endpoint import Endpoint
 from muster.api.http.errors import ApiError, error_response
 from muster.api.http.page import status_page
+from muster.base.world import TrioClock
 
 
 def create_app(socket_path: str, *, authority_pem: str) -> Starlette:
     """The API for a server on trio. `socket_path`: the daemon's socket for tokens.
     `authority_pem`: the cluster's CA certificate. The server must run the application's lifespan,
     which closes idle connections to the daemon."""
-    clients = Clients(socket_path)
+    clients = Clients(socket_path, TrioClock())
     description = msgspec.json.encode(openapi.document())
     routes = [
         routing.Route("/", partial(status_page, clients)),

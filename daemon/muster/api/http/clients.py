@@ -6,19 +6,17 @@ decides about rights, and a client that is kept gives none.
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
-from collections.abc import Callable
 from typing import Any, Final
 
-import trio
-
-from muster.api.http.errors import ApiError, describe
-from muster.client.aio import AsyncClient, _LoopClock
+from muster.api.http.errors import ApiError
+from muster.base.world import Clock
+from muster.client.aio import AsyncClient, _LoopState
 from muster.client.calls import TIMEOUT_S
 from muster.client.target import Target
 from muster_protocol.access.tokens import parse_token
 from muster_protocol.control.bases import Params
-from muster_protocol.errors import MusterError
 
 CLIENTS_MAX: Final = 256
 """Clients that are kept. Each has about one idle connection, of the 4,096 that a daemon takes."""
@@ -30,10 +28,11 @@ IDLE_TIMEOUT_S: Final = 5.0
 class DaemonClient(AsyncClient):
     """A client that many unrelated requests share."""
 
-    def __init__(self, path: str, *, token: str, peer: str) -> None:
-        super().__init__(Target(path, token, peer), TIMEOUT_S, "muster-api", _LoopClock())
+    def __init__(self, path: str, clock: Clock, *, token: str, peer: str) -> None:
+        super().__init__(Target(path, token, peer), TIMEOUT_S, "muster-api", clock)
+        self.clock = clock
         self._state = self._loop_state()
-        self.used_at = trio.current_time()
+        self.used_at = clock.now()
         self.single_agents: dict[str, float] = {}
         """Agents that had only one instance, and until when that is believed."""
         self.page: tuple[bytes, float] | None = None
@@ -49,6 +48,11 @@ class DaemonClient(AsyncClient):
         fields = {"name": name, "action": action, "params": params, "within_s": within_s}
         return await self._call_agent(fields)
 
+    async def _call(self, state: _LoopState, method: str, params: Params, timeout_s: float) -> Any:
+        # A client that knows its daemon waits for its return. Ours can ask another host.
+        self.server = None
+        return await super()._call(state, method, params, timeout_s)
+
     def keep_connections(self) -> None:
         """Leave a connection open between requests, until `release`."""
         self._state.pool.keeps_idle = True
@@ -61,7 +65,8 @@ class DaemonClient(AsyncClient):
 class Clients:
     """The clients whose tokens the daemon has accepted, the most recently used last."""
 
-    def __init__(self, socket_path: str) -> None:
+    def __init__(self, socket_path: str, clock: Clock) -> None:
+        self._clock = clock
         self._path = socket_path
         self._clients = OrderedDict[tuple[str, str], DaemonClient]()
 
@@ -72,31 +77,25 @@ class Clients:
             if parse_token(token) is None:
                 hint = "`muster token create` prints one"
                 raise ApiError("unauthenticated", "this is not a token of muster", hint)
-            new = DaemonClient(self._path, token=token, peer=peer)
+            new = DaemonClient(self._path, self._clock, token=token, peer=peer)
             await new.greet()
             self._clients.setdefault(key, new).keep_connections()
         client = self._clients[key]
-        client.used_at = trio.current_time()
+        client.used_at = self._clock.now()
         self._clients.move_to_end(key)
         if len(self._clients) > CLIENTS_MAX:
             self._clients.popitem(last=False)[1].release()
         return client
 
-    def failed(self, client: DaemonClient, error: MusterError) -> None:
-        """Forget a client if the daemon is away, or has refused its token. The next request then
-        begins with a hello, and fails at once."""
-        if describe(error).code in ("unavailable", "unauthenticated"):
-            self._drop(lambda each: each is client)
-
     async def close_idle(self) -> None:
         """Drop the clients that nobody uses, and all of them when this task is cancelled."""
         try:
             while True:
-                await trio.sleep(IDLE_TIMEOUT_S)
-                self._drop(lambda each: trio.current_time() - each.used_at >= IDLE_TIMEOUT_S)
+                await self._clock.sleep(IDLE_TIMEOUT_S)
+                self._drop(unused_since=self._clock.now() - IDLE_TIMEOUT_S)
         finally:
-            self._drop(lambda _: True)
+            self._drop(unused_since=math.inf)
 
-    def _drop(self, is_chosen: Callable[[DaemonClient], bool]) -> None:
-        for key in [key for key, client in self._clients.items() if is_chosen(client)]:
+    def _drop(self, *, unused_since: float) -> None:
+        for key in [key for key, client in self._clients.items() if client.used_at <= unused_since]:
             self._clients.pop(key).release()

@@ -43,7 +43,6 @@ class Endpoint:
             try:
                 response = await self._answer(incoming, send)
             except MusterError as error:
-                self._clients.failed(incoming.client, error)
                 response = error_response(error)
             nursery.cancel_scope.cancel()
         if response is not None:
@@ -63,7 +62,8 @@ class Endpoint:
         """The response; None for a stream, which has been sent."""
         route = self._route
         if route.is_stream:
-            await send_lines(route.run(incoming), incoming.params.duration_s, send)
+            duration_s = incoming.params.duration_s
+            await send_lines(route.run(incoming), duration_s, send, incoming.client.clock)
             return None
         result = await route.run(incoming)
         if isinstance(result, Response):

@@ -22,6 +22,7 @@ ERRORS: Final = {
     401: "The token is missing, wrong, expired or revoked.",
     403: "The token lacks a right, which `needs` names.",
     404: "There is no such thing.",
+    408: "The body did not arrive in time.",
     409: "The request contradicts the present state, and has changed nothing.",
     412: "The key is not as `If-Match` or `If-None-Match` says.",
     413: f"The body is too large. JSON may have {BODY_BYTES_MAX} bytes.",
@@ -31,8 +32,8 @@ ERRORS: Final = {
     503: "No quorum, no daemon, or no capacity. This request has changed nothing.",
     504: "The outcome is unknown: the change may have been made, or may still be.",
 }
-COMMON_ERRORS: Final = (400, 401, 403, 413, 422, 429, 501, 503, 504)
-ERROR_HEADERS: Final = {401: "WWW-Authenticate", 503: "Retry-After"}
+COMMON_ERRORS: Final = (400, 401, 403, 408, 413, 422, 429, 501, 503, 504)
+ERROR_HEADERS: Final = {401: "WWW-Authenticate", 429: "Retry-After", 503: "Retry-After"}
 
 STREAM: Final = (
     "Lines of JSON, each with this schema. An empty line is a heartbeat. If the stream fails, its "
@@ -71,7 +72,7 @@ def document() -> Json:
         for route in group:
             operations = paths.setdefault(route.path.replace(":path", ""), {})
             operations[route.method.lower()] = _operation(route, tag, schemas)
-    whole: Json = _with_portable_patterns(
+    whole: Json = _portable(
         {
             "openapi": "3.1.0",
             "info": {
@@ -155,13 +156,16 @@ def _error(status: int, schema: Json) -> Json:
     return response | {"headers": {ERROR_HEADERS[status]: header}}
 
 
-def _with_portable_patterns(value: Any) -> Any:
-    """Rewrite Python's regular expressions in the dialect of JSON Schema."""
+def _portable(value: Any) -> Any:
+    """Rewrite Python's regular expressions in the dialect of JSON Schema, and mark free-form
+    objects as such: generators would else take them for empty ones."""
     if isinstance(value, list):
-        return [*map(_with_portable_patterns, value)]
+        return [*map(_portable, value)]
     if not isinstance(value, dict):
         return value
-    rewritten = {key: _with_portable_patterns(item) for key, item in value.items()}
+    rewritten = {key: _portable(item) for key, item in value.items()}
     if isinstance(pattern := value.get("pattern"), str):
         rewritten["pattern"] = pattern.replace(r"\Z", "$").replace(r"\0", r"\x00")
+    if value.get("type") == "object" and "properties" not in value:
+        rewritten.setdefault("additionalProperties", True)
     return rewritten

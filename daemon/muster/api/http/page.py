@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import time
 from typing import Final
 
-import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -34,12 +32,13 @@ async def status_page(clients: Clients, request: Request) -> Response:
 
 
 async def _page(client: DaemonClient) -> bytes:
+    clock = client.clock
     status = await client.call("status")  # also for a cached page: the token may be revoked
-    if client.page is None or trio.current_time() >= client.page[1]:
+    if client.page is None or clock.now() >= client.page[1]:
         async with client.stream("events", limit=EVENTS_READ) as items:
             events = [item async for item in items]
         view = await collect_view(
-            client.call, trio.move_on_after, wall=time.time(), status=status, events=events[::-1]
+            client.call, clock.move_on_after, wall=clock.wall(), status=status, events=events[::-1]
         )
-        client.page = document(view).encode(errors="replace"), trio.current_time() + CACHE_TTL_S
+        client.page = document(view).encode(errors="replace"), clock.now() + CACHE_TTL_S
     return client.page[0]

@@ -72,7 +72,10 @@ def params_of(request: Request, route: Route) -> Any:
     try:
         return msgspec.convert(fields, route.params, strict=False)
     except msgspec.ValidationError as error:
-        raise UsageError(f"a parameter is not valid: {error}") from error
+        why, _, name = str(error).removesuffix("`").rpartition(" - at `$.")
+        if "regex" in why:
+            why = "it is empty, too long, or has characters that are not allowed there"
+        raise UsageError(f"the parameter {name} is not valid: {why}") from error
 
 
 def headers_of(request: Request, route: Route) -> dict[str, str]:

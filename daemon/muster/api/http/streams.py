@@ -18,6 +18,7 @@ from starlette.types import Send
 from muster.api.http.clients import DaemonClient
 from muster.api.http.errors import ApiError, Error, describe
 from muster.api.http.values import to_json
+from muster.base.world import Clock
 from muster_protocol.errors import MusterError
 
 MEDIA_TYPE: Final = "application/x-ndjson"
@@ -56,29 +57,31 @@ async def following(client: DaemonClient, method: str, **fields: Any) -> AsyncGe
     raise ApiError("unavailable", "musterd has stopped on this host", "resume on another host")
 
 
-async def send_lines(items: AsyncGenerator[Any], duration_s: Duration, send: Send) -> None:
+async def send_lines(
+    items: AsyncGenerator[Any], duration_s: Duration, send: Send, clock: Clock
+) -> None:
     """Send the whole response. Errors: those that come before the first item; nothing is sent
     then."""
     sender, receiver = trio.open_memory_channel[Any](0)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_forward, items, sender, duration_s or math.inf)
+        nursery.start_soon(_forward, items, sender, duration_s or math.inf, clock)
         first = None
-        with trio.move_on_after(START_TIMEOUT_S):
+        with clock.move_on_after(START_TIMEOUT_S):
             first = await anext(receiver, None)
         if not isinstance(first, MusterError):
             await send({"type": "http.response.start", "status": 200, "headers": _HEADERS})
             await _send_line(first, send)
-            await _send_rest(receiver, send)
+            await _send_rest(receiver, send, clock)
     if isinstance(first, MusterError):
         raise first
 
 
 async def _forward(
-    items: AsyncGenerator[Any], sender: trio.MemorySendChannel[Any], duration_s: float
+    items: AsyncGenerator[Any], sender: trio.MemorySendChannel[Any], duration_s: float, clock: Clock
 ) -> None:
     """Pass on the items, and then their error. A heartbeat must not cancel the generator, so that
     has a task of its own."""
-    with sender, trio.move_on_after(duration_s):
+    with sender, clock.move_on_after(duration_s):
         try:
             async with aclosing(items):
                 async for item in items:
@@ -87,10 +90,10 @@ async def _forward(
             await sender.send(error)
 
 
-async def _send_rest(receiver: trio.MemoryReceiveChannel[Any], send: Send) -> None:
+async def _send_rest(receiver: trio.MemoryReceiveChannel[Any], send: Send, clock: Clock) -> None:
     while True:
         item = None
-        with trio.move_on_after(HEARTBEAT_INTERVAL_S):
+        with clock.move_on_after(HEARTBEAT_INTERVAL_S):
             try:
                 item = await receiver.receive()
             except trio.EndOfChannel:

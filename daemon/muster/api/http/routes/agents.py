@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Annotated, Any, Final
 
 import msgspec
-import trio
 
 from muster.api.http.clients import DaemonClient
 from muster.api.http.declarations import IDEMPOTENCY_KEY, WAIT_S_MAX, Incoming, Named, Route
@@ -30,18 +29,24 @@ AgentKey = Annotated[
 
 
 class CallQuery(Named, frozen=True, kw_only=True):
+    """The parameters of a call."""
+
     action: Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
     timeout_s: Annotated[
         float,
-        msgspec.Meta(gt=0, le=WAIT_S_MAX, description="Seconds for the call, with a failover."),
+        msgspec.Meta(ge=1, le=WAIT_S_MAX, description="Seconds for the call, with a failover."),
     ] = CALL_S
 
 
 class KeyedCallQuery(CallQuery, frozen=True, kw_only=True):
+    """The parameters of a call to an agent with a key."""
+
     key: AgentKey
 
 
 class KeyedName(Named, frozen=True, kw_only=True):
+    """Names an agent with a key."""
+
     key: AgentKey
 
 
@@ -74,7 +79,7 @@ async def call(
 async def _check_single(client: DaemonClient, agent: str) -> None:
     """Only the instance that did a call remembers it. Errors: ApiError if a repeated call could go
     to another one."""
-    now = trio.current_time()
+    now = client.clock.now()
     if "/" in agent or now < client.single_agents.get(agent, now):
         return
     row = await client.programs.get(agent)

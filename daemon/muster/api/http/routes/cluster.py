@@ -21,6 +21,8 @@ Last = Annotated[
 
 
 class EventsQuery(Params, frozen=True, kw_only=True):
+    """Selects events."""
+
     type: Annotated[
         str,
         msgspec.Meta(description="Such as `program.*`. `*` matches one segment, `**` any number."),
@@ -30,6 +32,8 @@ class EventsQuery(Params, frozen=True, kw_only=True):
 
 
 class EventsStreamQuery(EventsQuery, frozen=True, kw_only=True):
+    """Selects the events to follow."""
+
     duration_s: Duration = msgspec.UNSET
 
 

@@ -28,19 +28,25 @@ Prefix = Annotated[
     str, msgspec.Meta(max_length=KEY_BYTES_MAX, description="Only the keys that begin with this.")
 ]
 Stale = Annotated[
-    bool, msgspec.Meta(description="Read this host's replica as it is. That needs no quorum.")
+    bool, msgspec.Meta(description="Read this host's replica as it is. It may be behind.")
 ]
 
 
 class KeyPath(Params, frozen=True, kw_only=True):
+    """Names a key."""
+
     key: Key
 
 
 class KeyQuery(KeyPath, frozen=True, kw_only=True):
+    """The parameters of a read."""
+
     stale: Stale = False
 
 
 class PageQuery(Params, frozen=True, kw_only=True):
+    """Selects one page of keys."""
+
     prefix: Prefix = ""
     after: Annotated[
         str, msgspec.Meta(max_length=KEY_BYTES_MAX, description="The last key of the page before.")
@@ -49,10 +55,14 @@ class PageQuery(Params, frozen=True, kw_only=True):
 
 
 class KeysQuery(PageQuery, frozen=True, kw_only=True):
+    """Selects one page of the store's keys."""
+
     stale: Stale = False
 
 
 class WatchQuery(Params, frozen=True, kw_only=True):
+    """Selects the changes to follow."""
+
     prefix: Prefix = ""
     after: (
         Annotated[UInt, msgspec.Meta(description="Begin after this revision; by default, now.")]

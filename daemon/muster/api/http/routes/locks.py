@@ -20,10 +20,14 @@ WHO: Final = "a client of the HTTP API"
 
 
 class LeasePath(Params, frozen=True, kw_only=True):
+    """Names a lease."""
+
     lease: HexId
 
 
 class LockPath(LeasePath, frozen=True, kw_only=True):
+    """Names a lock, and the lease that claims it."""
+
     name: LockName
 
 

@@ -39,12 +39,16 @@ class Rollback(Params, frozen=True, kw_only=True):
 
 
 class LogsQuery(Named, frozen=True, kw_only=True):
+    """Selects lines of a program's output."""
+
     instance: Annotated[str, msgspec.Meta(description="Only this instance.")] = ""
     since: Since = 0.0
     last: Last = 100
 
 
 class LogsStreamQuery(LogsQuery, frozen=True, kw_only=True):
+    """Selects the output to follow."""
+
     duration_s: Duration = msgspec.UNSET
 
 

@@ -24,6 +24,8 @@ LOST_HINT: Final = "stop working on it, and take the next job"
 
 
 class QueueQuery(Named, frozen=True, kw_only=True):
+    """Selects a queue's jobs to list."""
+
     state: Literal["waiting", "planned", "running", "failed", "done"] | msgspec.UnsetType = (
         msgspec.UNSET
     )
@@ -31,10 +33,14 @@ class QueueQuery(Named, frozen=True, kw_only=True):
 
 
 class JobPath(Named, frozen=True, kw_only=True):
+    """Names a job."""
+
     id: Annotated[str, msgspec.Meta(min_length=1, max_length=KEY_BYTES_MAX)]
 
 
 class JobQuery(JobPath, frozen=True, kw_only=True):
+    """The parameters of a request for a result."""
+
     wait_s: Wait = 0.0
 
 
@@ -50,6 +56,8 @@ class NewJob(Params, frozen=True, kw_only=True):
 
 
 class JobId(Result, frozen=True, kw_only=True):
+    """The id of the job."""
+
     id: str
 
 

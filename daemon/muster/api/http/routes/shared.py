@@ -1,4 +1,4 @@
-"""The routes of shared data: sets, maps, values and counters that need no quorum."""
+"""The routes of shared data: sets, maps, values and counters."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ Names = Annotated[list[str], msgspec.Meta(min_length=1, max_length=PARTS_MAX)]
 
 
 class SharedValue(Params, frozen=True, kw_only=True):
+    """The new value."""
+
     value: str
 
 

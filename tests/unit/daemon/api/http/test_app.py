@@ -21,6 +21,7 @@ from muster.api.http.app import create_app
 from muster.api.http.catalog import ROUTES
 from muster.api.http.errors import STATUSES
 from muster.api.http.values import to_json
+from muster.base.world import TrioClock
 from muster_protocol.control.connection import FORGOTTEN, UNAUTHENTICATED, Code, Failure
 from muster_protocol.control.programs import CallResult
 from muster_protocol.control.store import KeyRow, KvResult, KvWatchItem
@@ -99,6 +100,11 @@ async def api(daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         yield made
 
 
+def are_closed(daemon: FakeDaemon) -> bool:
+    """Whether all connections have ended. The first thread accepts them."""
+    return not any(thread.is_alive() for thread in daemon._threads[1:])
+
+
 async def until(condition: Any) -> None:
     with trio.fail_after(5):
         while not condition():  # noqa: ASYNC110 (the fake daemon's threads have no events)
@@ -146,6 +152,21 @@ async def test_only_so_many_clients_are_kept(
     assert counts == [2, 2, 4, 6]  # a new client has a connection for its hello, and one to keep
 
 
+async def test_an_idle_connection_is_closed(
+    daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(clients, "IDLE_TIMEOUT_S", 0.01)
+    daemon.answers("status", a_status())
+    kept = clients.Clients(str(daemon.path), TrioClock())
+    client = await kept.get(TOKEN, "192.0.2.1")
+    await client.call("status")
+    assert not are_closed(daemon)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(kept.close_idle)
+        await until(lambda: are_closed(daemon))
+        nursery.cancel_scope.cancel()
+
+
 # --- errors ---------------------------------------------------------------------------------------
 
 
@@ -183,9 +204,11 @@ def test_each_code_of_the_daemon_has_a_status() -> None:
 
 
 async def test_a_host_without_a_daemon_answers_503(api: Api, daemon: FakeDaemon) -> None:
+    assert (await api.ask("GET /v1/status?x")).status == 400  # the daemon has accepted this token
     daemon.path.unlink()
-    answer = await api.ask("GET /v1/status")
-    assert (answer.status, answer.json["code"]) == (503, "unavailable")
+    for token in (TOKEN, OTHER_TOKEN):
+        answer = await api.ask("GET /v1/status", token=token)
+        assert (answer.status, answer.json["code"]) == (503, "unavailable")
 
 
 @pytest.mark.parametrize(
@@ -333,7 +356,7 @@ async def test_a_client_that_leaves_ends_its_request(
         nursery.start_soon(api.ask, call)
         await until(lambda: daemon.requests)
         api.has_left.set()
-    await until(lambda: not any(thread.is_alive() for thread in daemon._threads[1:]))
+    await until(lambda: are_closed(daemon))
 
 
 # --- the document and the manual ------------------------------------------------------------------
