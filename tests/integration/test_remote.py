@@ -45,6 +45,14 @@ with muster.Client() as cluster, cluster.lock("shop-lock"):
 """
 
 
+def await_port(host: str, port: int) -> None:
+    def listens() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex((host, port)) == 0
+
+    wait_for(listens, 60.0, f"nobody listens on port {port}")
+
+
 @pytest.fixture(scope="module")
 def cluster():
     with tempfile.TemporaryDirectory() as directory:
@@ -54,7 +62,7 @@ def cluster():
                 node.start_host()
             made.wait_for_leader()
             for node in made.nodes:
-                node.wait_for_api()
+                await_port(node.host, 7415)
             yield made
 
 
@@ -148,14 +156,10 @@ def sshd(cluster, monkeypatch):
     monkeypatch.setenv("PATH", f"{home}:{os.environ['PATH']}")
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(home))
 
-    def listens() -> bool:
-        with socket.socket() as probe:
-            return probe.connect_ex((cluster.nodes[0].host, SSH_PORT)) == 0
-
     log = home / "sshd.log"
     with subprocess.Popen([SSHD, "-D", "-f", home / "sshd_config", "-E", log]) as process:
         try:
-            wait_for(listens, 30.0, "sshd does not listen")
+            await_port(cluster.nodes[-1].host, SSH_PORT)
             yield log
         finally:
             for shared in home.glob("muster-*"):
@@ -182,3 +186,6 @@ def test_ssh_shares_one_login_and_leaves_a_frozen_host(cluster, sshd):
             assert client.call("whoami").node != used.name
         finally:
             used.signal(signal.SIGCONT)
+
+    first.kill()
+    assert "nobody listens on the socket" in commandline.muster("ps", "--socket", address).stderr

@@ -60,9 +60,15 @@ def login_of(path: str | None, environ: Mapping[str, str]) -> Login | None:
     if "://" not in address:
         return None
     stored = _stored_login(environ)
-    if stored is not None and set(address.split(",")) <= set(stored.address.split(",")):
+    if stored is not None and _endpoints(address) <= _endpoints(stored.address):
         return msgspec.structs.replace(stored, address=address)
     return Login(address)  # other hosts must not get the stored token
+
+
+def _endpoints(addresses: str) -> set[tuple[bool, str, int]]:
+    from muster.client.remote.addresses import parse_addresses
+
+    return {(each.is_tls, each.host, each.port) for each in parse_addresses(addresses)}
 
 
 def _address_of(environ: Mapping[str, str]) -> str:

@@ -80,8 +80,10 @@ class Ssh:
         sock.close()
         with errors:
             errors.seek(0)
-            lines = errors.read().decode(errors="replace").strip().splitlines()
-        return next((line for line in reversed(lines) if not line.startswith("hint:")), "")
+            lines = errors.read().decode(errors="replace").strip().split("\n")
+        return next(
+            (line.strip() for line in reversed(lines) if not line.startswith("  hint:")), ""
+        )
 
     @functools.cached_property
     def _sharing(self) -> list[str]:

@@ -36,7 +36,7 @@ def logged_in(tmp_path):
     [
         (None, {}, ("https://a,https://b", TOKEN)),
         (None, {"MUSTER_TOKEN": OTHER}, ("https://a,https://b", OTHER)),
-        (None, {"MUSTER_ADDRESS": "https://b"}, ("https://b", TOKEN)),
+        (None, {"MUSTER_ADDRESS": "https://b:7415"}, ("https://b:7415", TOKEN)),
         (None, {"MUSTER_ADDRESS": "https://c", "MUSTER_TOKEN": OTHER}, ("https://c", OTHER)),
         (None, {"MUSTER_SOCKET": "/s"}, ("/s", "")),
         ("/p", {"MUSTER_ADDRESS": "https://b", "MUSTER_TOKEN": OTHER}, ("/p", OTHER)),
