@@ -103,6 +103,14 @@ def test_a_limited_deploy_gets_no_further_than_a_release(host, tmp_path):
     assert daemons.muster(host, "history", "shop", "--json") == before
 
 
+def test_a_limited_deploy_cannot_load_the_stored_code_of_another_program(host):
+    token = create_token(host, "for-code", "deploy", "shop")
+    task = {"agent": {"module": "bank", "digest": "ab" * 32}}
+    with muster.Client(str(host.socket), token=token) as client:  # noqa: SIM117 (two subjects)
+        with pytest.raises(muster.Forbidden, match="by its digest"):
+            client.call("programs.put", name="shop", program={"task": task}, replace=True)
+
+
 @pytest.mark.skipif(not IS_ROOT, reason="only root's test cluster can run a program as root")
 def test_a_limited_deploy_changes_nothing_of_a_command_that_runs_as_root(host):
     token = create_token(host, "for-root", "deploy", "backup")

@@ -114,7 +114,7 @@ def test_each_protection_names_a_file() -> None:
 
 def test_the_ports_are_the_defaults() -> None:
     rows = re.findall(r"^\| \D+(\d+)(.*?) \| .* \| `([\w.]+)` \|$", section("Ports"), re.MULTILINE)
-    assert len(rows) == 5
+    assert len(rows) == 6
     for port, where, setting in rows:
         default = operator.attrgetter(setting)(Config())
         assert default == (int(port) if setting.endswith(".port") else False), setting

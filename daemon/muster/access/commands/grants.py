@@ -116,7 +116,11 @@ def _token_arguments(parser: Parser) -> None:
     create = verbs.add("create", "create a token, and print it")
     create.add_argument("name", metavar="NAME", help="the log and the history show it")
     create.add_argument(
-        "--role", required=True, choices=ROLES, metavar="ROLE", help=", ".join(ROLES)
+        "--role",
+        default="view",
+        choices=ROLES,
+        metavar="ROLE",
+        help=f"{', '.join(ROLES)} (default: view)",
     )
     _add_only(create)
     create.add_argument(

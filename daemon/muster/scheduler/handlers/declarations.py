@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from muster.agents.handlers import rollback as agents
 from muster.agents.handlers.restarts import records_for_restart
 from muster.base.config.schema import AlertsSection
-from muster.scheduler.handlers.deploy_rights import permitted
+from muster.scheduler.handlers.deploy_rights import check_code, permitted
 from muster.scheduler.handlers.leader import LeaderHandlers
 from muster.scheduler.handlers.removed_volumes import check_removed
 from muster.scheduler.handlers.versions import Versions
@@ -72,6 +72,7 @@ class DeclarationHandlers(LeaderHandlers):
         versions = Versions(self._node, records, name)
         while True:  # again if somebody else was faster
             before = await versions.read()
+            check_code(caller, before, params)
             resolved, note = self._with_failure_action(wanted, before)
             has_new_files = not await versions.has_secrets(params.secrets)
             resolved = await permitted(

@@ -15,6 +15,7 @@ from muster_protocol.programs import releases
 if TYPE_CHECKING:
     from muster.control.requests import Caller
     from muster.store.access import StoreAccess
+    from muster_protocol.control.programs import PutParams
     from muster_protocol.programs.records import Program, Task
 
 
@@ -43,6 +44,17 @@ async def permitted(
     releases.check_unprivileged(rights, after.task, who=caller.who)
     await _check_users(node, caller, after.task)
     return replace(after, task=releases.not_as_root(after.task))
+
+
+def check_code(caller: Caller, before: Program | None, params: PutParams) -> None:
+    """Errors: Refused if a limited `deploy` names stored code in place of sending it. That may be
+    another program's."""
+    code = params.program.task.agent
+    if code is None or params.code or caller.rights.has_everywhere("deploy"):
+        return
+    present = before.task.agent if before is not None else None
+    if code.digest not in ("", present.digest if present is not None else ""):
+        raise releases.beyond_release(caller.rights, "name code by its digest", who=caller.who)
 
 
 async def _check_users(node: StoreAccess, caller: Caller, task: Task) -> None:
