@@ -104,3 +104,10 @@ STORE_BYTES_MAX: Final = 256 * 1024 * 1024
 """Keys and values of the store, plus the registry's `ENTRY_BYTES` for each. The store is in memory,
 and a snapshot of it travels in one piece. This is a quarter of the largest snapshot that a follower
 accepts, so the snapshot fits even with its encoding, the clients' sessions and `store.reserve`."""
+
+TOKEN_CHARACTERS_MAX: Final = 256
+"""A token in a client's hello: twice the longest that `access.tokens` makes."""
+
+TOKEN_LIFETIME_S: Final = 90 * 86_400.0
+TOKEN_LIFETIME_S_MAX: Final = 3_660 * 86_400.0
+"""The default lifetime of a token, and the longest: ten years."""

@@ -147,8 +147,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
                                                  limits.VALUE_BYTES_MAX],
         "grants of each": [protocol("access.rights:GRANTS_MAX")],
         "pattern": [protocol("access.rights:PATTERN_CHARACTERS_MAX")],
-        "lifetime of a token": [protocol("control.access:TOKEN_LIFETIME_S"),
-                                protocol("control.access:TOKEN_LIFETIME_S_MAX")],
+        "lifetime of a token": [limits.TOKEN_LIFETIME_S, limits.TOKEN_LIFETIME_S_MAX],
         "a host without a quorum trusts a token for": [
             daemon("access.authenticator:UNCONFIRMED_AFTER_S")],
         "connections of clients with a role or a token": [

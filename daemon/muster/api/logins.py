@@ -22,8 +22,8 @@ import trio
 
 from muster.api.visitors import TooMany, Visitor
 from muster.base.world import Clock
-from muster_protocol.access.tokens import TOKEN_CHARACTERS_MAX
 from muster_protocol.control.connection import UNAUTHENTICATED, Failure, ServerHello
+from muster_protocol.limits import TOKEN_CHARACTERS_MAX
 
 CHECKS_AT_ONCE: Final = 4
 FAILURE_PAUSE_S: Final = 0.1

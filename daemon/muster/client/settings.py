@@ -10,8 +10,8 @@ import msgspec
 
 from muster.base.config.paths import client_socket, login_file
 from muster.client.target import Target
-from muster_protocol.access.tokens import TOKEN_CHARACTERS_MAX
 from muster_protocol.errors import UsageError
+from muster_protocol.limits import TOKEN_CHARACTERS_MAX
 
 INHERITED_TOKEN: Final = "MUSTER_ACCESS_TOKEN"  # noqa: S105 (a variable's name)
 """`muster lock` gives its command a fencing token in MUSTER_TOKEN, and moves the access token

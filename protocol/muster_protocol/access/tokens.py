@@ -19,8 +19,6 @@ import msgspec
 SECRET_BYTES: Final = 24
 FINGERPRINT_DIGITS: Final = 32
 
-TOKEN_CHARACTERS_MAX: Final = 256
-
 PROGRAM_TOKEN_FILE: Final = ".token"  # noqa: S105 (a file name)
 """A program's token is stored and delivered as a secret file with this name, which no user's file
 can have."""

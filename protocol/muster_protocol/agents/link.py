@@ -81,14 +81,15 @@ _HINTS: Final = {
 def failure(error: Exception) -> CallOutcome:
     """The outcome of a call that has ended with this error. It always says why: a user may raise an
     error without a text."""
-    why = str(error) or type(error).__name__
+    text = str(error).encode(errors="backslashreplace").decode()  # it may quote a file's name
+    why = text or type(error).__name__
     if isinstance(error, Refused):
         return CallOutcome(refusal=error.reason, why=why)
     for kind, word in ((UsageError, "usage"), (OutcomeUnknown, "unknown-outcome")):
         if isinstance(error, kind):
             return CallOutcome(refusal=word, why=why)
-    hint = _HINTS.get(str(error), "")
-    return CallOutcome(refusal="failed", why=f"{type(error).__name__}: {error}{hint}")
+    hint = _HINTS.get(text, "")
+    return CallOutcome(refusal="failed", why=f"{type(error).__name__}: {text}{hint}")
 
 
 NEW: Final = CallOutcome(refusal="new", why="the agent has not got this call")

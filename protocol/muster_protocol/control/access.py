@@ -17,15 +17,13 @@ from muster_protocol.control.bases import (
     Params,
     Result,
 )
+from muster_protocol.limits import TOKEN_LIFETIME_S, TOKEN_LIFETIME_S_MAX
 from muster_protocol.programs.records import ProgramName
 
 AccountName = Annotated[str, msgspec.Meta(pattern=r"^[^\0-\x1f\x7f:/]{1,128}\Z")]
 """A user or a group of the hosts. Those of a directory service may have spaces and backslashes."""
 
 Patterns = Annotated[list[str], msgspec.Meta(max_length=GRANTS_MAX)]
-
-TOKEN_LIFETIME_S: Final = 90 * 86_400.0
-TOKEN_LIFETIME_S_MAX: Final = 3_660 * 86_400.0
 
 
 class GrantParams(Params, frozen=True, kw_only=True):

@@ -7,10 +7,13 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from muster_protocol.access.tokens import TOKEN_CHARACTERS_MAX
 from muster_protocol.base.wire.framing import Decoder, FrameDecoder, encode, frame
 from muster_protocol.errors import RemoteError
-from muster_protocol.limits import CONTROL_FRAME_BYTES_MAX, HELLO_FRAME_BYTES_MAX
+from muster_protocol.limits import (
+    CONTROL_FRAME_BYTES_MAX,
+    HELLO_FRAME_BYTES_MAX,
+    TOKEN_CHARACTERS_MAX,
+)
 from muster_protocol.types import UInt
 
 # --- messages -------------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Verbs, seconds
 from muster.control.cli.render import Block, Styled, Table
 from muster_protocol.access.rights import ROLES
-from muster_protocol.control.access import TOKEN_LIFETIME_S, TOKEN_LIFETIME_S_MAX
+from muster_protocol.limits import TOKEN_LIFETIME_S, TOKEN_LIFETIME_S_MAX
 
 if TYPE_CHECKING:
     import argparse

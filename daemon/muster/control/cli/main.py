@@ -18,7 +18,6 @@ from muster.control.cli.catalog import ALIASES, COMMANDS, EXAMPLES, GROUPS, OLD_
 from muster.control.cli.context import Context, Exit, exit_of, hint_of
 from muster.control.cli.parser import HelpWanted, Misused, Parser, add_global_options, command_index
 from muster.control.cli.render import Terminal, standard_terminal
-from muster_protocol.access.tokens import without_tokens
 from muster_protocol.errors import MusterError, UsageError
 
 if TYPE_CHECKING:
@@ -240,6 +239,8 @@ def _overview() -> str:
 
 
 def _message(error: BaseException) -> str:
+    from muster_protocol.access.tokens import without_tokens
+
     if isinstance(error, OSError) and error.strerror:
         return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
     return without_tokens(str(error))  # a usage error may quote one

@@ -20,7 +20,9 @@ Nothing can reach pickle this way: `pickle.load` and `pickle.dump` raise.
 
 from __future__ import annotations
 
+import _socket
 import logging
+import socket
 from typing import Any, NoReturn
 
 import msgpack
@@ -115,6 +117,8 @@ def _rebind() -> None:
     pysyncobj.syncobj.createPoller = _create_poller
     pysyncobj.syncobj.monotonicTime = _now
     pysyncobj.syncobj.random = _EngineRandom
+    # The library replaces this on import, with a function that works only on Windows.
+    socket.inet_ntop = _socket.inet_ntop
     # With each heartbeat to a follower that needs a snapshot, the library logs that it cannot open
     # a file. The guard notices the same, and offers the snapshot.
     logging.getLogger("pysyncobj").disabled = True

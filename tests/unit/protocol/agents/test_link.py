@@ -79,3 +79,7 @@ def test_an_agent_that_waits_with_asyncio_learns_what_to_use() -> None:
     with pytest.raises(RuntimeError) as caught:
         asyncio.get_running_loop()
     assert "asyncio=True" in failure(caught.value).why
+
+
+def test_an_error_with_a_lone_surrogate_can_be_sent() -> None:
+    assert b"ValueError: \\ud800" in encode(failure(ValueError("\ud800")))
