@@ -213,6 +213,7 @@ SAMPLES: Final[Mapping[str, tuple[Any, ...]]] = {
         session.Request(3, "kv.get", {"key": "k"}),
         session.Cancel(3),
     ),
+    "from-client-1.3": (session.ClientHello(1, 3, "muster", "token", "192.0.2.7"),),
     "from-server": (
         session.ServerHello(1, 0, A, "alpha", "1.2.3", 9),
         session.Reply(3, {"schema": "muster.kv/1"}),

@@ -54,6 +54,7 @@ DECODED_AS: dict[str, Any] = {
     "relay": relay.RelayMessage,
     "signal": Signal,
     "from-client": session.FromClient,
+    "from-client-1.3": session.FromClient,
     "from-server": session.FromServer,
     "identity": NodeIdentity,
     "superblock": Superblock,
@@ -68,6 +69,9 @@ DECODED_AS: dict[str, Any] = {
     "vote-answer": votes.Answer,
     "vote-record": VoteResult,
 }
+
+APPENDED = {("from-client", session.ClientHello): {"token": "", "peer": ""}}
+"""Fields that a minor version has appended since a sample was written, with their defaults."""
 
 
 def golden() -> dict[str, list[bytes]]:
@@ -87,7 +91,9 @@ def kinds(decoded_as: Any) -> set[type]:
 @pytest.mark.parametrize("group", SAMPLES)
 def test_each_kind_is_written_as_ever(group: str) -> None:
     for sample, data in zip(SAMPLES[group], golden()[group], strict=True):
-        assert encode(sample).hex() == data.hex(), type(sample).__name__
+        appended = APPENDED.get((group, type(sample)), {})
+        longer = encode([*msgspec.msgpack.decode(data), *appended.values()]) if appended else data
+        assert encode(sample).hex() == longer.hex(), type(sample).__name__
 
 
 @pytest.mark.parametrize("group", DECODED_AS)
@@ -133,10 +139,9 @@ def test_no_sample_leaves_a_field_at_its_default(group: str) -> None:
     """Else the bytes would not show where it stands. What has no default needs no check."""
     for sample in SAMPLES[group]:
         fields = msgspec.structs.fields(sample)
+        left_out = (*LEFT_OUT.get(type(sample), ()), *APPENDED.get((group, type(sample)), ()))
         for field in fields:
-            if field.default is not msgspec.NODEFAULT and field.name not in LEFT_OUT.get(
-                type(sample), ()
-            ):
+            if field.default is not msgspec.NODEFAULT and field.name not in left_out:
                 assert getattr(sample, field.name) != field.default, (type(sample), field.name)
 
 

@@ -119,6 +119,10 @@ def test_a_limited_deploy_changes_nothing_of_a_command_that_runs_as_root(host):
     run(host, token, *declare, *SLEEP)
     said = run(host, token, *declare, "--env", "LD_PRELOAD=/tmp/x", *SLEEP, code=6)
     assert "runs as root" in said
+    daemons.muster(host, *declare, "--user", "daemon", *SLEEP)
+    daemons.muster(host, "run", "--name", "ops", "--user", "daemon", "--may", "admin", *SLEEP)
+    said = run(host, token, *declare, "--user", "daemon", "--env", "A=1", *SLEEP, code=6)
+    assert "shares the user daemon" in said
 
 
 def test_a_viewer_sees_only_its_programs_and_no_values(host):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -85,7 +86,10 @@ def test_a_shared_address_leaves_with_its_last_program(worker: Worker) -> None:
     watch = ["nsenter", f"--target={worker.process.pid}", "--net", "ip", "-4", "monitor", "address"]
     with subprocess.Popen(watch, stdout=subprocess.PIPE, text=True) as monitor:
         try:
-            renew_twice(leader, web, mail)
+            for _ in range(20):  # until the monitor listens
+                renew_twice(leader, web, mail)
+                if select.select([monitor.stdout], [], [], 0)[0]:
+                    break
             leader.order(StopInstance("web", "0", 7), mail)
             leader.state(7, Phase.ENDED)
             renew_twice(leader, mail)

@@ -11,13 +11,15 @@ the old record and lists what may differ, so a new field is refused until somebo
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 from msgspec.structs import replace
 
 from muster_protocol.access.rights import EVERYTHING, Rights, refusal, rights_of
 from muster_protocol.errors import Refused
 from muster_protocol.programs import declare
+from muster_protocol.programs.options import option_of
 from muster_protocol.programs.privileges import privileges
 from muster_protocol.programs.records import Program, Task
 
@@ -49,7 +51,10 @@ def released(rights: Rights, before: Program | None, after: Program, *, who: str
         is_paused=after.is_paused,  # a declaration does not change it
     )
     if fields := _differences(allowed, after):
-        raise beyond_release(rights, f"change {', '.join(fields)}", who=who)
+        changed = ", ".join(fields)
+        raise beyond_release(
+            rights, f"change {changed} (repeat each other option as it is)", who=who
+        )
     return after
 
 
@@ -72,6 +77,25 @@ def host_users(task: Task) -> Iterator[str]:
     for each in task.members or (task,):
         if each.container is None and not each.unit:
             yield each.user
+
+
+def check_neighbours(
+    rights: Rights, task: Task, programs: Mapping[str, Program], *, default_user: str, who: str
+) -> None:
+    """Errors: Refused if the task shares a user with a program outside the caller's grants that has
+    secrets, rights or a volume. Its code could read those. The error does not name that program."""
+
+    def users_of(each: Task) -> set[str]:
+        return {user or default_user for user in host_users(each)}
+
+    for name, program in programs.items():
+        other = program.task
+        has_valuables = other.secrets or other.may or other.data
+        shared = users_of(task) & users_of(other)
+        if shared and has_valuables and not rights.covers("deploy", name):
+            action = f"change a program that shares the user {min(shared)} with one that has "
+            action += "secrets, rights or a volume (an administrator gives it a --user of its own)"
+            raise beyond_release(rights, action, who=who)
 
 
 def not_as_root(task: Task, *, is_set: bool = True) -> Task:
@@ -118,24 +142,30 @@ def _repository(image: str) -> str:
 
 
 def _differences(allowed: Program, after: Program) -> list[str]:
-    """The fields that differ, with those of containers and members by their own names."""
+    """The options that differ, also inside containers, agents and members."""
     plain = [replace(each, task=not_as_root(each.task, is_set=False)) for each in (allowed, after)]
     old = plain[0].task
     new = plain[1].task
-    fields = declare.changes(*plain)
-    if "members" in fields and len(old.members) == len(new.members):
-        fields.remove("members")
-        for name, *pair in zip(old.member_names, old.members, new.members, strict=True):
-            inner = _differences(*(Program(task=each) for each in pair))
-            fields += [f"{field} of member {name}" for field in inner]
-    if "container" in fields and old.container and new.container:
-        fields.remove("container")
-        fields += [
-            "the image's repository" if name == "image" else name
-            for name in old.container.__struct_fields__
-            if getattr(old.container, name) != getattr(new.container, name)
-        ]
-    return fields
+    options = []
+    for field in declare.changes(*plain):
+        parts = [getattr(task, field, None) for task in (old, new)]
+        if field == "members" and len(old.members) == len(new.members):
+            for name, *pair in zip(old.member_names, old.members, new.members, strict=True):
+                inner = _differences(*(Program(task=each) for each in pair))
+                options += [f"{option} of member {name}" for option in inner]
+        elif field in ("container", "agent") and all(parts):
+            options += _inner_differences(*parts)
+        else:
+            options.append(f"`{option_of(field)}`")
+    return options
+
+
+def _inner_differences(old: Any, new: Any) -> list[str]:
+    return [
+        "the image's repository" if field == "image" else f"`{option_of(field)}`"
+        for field in old.__struct_fields__
+        if getattr(old, field) != getattr(new, field)
+    ]
 
 
 def _privilege_of(task: Task) -> str:

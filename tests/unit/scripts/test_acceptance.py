@@ -220,7 +220,7 @@ def test_the_runner_runs_all_and_fails_unless_all_passed(
     assert runner.main() == failed
     *rows, last = capsys.readouterr().out.splitlines()
     assert [line for line in rows if line.startswith("data") and line.endswith(row)]
-    assert last == f"{9 - failed} of 9 passed"
+    assert last == f"{10 - failed} of 10 passed"
 
 
 @pytest.mark.parametrize("words", [["nothing"], ["data", "no"], ["", "", "--runs"]])

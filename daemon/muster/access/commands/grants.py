@@ -95,7 +95,7 @@ def _access_view(result: AccessResult) -> list[Block]:
         for row in result.entries
     ]
     table = Table(["KIND", "NAME", "GRANTS", "EXPIRES", "BY"], rows)
-    note = f"On this host, root has the role admin, and the socket's group {result.control_role}."
+    note = f"Root is admin. The role of the socket's group on this host is {result.control_role}."
     return [table, "", note] if rows else ["There are no grants.", note]
 
 

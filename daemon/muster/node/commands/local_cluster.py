@@ -111,6 +111,13 @@ def launch(
         )
 
 
+def _worker_users() -> list[str]:
+    """This user. Root's cluster also has users without privileges, to try a limited `deploy`."""
+    others = [] if os.geteuid() else ["nobody", "daemon", "www-data"]
+    known = {account.pw_name for account in pwd.getpwall()} if others else set()
+    return [pwd.getpwuid(os.geteuid()).pw_name, *(name for name in others if name in known)]
+
+
 class LocalNode:
     """One node: its files, and its daemon process if that was started."""
 
@@ -182,9 +189,7 @@ class LocalNode:
             "worker": {
                 "socket": str(self.directory / "worker.sock"),
                 "state_dir": str(self.directory / "worker"),
-                "users": [pwd.getpwuid(os.geteuid()).pw_name]
-                if os.geteuid()
-                else ["root", "nobody"],
+                "users": _worker_users(),
                 "data": ["/"],
                 "data_below": str(self.directory / "data"),
             },

@@ -14,6 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from muster.scheduler.commands.option_values import shell
+from muster_protocol.programs.options import option_of
 from muster_protocol.programs.records import (
     AgentCode,
     ConfigFile,
@@ -25,40 +26,6 @@ from muster_protocol.programs.records import (
 )
 
 NONE: Final = "(none)"
-
-OPTIONS: Final = {
-    "environment": "env",
-    "secrets": "secret",
-    "secrets_id": "secret",
-    "memory_bytes_max": "memory",
-    "cpus_max": "cpus",
-    "mounts": "needs-mount",
-    "stop_within_s": "stop-after",
-    "start_within_s": "start-within",
-    "healthy_within_s": "healthy-within",
-    "limit_s": "time-limit",
-    "delay_s": "random-delay",
-    "waits": "if-running",
-    "may_overlap": "when-alone",
-    "labels": "label",
-    "ports": "port",
-    "container": "image",
-    "files": "file",
-    "has_network": "network",
-    "restarts_alone": "restart",
-    "awaits_health": "await-health",
-    "more_data": "more data",
-    "publish": "port (published)",
-    "volumes": "volume",
-    "aliases": "alias",
-    "shm_bytes": "shm-size",
-    "security_options": "security-opt",
-    "pids_max": "pids-limit",
-    "ulimits": "ulimit",
-    "digest": "code",
-    "kind": "class",
-}
-"""Fields that have other names than their options."""
 
 _NESTED_OPTIONS: Final[Mapping[tuple[type, str], str]] = {
     (Health, "every_s"): "health-interval",
@@ -89,11 +56,6 @@ _NO_OPTIONS: Final = frozenset(
 
 _SIZES: Final = ((2**40, "T"), (2**30, "G"), (2**20, "M"), (2**10, "K"))
 _SPANS: Final = ((86_400, "d"), (3_600, "h"), (60, "m"))
-
-
-def option_of(field: str) -> str:
-    """The option that sets a field of a program or of its task."""
-    return OPTIONS.get(field, field.replace("_", "-"))
 
 
 def differences(before: Program | None, after: Program, changes: Sequence[str] = ()) -> list[str]:

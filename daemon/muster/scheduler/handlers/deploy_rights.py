@@ -11,6 +11,7 @@ from muster.access.users import rights_of_user
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.access.table import ACCESS, TABLES, AccessTable
 from muster_protocol.programs import releases
+from muster_protocol.programs.records import DECODERS, PROGRAMS
 
 if TYPE_CHECKING:
     from muster.control.requests import Caller
@@ -58,16 +59,25 @@ def check_code(caller: Caller, before: Program | None, params: PutParams) -> Non
 
 
 async def _check_users(node: StoreAccess, caller: Caller, task: Task) -> None:
-    """Errors: Refused if the task's user may deploy more than the caller, as root may. This knows
-    only the users of this host."""
+    """Errors: Refused if the task's user may deploy more than the caller, as root may, or owns
+    another program's secrets. This knows only the users of this host."""
     worker = node.config.worker
     if worker.data_below and os.geteuid() != 0:
         return  # a test cluster without root has only the daemon's user
-    entry = await StoredRecords(node).read(ACCESS)
+    default_user = next(iter(worker.users), "")
+    records = StoredRecords(node)
+    entry = await records.read(ACCESS)
     table = TABLES.decode(entry.value) if entry is not None else AccessTable()
     for named in releases.host_users(task):
-        user = named or next(iter(worker.users), "")
+        user = named or default_user
         for grant in (await rights_of_user(node, table, user)).grants:
             if grant.includes("deploy") and not caller.rights.includes(grant):
                 action = f"change a program that runs as {user}, who has the role {grant}"
                 raise releases.beyond_release(caller.rights, action, who=caller.who)
+    programs = {
+        item.key.removeprefix(PROGRAMS): DECODERS[PROGRAMS].decode(item.value)
+        for item in await records.list_prefix(PROGRAMS)
+    }
+    releases.check_neighbours(
+        caller.rights, task, programs, default_user=default_user, who=caller.who
+    )

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
 import trio
+from msgspec.structs import replace
 
 from muster.control.requests import Caller, Handlers
 from muster.store.access import StoreAccess
@@ -171,6 +172,8 @@ class LockHandlers(Handlers[StoreAccess]):
 
     async def locks_take(self, params: p.TakeParams, caller: Caller) -> p.LockResult:
         self._audit.change(caller, "lock", params.name)
+        if caller.kind != "user":
+            params = replace(params, who=f"{caller.who}: {params.who}".removesuffix(": "))
         key, claimed_at, token = await self._claim(params)
         if token:
             revision = consistency_of(self._node).revision()

@@ -88,8 +88,9 @@ def test_a_configured_group_gets_it(path: Path) -> None:
 def test_a_configured_group_gets_to_it(path: Path) -> None:
     """It was told to join the group that it was in."""
     os.close(bind_control_socket(path, "").detach())  # a start before there was a group
+    path.parent.chmod(0o750)  # as an earlier release has made it
     os.close(bind_control_socket(path, "daemon").detach())
-    assert path.parent.stat().st_mode & stat.S_IXOTH
+    assert path.parent.group() == "daemon"
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o750
 
 

@@ -122,7 +122,7 @@ def test_another_major_version_is_refused_with_both_numbers(major: int) -> None:
 def test_a_later_minor_version_may_append_fields() -> None:
     """They are skipped."""
     server = ServerSession()
-    (hello,) = server.receive(raw([1, PROTOCOL_MAJOR, 9, "new", "something", 7]))
+    (hello,) = server.receive(raw([1, PROTOCOL_MAJOR, 9, "new", "", "", "something", 7]))
     assert hello == ClientHello(PROTOCOL_MAJOR, 9, "new")
 
 

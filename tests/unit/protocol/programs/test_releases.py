@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import msgspec
 import pytest
 from msgspec.structs import replace
@@ -134,3 +136,29 @@ def test_nobody_gains_rights_through_a_program():
     ]:
         with pytest.raises(Refused, match="`may "):
             releases.check_grants(rights, before, after, who="ci")
+
+
+@pytest.mark.parametrize(
+    ("name", "fields", "is_reachable"),
+    [
+        ("bank", {"secrets": ("pin",)}, True),
+        ("bank", {"may": ("admin",), "user": "web"}, True),
+        ("bank", {"data": "/srv/bank"}, True),
+        ("bank", {}, False),
+        ("bank", {"secrets": ("pin",), "user": "bank"}, False),
+        ("bank", {"secrets": ("pin",), "container": IMAGE}, False),
+        ("shop-eu", {"secrets": ("pin",)}, False),
+    ],
+)
+def test_a_release_does_not_run_beside_the_secrets_of_another_program(name, fields, is_reachable):
+    programs = {name: Program(task=Task(command=("true",), **fields))}
+    task = Task(command=("true",))
+    with pytest.raises(Refused, match="shares the user web") if is_reachable else nullcontext():
+        releases.check_neighbours(CI, task, programs, default_user="web", who="token ci")
+
+
+def test_a_refusal_names_the_options_that_users_write():
+    before = Program(task=Task(agent=AGENT))
+    after = Program(task=Task(agent=replace(AGENT, python="/x"), memory_bytes_max=1))
+    with pytest.raises(Refused, match="cannot change `python`, `memory`"):
+        releases.released(CI, before, after, who="token ci")

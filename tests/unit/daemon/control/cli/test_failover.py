@@ -102,6 +102,13 @@ def test_login_stores_only_what_works_and_only_for_its_user(daemons, tmp_path):
     assert not stored.exists()
 
 
+def test_login_without_a_token_says_where_it_looks_for_one(tmp_path):
+    ended = muster("login", "https://127.0.0.1:1", environ={"HOME": str(tmp_path)})
+    assert ended.code == 2
+    assert "standard input" in ended.stderr
+    assert "use muster login" not in ended.stderr
+
+
 def test_a_token_that_is_given_as_an_argument_is_not_printed():
     ended = muster("login", "https://a", f"muster_{'1' * 48}_{'a' * 32}")
     assert ended.code == 2
