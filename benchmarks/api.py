@@ -1,4 +1,4 @@
-"""Calls through HTTP and TLS beside the socket; puts while the API is flooded.
+"""Calls through HTTP and TLS; puts while the API is flooded.
 
 Run by `make bench NAME=api`. Three real daemons with their workers share this machine with the
 clients, on loopback. All clients ask the leader, and its `muster-api` has the default settings. The

@@ -359,7 +359,7 @@ def _grants(program: Program | None) -> str:
 
 
 def _changes(result: PutResult) -> str:
-    from muster.scheduler.commands.differences import option_of
+    from muster_protocol.programs.options import option_of
 
     if not result.changes:
         return ""

@@ -12,8 +12,9 @@ from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import count
 from muster.control.cli.render import Block, Styled, Table
 from muster.scheduler.commands import program_views as views
-from muster.scheduler.commands.differences import differences, option_of
+from muster.scheduler.commands.differences import differences
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.options import option_of
 
 if TYPE_CHECKING:
     import argparse
