@@ -13,7 +13,7 @@ import pytest
 
 import muster
 from integration.conftest import fresh_network
-from muster.node.commands.local_cluster import LocalCluster
+from muster.node.commands.local_cluster import LocalCluster, ask, wait_for
 from testkit import daemons
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough]
@@ -179,3 +179,37 @@ def test_another_user_gets_in_by_a_grant_for_one_of_its_groups(host):
     assert "use:notes" in daemons.muster(host, "access", "list")
     daemons.muster(host, "access", "revoke", "--group", "staff")
     assert as_nobody("ps") == 6
+
+
+def test_a_failing_release_cannot_bring_back_rights_that_an_administrator_took_away(host):
+    token = create_token(host, "for-till", "deploy", "till")
+    declare = ("run", "--replace", "--name", "till", *USER)
+    daemons.muster(host, *declare, "--may", "admin", *SLEEP)
+    daemons.muster(host, *declare, "--", "false", code=1)
+    said = run(host, token, *declare, "--on-failure", "rollback", "--", "false", code=6)
+    assert "risk a rollback to version 1" in said
+    daemons.muster(host, "rm", "till")
+
+
+def test_a_cluster_without_programs_reseals_its_ca_and_a_reset_replaces_it(make_cluster):
+    cluster = make_cluster(1)
+    cluster.start()
+    cluster.wait_for_leader()
+    (node,) = cluster.nodes
+    old = create_token(node, "old", "admin")
+    with muster.Client(str(node.socket), token=old) as client:  # noqa: SIM117 (two subjects)
+        with pytest.raises(muster.Forbidden, match="only a local administrator"):
+            client.admin.issue_certificate()
+    for step in (("add",), ("use", "other")):
+        daemons.muster(node, "keys", *step, "--config", str(node.config_path))
+        daemons.muster(node, "config", "reload")
+
+    def is_resealed():
+        keys = ask(node, "keys")
+        return keys.files == keys.members[0].ids[:1]
+
+    wait_for(is_resealed, 20.0, "the CA still has the old secret")
+    assert create_token(node, "same", "view")[-32:] == old[-32:]
+    daemons.muster(node, "token", "reset", "--yes")
+    assert "not valid" in run(node, old, "whoami", code=6)
+    assert create_token(node, "new", "view")[-32:] != old[-32:]

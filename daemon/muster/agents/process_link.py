@@ -426,10 +426,9 @@ class AgentProcessLink:
                 deadline = self._clock.now() + (call.within_s or link.CALL_S)
                 if call.agent == link.SHARED and call.action in SHARED_METHODS:
                     outcome = link.CallOutcome(await self._node.ask_shared(call, self.rights))
-                elif self.rights.may_use(call.agent):
-                    outcome = await self._call(call, deadline=deadline)
                 else:
-                    outcome = link.failure(self.rights.refusal(call.agent))
+                    self.rights.check_call(call)
+                    outcome = await self._call(call, deadline=deadline)
         except (Refused, UsageError, OutcomeUnknown, RemoteError) as error:
             outcome = link.failure(error)
         finally:

@@ -338,6 +338,8 @@ class Connection:
             except Refused as error:
                 request.refusal = error
                 request.scope.cancel()
+        if before.files and self._caller.rights != before.rights:
+            self.close()  # `queues.vouch` has the old rights, and its client connects again
 
     def _reject(self, error: Exception) -> None:
         """Refuse a client that has not logged in, or whose login has ended."""

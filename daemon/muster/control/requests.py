@@ -161,7 +161,7 @@ class CostLimitedCache(Generic[T]):
 Outcome = Result | Exception | Callable[[], Awaitable[Result]]
 """A result, an error, or a function to await for either."""
 
-_UCRED: Final = struct.Struct("3i")
+_UCRED: Final = struct.Struct("iII")
 
 
 class Caller(msgspec.Struct, frozen=True):

@@ -279,9 +279,10 @@ class ProgramLeader(Agent):
         """As leader, commit the director's next decisions. Returns whether there were any, because
         further decisions may follow from them."""
         leadership = self._node.leadership()
-        if leadership is None or self._is_idle(leadership):
+        if leadership is None:
             return False
-        term = await self._lead()
+        await self._reseal(leadership)
+        term = None if self._is_idle(leadership) else await self._lead()
         if term is None:
             return False
         stored = self._stored(term.leadership)
@@ -293,9 +294,6 @@ class ProgramLeader(Agent):
         if self._node.config.cluster.auto_rebalance:
             steps += term.director.rebalance(stored, names, now=now)
         self._publish(term.director.alerts)
-        if now >= self._reseal_at:
-            self._reseal_at = now + RESEAL_INTERVAL_S
-            steps += self._resealing(term.leadership)
         if await self._commit(term, steps):
             return True
         self._poke(term)
@@ -330,13 +328,16 @@ class ProgramLeader(Agent):
         finally:
             del self._fencing[host.node]
 
-    def _resealing(self, leadership: Leadership) -> list[PlannedChange]:
-        """Changes for secret files that are sealed with an older secret of the cluster."""
+    async def _reseal(self, leadership: Leadership) -> None:
+        """Seal the secret files again that have an older secret of the cluster. The API's CA is
+        one, so a cluster without programs has to do this, too."""
+        now = self._clock.now()
+        if now < self._reseal_at or not self._node.verdict().may_act:
+            return
+        self._reseal_at = now + RESEAL_INTERVAL_S
         fresh_nonce = functools.partial(self._node.entropy.token_bytes, NONCE_BYTES)
-        return [
-            PlannedChange(put)
-            for put in resealed(self._node.keys(), leadership.read, fresh_nonce=fresh_nonce)
-        ]
+        if puts := resealed(self._node.keys(), leadership.read, fresh_nonce=fresh_nonce):
+            await leadership.commit(puts, deadline=now + COMMIT_TIMEOUT_S)
 
     def _is_idle(self, leadership: Leadership) -> bool:
         """Whether there are no programs, and no worker has reported in this term."""

@@ -103,6 +103,10 @@ class AccessTable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         entries = (replace(each, grants=kept) if each is before else each for each in self.entries)
         return AccessTable(entries=tuple(each for each in entries if each.grants))
 
+    def without_tokens(self) -> AccessTable:
+        """With only the users and the groups."""
+        return AccessTable(entries=tuple(each for each in self.entries if each.kind != "token"))
+
     def _with(self, entry: Entry) -> AccessTable:
         before = self.find(entry.kind, entry.name)
         table = AccessTable(entries=(*(each for each in self.entries if each is not before), entry))

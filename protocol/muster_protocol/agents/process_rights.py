@@ -25,6 +25,7 @@ from typing import Final
 
 from muster_protocol.access.rights import ADMIN, Grant, Rights, refusal, rights_of
 from muster_protocol.agents import link
+from muster_protocol.agents.planned import FORGET, RESET, RETRY
 from muster_protocol.errors import Refused
 from muster_protocol.signals import signal as signals
 
@@ -71,6 +72,15 @@ class ProcessRights:
     def may_use(self, name: str) -> bool:
         """Whether it may call this agent, or publish signals of this type."""
         return not self._is_limited or self.rights.covers("use", name)
+
+    def check_call(self, call: link.AgentCall) -> None:
+        """Errors: Refused. The actions of operators erase or repeat an agent's work, so a process
+        may send them only to its own agents."""
+        if not self.may_use(call.agent):
+            raise self.refusal(call.agent)
+        is_foreign = self.scope is not None and call.agent.partition("/")[0] not in self._programs
+        if is_foreign and call.action in (RESET, RETRY, FORGET):
+            raise Refused("permission", f"an agent cannot send {call.action} to another program")
 
     def may_receive(self, signal_type: str) -> bool:
         """muster's own signals may name any program or key, so they need `use` for all names."""

@@ -165,12 +165,21 @@ ACCESS_METHODS: Final[Mapping[str, Method]] = {
         "Revoke a token. Its open connections end within 5 s.",
         typed="revoke_token",
     ),
+    "tokens.reset": Method(
+        "command",
+        ADMIN,
+        NoParams,
+        DoneResult,
+        "Revoke all tokens, and replace the API's CA and the tokens of programs.",
+        typed="reset_tokens",
+    ),
     "access.certificate": Method(
         "idempotent",
         ADMIN,
         CertificateParams,
         CertificateResult,
-        "Issue a TLS certificate for this host's `muster-api`, from the cluster's CA.",
+        "Issue a TLS certificate for this host's `muster-api`, from the cluster's CA. "
+        "A token cannot ask for one.",
         typed="issue_certificate",
     ),
 }

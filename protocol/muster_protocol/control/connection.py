@@ -30,6 +30,8 @@ PROTOCOL_MINOR = 3
 """Since 1, `kv.get` and `kv.list` take `seen`; `hosts.drain` and `safe-to-stop` take `vote`.
 Since 2, `programs.call` takes `may_defer`. Since 3, the hello takes a token."""
 
+TOKENS_SINCE_MINOR: Final = 3
+
 Method = Annotated[str, msgspec.Meta(max_length=64)]
 """A method's name. The daemon looks it up in `methods.METHODS`, because a pattern would cost more
 than all other decoding."""
@@ -116,6 +118,9 @@ class End(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
 FORGOTTEN: Final = "forgotten"
 """The key in a failure's `details` if the outcome is unknown and a retry cannot clear it up."""
+
+BUSY: Final = "busy"
+"""The key in a failure's `details` if the wait for a lock has ended because others have it."""
 
 UNAUTHENTICATED: Final = "unauthenticated"
 """The key in a failure's `details` if the token is missing, wrong, expired or revoked, or if the

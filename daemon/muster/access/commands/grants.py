@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import re
 import time
 from typing import TYPE_CHECKING, Final
 
@@ -13,6 +14,7 @@ from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Verbs, seconds
 from muster.control.cli.render import Block, Styled, Table
 from muster_protocol.access.rights import ROLES
+from muster_protocol.errors import UsageError
 from muster_protocol.limits import TOKEN_LIFETIME_S, TOKEN_LIFETIME_S_MAX
 
 if TYPE_CHECKING:
@@ -134,9 +136,16 @@ def _token_arguments(parser: Parser) -> None:
     verbs.add("list", "list the tokens, without their secrets")
     revoke = verbs.add("revoke", "revoke a token")
     revoke.add_argument("name", metavar="NAME", help="its name in muster token list")
+    reset = verbs.add("reset", "revoke all tokens, and replace the API's CA, as after a theft")
+    reset.add_argument("--yes", action="store_true", help="do not ask")
 
 
 def _token(args: argparse.Namespace, context: Context) -> int:
+    from muster_protocol.programs.records import NAME
+
+    if args.verb in ("create", "revoke") and re.match(NAME, args.name) is None:
+        rule = "use up to 63 letters, digits, and . _ @ -, with a letter or a digit first"
+        raise UsageError(f"{args.name!r} is no name for a token: {rule}")
     if args.verb == "create":
         created: TokenResult = context.ask(
             "tokens.create",
@@ -153,6 +162,11 @@ def _token(args: argparse.Namespace, context: Context) -> int:
             context.terminal.note(f"the token {args.name} {has}. It is not shown again")
     elif args.verb == "revoke":
         context.show(context.ask("tokens.revoke", name=args.name), render.done)
+    elif args.verb == "reset":
+        question = "All tokens end, and programs with --may need a restart. Go on?"
+        if not (args.yes or context.is_confirmed(question)):
+            return Exit.FAILED
+        context.show(context.ask("tokens.reset"), render.done)
     else:
         result: AccessResult = context.ask("access.list")
         tokens = [row for row in result.entries if row.kind == "token"]

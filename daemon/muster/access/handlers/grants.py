@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import grp
 import pwd
@@ -10,6 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from muster.access.authority import Authority, new_authority
+from muster.access.handlers.program_tokens import renew_program_token
 from muster.access.users import actor
 from muster.control.requests import Caller, Handlers
 from muster.store.access import StoreAccess
@@ -22,7 +22,7 @@ from muster_protocol.control import access as a
 from muster_protocol.control.bases import DoneResult, NoParams
 from muster_protocol.errors import LocalError, Refused
 from muster_protocol.programs.records import DECODERS, PROGRAMS, secret_key
-from muster_protocol.scheduler.secret_files import NONCE_BYTES, seal, unseal
+from muster_protocol.scheduler.secret_files import NONCE_BYTES, seal, sealed_with, unseal
 
 AUTHORITY: Final = secret_key(".api", "authority")
 """No program has this name. As a secret file, it is sealed again when the secret is rotated."""
@@ -44,10 +44,8 @@ class AccessHandlers(Handlers[StoreAccess]):
         records = StoredRecords(self._node)
         table, _ = await _read(records)
         rows = [_row(entry) for entry in table.entries]
-        for item in await records.list_prefix(PROGRAMS):
-            if may := DECODERS[PROGRAMS].decode(item.value).task.may:
-                name = item.key.removeprefix(PROGRAMS)
-                rows.append(a.AccessRow(kind="program", name=name, grants=list(may)))
+        for name, may in (await _grants_of_programs(records)).items():
+            rows.append(a.AccessRow(kind="program", name=name, grants=list(may)))
         rows.sort(key=lambda row: (row.kind, row.name))
         return a.AccessResult(entries=rows, control_role=self._node.config.control.role)
 
@@ -110,9 +108,23 @@ class AccessHandlers(Handlers[StoreAccess]):
         self._audit.command(caller, "token revoke", {"name": params.name})
         return DoneResult(message=f"the token {params.name} is revoked")
 
+    async def tokens_reset(self, _params: NoParams, caller: Caller) -> DoneResult:
+        self._audit.command(caller, "token reset", {})
+        await self._update(AccessTable.without_tokens)
+        records = StoredRecords(self._node)
+        await records.write(AUTHORITY, None)
+        names = list(await _grants_of_programs(records))
+        for name in names:
+            await renew_program_token(self._node, StoredRecords(self._node), name)
+        message = "all tokens are revoked. Now: systemctl try-restart muster-api on each host"
+        restart = f"; muster restart {' '.join(names)}" if names else ""
+        return DoneResult(message=message + restart)
+
     async def access_certificate(
         self, params: a.CertificateParams, caller: Caller
     ) -> a.CertificateResult:
+        if caller.kind != "user":  # the certificate would outlast the token
+            raise Refused("permission", "only a local administrator gets a certificate, no token")
         names = params.names or [self._node.address.host]
         result = (await self._authority()).issue(names, wall=self._clock.wall())
         self._audit.command(caller, "api certificate", {"names": ", ".join(names)})
@@ -133,25 +145,37 @@ class AccessHandlers(Handlers[StoreAccess]):
                 return after
 
     async def _authority(self) -> Authority:
-        """The cluster's CA. It is made at its first use, and again after a backup was restored
-        without the secret that has sealed it."""
+        """The cluster's CA, which is made at its first use. Errors: Refused if no secret opens
+        it."""
         records = StoredRecords(self._node)
-        while True:  # again if somebody else was faster
-            entry = await records.read(AUTHORITY)
-            keys = self._node.keys()
-            if entry is not None:
-                with contextlib.suppress(LocalError):
-                    return Authority(unseal(keys, AUTHORITY, entry.value))
+        while (entry := await records.read(AUTHORITY)) is None:
             await self._require_version()
             pem = new_authority(self._node.cluster_identity.cluster, wall=self._clock.wall())
-            sealed = seal(keys, AUTHORITY, pem, nonce=self._node.entropy.token_bytes(NONCE_BYTES))
-            await records.write(AUTHORITY, sealed, expected=entry.revision if entry else NEW)
+            nonce = self._node.entropy.token_bytes(NONCE_BYTES)
+            sealed = seal(self._node.keys(), AUTHORITY, pem, nonce=nonce)
+            await records.write(AUTHORITY, sealed, expected=NEW)  # another node may be faster
+        try:
+            return Authority(unseal(self._node.keys(), AUTHORITY, entry.value))
+        except LocalError as error:
+            why = f"the API's CA needs the cluster secret {sealed_with(entry.value)}: add that "
+            raise Refused(
+                "conflict", why + "again, or begin anew with muster token reset"
+            ) from error
 
 
 async def _read(records: StoredRecords) -> tuple[AccessTable, int]:
     """The table, and its revision."""
     entry = await records.read(ACCESS)
     return (AccessTable(), NEW) if entry is None else (TABLES.decode(entry.value), entry.revision)
+
+
+async def _grants_of_programs(records: StoredRecords) -> dict[str, tuple[str, ...]]:
+    """`Task.may` of each program that has one."""
+    return {
+        item.key.removeprefix(PROGRAMS): may
+        for item in await records.list_prefix(PROGRAMS)
+        if (may := DECODERS[PROGRAMS].decode(item.value).task.may)
+    }
 
 
 def _row(entry: Entry) -> a.AccessRow:

@@ -177,6 +177,7 @@ def _state(args: argparse.Namespace, context: Context) -> int:
         return _list(args, context)
     if args.verb == "entries":
         return _entries(args, context)
+    context.require("programs.reset")
     if not args.yes and not context.is_confirmed(_reset_question(args, context)):
         return Exit.FAILED
     timeout_s = RESET_TIMEOUT_S + stop_after_s(context, args.name)

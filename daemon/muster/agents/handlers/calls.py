@@ -46,7 +46,7 @@ class AgentHandlers(Handlers[AgentHandlerContext]):
                 ask.answer(error)
                 continue
             if params.action in (RETRY, FORGET):
-                fields = {"agent": params.name, **params.params}
+                fields = {"agent": params.name, "ids": params.params.get("ids")}
                 command = params.action.replace("muster.", "state ")
                 self._audit.command(ask.caller, command, fields)
             call = link.AgentCall(

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import AsyncGenerator
 from typing import Any, Final
 
 from muster.agents.handlers.ports import AgentHandlerContext
 from muster.agents.vouching import Consumer, LocalLeaseRenewer
 from muster.control.requests import Caller, Handlers
+from muster_protocol.access.rights import refusal
 from muster_protocol.agents import link
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control.bases import DoneResult, NoParams
@@ -24,10 +26,15 @@ class QueueHandlers(Handlers[AgentHandlerContext]):
         consumer = Consumer(caller.files)
         offload = self._node.world.offload
         yield DoneResult(message="the daemon renews the leases of this process")
-        await LocalLeaseRenewer(consumer, self._call, clock=self._clock, offload=offload).run()
+        call = functools.partial(self._call, caller)
+        await LocalLeaseRenewer(consumer, call, clock=self._clock, offload=offload).run()
 
-    async def _call(self, queue: str, action: str, params: dict[str, Any]) -> link.CallOutcome:
-        """Errors: those of `AgentCaller.call`."""
+    async def _call(
+        self, caller: Caller, queue: str, action: str, params: dict[str, Any]
+    ) -> link.CallOutcome:
+        """Errors: those of `AgentCaller.call`; Refused if the consumer may not use this queue."""
+        if not caller.rights.covers("use", queue):
+            raise refusal(caller.who, caller.rights, "use", queue)
         calling = self._node.caller()
         if calling is None:
             raise Refused("unsupported", "the component `calling` is switched off on this node")

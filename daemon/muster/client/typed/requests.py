@@ -196,8 +196,13 @@ class AsyncRequests:
         """Revoke a token. Its open connections end within 5 s."""
         await self._client.call("tokens.revoke", name=name)
 
+    async def reset_tokens(self) -> None:
+        """Revoke all tokens, and replace the API's CA and the tokens of programs."""
+        await self._client.call("tokens.reset")
+
     async def issue_certificate(self, names: Sequence[str] = ()) -> CertificateResult:
-        """Issue a TLS certificate for this host's `muster-api`, from the cluster's CA."""
+        """Issue a TLS certificate for this host's `muster-api`, from the cluster's CA. A token
+        cannot ask for one."""
         result: CertificateResult = await self._client.call("access.certificate", names=list(names))
         return result
 

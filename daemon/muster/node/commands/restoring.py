@@ -193,7 +193,11 @@ def _check_sealed(
             f"the secret files {listed(unreadable)} need {needs}; nothing changed",
             "name it by --secret-file, or go on --without-secrets and declare these programs again",
         )
-    context.terminal.note(f"declare these secret files again: {listed(unreadable)}")
+    files = [name for name in unreadable if "/." not in f"/{name}"]  # the others are muster's own
+    if files:
+        context.terminal.note(f"declare these secret files again: {listed(files)}")
+    if files != unreadable:
+        context.terminal.note("the API's CA or programs' tokens are lost: run muster token reset")
 
 
 def _restore_state(

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from muster.agents.handlers import rollback as agents
 from muster.agents.handlers.restarts import records_for_restart
 from muster.base.config.schema import AlertsSection
-from muster.scheduler.handlers.deploy_rights import check_code, permitted
+from muster.scheduler.handlers.deploy_rights import check_code, check_fallbacks, permitted
 from muster.scheduler.handlers.leader import LeaderHandlers
 from muster.scheduler.handlers.removed_volumes import check_removed
 from muster.scheduler.handlers.versions import Versions
@@ -85,6 +85,7 @@ class DeclarationHandlers(LeaderHandlers):
             result = _put_result(name, before, after, has_new_files=has_new_files)
             declaration = None
             if before is None or result.changes:
+                check_fallbacks(caller, after, await versions.fallbacks(after))
                 after = replace(after, number=versions.next_number)
                 declaration = await versions.declared(after, caller, result.changes)
             if params.code and after.task.agent is not None and not params.dry_run:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from muster.access.users import rights_of_user
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.access.table import ACCESS, TABLES, AccessTable
+from muster_protocol.errors import Refused
 from muster_protocol.programs import releases
 from muster_protocol.programs.records import DECODERS, PROGRAMS
 
@@ -45,6 +46,18 @@ async def permitted(
     releases.check_unprivileged(rights, after.task, who=caller.who)
     await _check_users(node, caller, after.task)
     return replace(after, task=releases.not_as_root(after.task))
+
+
+def check_fallbacks(caller: Caller, after: Program, fallbacks: list[Program]) -> None:
+    """Errors: Refused if the failure of a limited `deploy` would undo an administrator's change,
+    such as that to a user without privileges."""
+    for earlier in () if caller.rights.has_everywhere("deploy") else fallbacks:
+        try:
+            releases.released(caller.rights, after, earlier, who=caller.who)
+        except Refused:
+            action = f"risk a rollback to version {earlier.number}, which has other options "
+            action += "(an administrator first deploys a version that works)"
+            raise releases.beyond_release(caller.rights, action, who=caller.who) from None
 
 
 def check_code(caller: Caller, before: Program | None, params: PutParams) -> None:

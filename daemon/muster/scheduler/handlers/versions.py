@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from muster.access.handlers.program_tokens import renew_program_token
 from muster.access.users import actor
 from muster.agents.handlers.agent_code import delete_unused_code
 from muster.store.handlers.stored_records import NEW, StoredRecords, as_error
-from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE, SECRET_BYTES, Token
+from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE
 from muster_protocol.errors import LocalError
 from muster_protocol.programs import history, rollouts
 from muster_protocol.programs.history import DECLARATIONS, Declaration, History, history_key
@@ -106,6 +107,17 @@ class Versions:
         """The number of a declaration that changes something."""
         return max(self.history, default=0) + 1 if self.has_history else 1
 
+    async def fallbacks(self, after: Program) -> list[Program]:
+        """The versions to which the leader may return by itself if `after` fails: the good one, and
+        that of an agent which has run last."""
+        good = self.rollout.good if self.rollout is not None else None
+        found = [good] if good is not None and after.on_failure == "rollback" else []
+        if after.task.agent is not None and (entry := await self._records.read(UNDO + self._name)):
+            earlier: Program = DECODERS[PROGRAMS].decode(entry.value)
+            if any(place.version <= earlier.version for place in self.places):
+                found.append(earlier)
+        return found
+
     # --- secret files -------------------------------------------------------------------------
 
     async def has_secrets(self, secrets: Mapping[str, bytes]) -> bool:
@@ -133,19 +145,15 @@ class Versions:
             await self._records.write(key, seal(self._node.keys(), key, content, nonce=nonce))
 
     async def store_token(self) -> None:
-        """Give a program with `may` its token, unless it has one. Call this before `store`. All
-        versions share it, and the present one decides what it may do."""
-        key = secret_key(self._name, PROGRAM_TOKEN_FILE)
-        entry = await self._records.read(key)
-        keys = self._node.keys()
-        if entry is not None:
+        """Give a program with `may` its token. Call this before `store`. Its versions share the
+        token, and the present one decides what that may do. After one without `may`, it is new."""
+        if self.program is not None and self.program.task.may:
+            key = secret_key(self._name, PROGRAM_TOKEN_FILE)
+            entry = await self._records.read(key)
             with contextlib.suppress(LocalError):  # it was sealed with another cluster's secret
-                unseal(keys, key, entry.value)
-                return
-        entropy = self._node.entropy
-        token = Token(entropy.token_bytes(SECRET_BYTES).hex(), program=self._name)
-        sealed = seal(keys, key, token.text.encode(), nonce=entropy.token_bytes(NONCE_BYTES))
-        await self._records.write(key, sealed, expected=entry.revision if entry else NEW)
+                if entry is not None and unseal(self._node.keys(), key, entry.value):
+                    return
+        await renew_program_token(self._node, self._records, self._name)
 
     # --- changes ------------------------------------------------------------------------------
 

@@ -22,6 +22,7 @@ from muster.store.handlers.stored_records import (
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control import store as p
 from muster_protocol.control.bases import DoneResult
+from muster_protocol.control.connection import BUSY
 from muster_protocol.errors import OutcomeUnknown, Refused
 from muster_protocol.limits import LIST_KEYS_MAX
 from muster_protocol.store import commands, leases
@@ -187,9 +188,8 @@ class LockHandlers(Handlers[StoreAccess]):
                     await self._records().execute(
                         leases.release(params.name, params.lease, claimed_at)
                     )
-                    raise Refused(
-                        "timed-out", f"others have the lock {params.name}: muster locks shows them"
-                    )
+                    why = f"others have the lock {params.name}: muster locks shows them"
+                    raise Refused("timed-out", why, {BUSY: True})
         raise Refused("not-found", LEASE_ENDED)
 
     async def _claim(self, params: p.TakeParams) -> tuple[str, int, int]:

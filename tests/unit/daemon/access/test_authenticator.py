@@ -66,7 +66,7 @@ NEEDS = {
         alerts.silence backup.store backup.shared backup.origin volumes.import volumes.piece
         programs.rehome programs.resume hosts.drain hosts.undrain hosts.confirm raft.transfer
         raft.voters raft.add raft.remove store.backup access.list access.grant access.revoke
-        access.certificate tokens.create tokens.revoke""",
+        access.certificate tokens.create tokens.revoke tokens.reset""",
 }
 NEEDED = {method: need for need, methods in NEEDS.items() for method in methods.split()}
 
@@ -358,3 +358,10 @@ async def test_a_program_has_the_rights_of_its_present_version_and_only_on_the_h
     cluster.declare("web")
     async with await cluster.connect(token) as client:
         assert "has no rights" in (await client.ask("status")).message
+
+
+async def test_a_call_is_no_way_around_the_right_to_reset_an_agent(cluster):
+    cluster.grant(Grant("use"))
+    async with await cluster.connect(TOKEN.text) as client:
+        answer = await client.ask("programs.call", name="cart/anna", action="muster.reset")
+    assert answer.details == {"needs": "deploy:*"}

@@ -9,6 +9,7 @@ from muster_protocol.agents import link
 from muster_protocol.agents.process_rights import ProcessRights
 from muster_protocol.agents.state import has_saved
 from muster_protocol.base.wire.framing import encode
+from muster_protocol.errors import Refused
 from muster_protocol.programs.records import STATES
 from muster_protocol.signals import signal as signals
 from muster_protocol.store.commands import Command, Put
@@ -77,3 +78,12 @@ def test_workers_and_daemons_of_two_releases_read_each_others_hello() -> None:
     new = encode(WorkerHello("agents", wants_scope=True))
     assert msgspec.msgpack.decode(new, type=EarlierHello).purpose == "agents"
     assert not HELLOS.decode(encode(EarlierHello("agents"))).wants_scope
+
+
+@pytest.mark.parametrize("action", ["muster.reset", "muster.retry", "muster.forget"])
+def test_a_process_sends_the_actions_of_operators_only_to_its_own_agents(action):
+    rights = ProcessRights(link.ProcessScope(process=1, programs=("cart",), digest=""))
+    rights.check_call(link.AgentCall(1, "cart/anna", action, b"", "s", 1))
+    rights.check_call(link.AgentCall(1, "bank", "add", b"", "s", 1))
+    with pytest.raises(Refused, match="another program"):
+        rights.check_call(link.AgentCall(1, "bank", action, b"", "s", 1))

@@ -197,8 +197,13 @@ class Requests:
         """Revoke a token. Its open connections end within 5 s."""
         self._client.call("tokens.revoke", name=name)
 
+    def reset_tokens(self) -> None:
+        """Revoke all tokens, and replace the API's CA and the tokens of programs."""
+        self._client.call("tokens.reset")
+
     def issue_certificate(self, names: Sequence[str] = ()) -> CertificateResult:
-        """Issue a TLS certificate for this host's `muster-api`, from the cluster's CA."""
+        """Issue a TLS certificate for this host's `muster-api`, from the cluster's CA. A token
+        cannot ask for one."""
         result: CertificateResult = self._client.call("access.certificate", names=list(names))
         return result
 
