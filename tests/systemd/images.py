@@ -145,8 +145,8 @@ def _may(host: Container) -> None:
     refused = host.run(f"{inside} kv put bank 1 2>&1", code=6)
     expect("use" in refused and "program cart" in refused, f"the refusal is: {refused}")
     host.run("podman exec --user 1001 muster-cart-0 sh -c 'cat $MUSTER_TOKEN_FILE'", code=1)
-    as_root = "podman exec --user 0 --env MUSTER_TOKEN_FILE= muster-cart-0 /usr/bin/muster"
-    host.run(f"{as_root} kv get cart/anna", code=6)
+    as_root = "podman exec --user 0 muster-cart-0 sh -c"
+    host.run(f"{as_root} 'unset MUSTER_TOKEN_FILE; /usr/bin/muster kv get cart/anna'", code=6)
     started = "podman inspect --format '{{.Id}}' muster-cart-0"
     before = host.run(started)
     host.run("systemctl restart musterd")

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Any, ClassVar
 
 from muster_protocol import errors
-from muster_protocol.control.connection import Code, Failure
+from muster_protocol.control.connection import UNAUTHENTICATED, Code, Failure
 from muster_protocol.errors import LocalError, MusterError, RemoteError, UsageError
 
 
@@ -201,6 +201,12 @@ _CLASSES: dict[Code, type[RequestError]] = {
         Unknown,
     )
 }
+
+
+def malformed_token() -> Forbidden:
+    """The daemon's refusal, for a token that the client cannot even send."""
+    message = "this is not a token of muster, or only a part of one"
+    return Forbidden(message, details={UNAUTHENTICATED: True})
 
 
 def error_of(failure: Failure) -> RequestError:

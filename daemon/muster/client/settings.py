@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from muster.base.config.paths import client_socket, login_file
+from muster.client.errors import malformed_token
 from muster.client.target import Target
 from muster_protocol.errors import UsageError
 from muster_protocol.limits import TOKEN_CHARACTERS_MAX
@@ -36,14 +37,15 @@ def target_of(
     token: str | None = None,
     peer: str = "",
 ) -> Target:
-    """The target for the arguments of `muster.Client`. Errors: UsageError."""
+    """The target for the arguments of `muster.Client`. Errors: UsageError; Forbidden for a
+    malformed token."""
     if isinstance(path, Target):
         return path
     login = login_of(path, environ)
     if token is None:
         token = token_of(environ) or (login.token if login is not None else "")
     if len(token) > TOKEN_CHARACTERS_MAX or not token.isascii():
-        raise UsageError("this is not a token: `muster token create` prints one")
+        raise malformed_token()
     if login is None:
         return Target(path or client_socket(environ), token, peer)
     from muster.client.remote.hosts import Remote  # a local client loads no threads and no TLS
@@ -106,11 +108,12 @@ def environment_for(socket: str, environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def token_of(environ: Mapping[str, str]) -> str:
-    """The access token of the environment, or "". Errors: UsageError if its file is unreadable."""
-    token = environ.get("MUSTER_TOKEN", "").strip()
-    if token.isdecimal():
+    """The access token of the environment, or "". Errors: UsageError if a variable or the file is
+    empty, or the file is unreadable."""
+    token = _variable("MUSTER_TOKEN", environ)
+    if token.isdecimal() and "MUSTER_LOCK" in environ:  # a fencing token
         token = environ.get(INHERITED_TOKEN, "").strip()
-    if token or not (path := environ.get("MUSTER_TOKEN_FILE")):
+    if token or not (path := _variable("MUSTER_TOKEN_FILE", environ)):
         return token
     try:
         with open(path, "rb") as file:  # noqa: PTH123 (the same)
@@ -120,3 +123,12 @@ def token_of(environ: Mapping[str, str]) -> str:
     if not token:
         raise UsageError(f"MUSTER_TOKEN_FILE: {path} is empty")
     return token
+
+
+def _variable(name: str, environ: Mapping[str, str]) -> str:
+    """Its value; "" if it is not set. Errors: UsageError if it is empty, as a missing secret of a
+    CI job is: the client must not go on with other rights."""
+    value = environ.get(name, "").strip()
+    if not value and name in environ:
+        raise UsageError(f"{name} is empty: give it a value, or unset it")
+    return value

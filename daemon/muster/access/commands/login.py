@@ -81,14 +81,18 @@ def _path(context: Context) -> str:
 
 
 def _read_token(context: Context) -> str:
-    if not context.may_prompt:
-        return context.stdin.readline(INPUT_BYTES_MAX).decode(errors="replace").strip()
     import getpass
 
-    try:
-        return getpass.getpass("Token from `muster token create`: ").strip()
-    except EOFError:
-        raise UsageError("no token was given") from None
+    text = ""
+    if context.may_prompt:
+        with contextlib.suppress(EOFError):
+            text = getpass.getpass("Token from `muster token create`: ")
+    else:
+        text = context.stdin.readline(INPUT_BYTES_MAX).decode(errors="replace")
+    if not text.strip():
+        where = "on standard input, in MUSTER_TOKEN or in MUSTER_TOKEN_FILE"
+        raise UsageError(f"https:// needs a token from `muster token create`: give it {where}")
+    return text.strip()
 
 
 def _write_private(path: str, data: bytes) -> None:

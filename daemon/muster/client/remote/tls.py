@@ -14,6 +14,7 @@ import ssl
 import struct
 from typing import Final
 
+from muster.client.errors import malformed_token
 from muster.client.remote.addresses import CONNECT_TIMEOUT_S, KEEPALIVE_S, KEEPALIVES, Address
 from muster_protocol.access.tokens import fingerprint_of, parse_token
 from muster_protocol.errors import UsageError
@@ -38,8 +39,10 @@ class Tls:
     """The way to one host's `muster-api`."""
 
     def __init__(self, address: Address, token: str, ca_file: str) -> None:
-        """`ca_file`: replaces the system's CAs. Errors: UsageError."""
+        """`ca_file`: replaces the system's CAs. Errors: UsageError; Forbidden."""
         parsed = parse_token(token)
+        if parsed is None and token:
+            raise malformed_token()
         if parsed is None or not parsed.fingerprint:
             what = "a token from `muster token create`"
             raise UsageError(f"{address.text} needs {what}: set MUSTER_TOKEN, or use muster login")

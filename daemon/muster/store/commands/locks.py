@@ -97,8 +97,9 @@ def _hold(args: argparse.Namespace, context: Context, *, places: int, value: str
             context.terminal.progress("")
         variables = {"LOCK": lock.name, "TOKEN": str(lock.token), "LEASE": lock.holding.lease}
         environment = {f"MUSTER_{name}": text for name, text in variables.items()}
-        if context.environ.get("MUSTER_TOKEN") == context.target.token:
-            environment[INHERITED_TOKEN] = context.target.token
+        token = context.target.token
+        if token and token == context.environ.get("MUSTER_TOKEN", "").strip():
+            environment[INHERITED_TOKEN] = token
         return leased.run(args.command, environment, lock.holding)
 
 

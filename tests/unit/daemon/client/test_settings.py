@@ -20,6 +20,7 @@ from testkit.fake_daemon import HANG_UP, FakeDaemon, a_status, hello
 
 TOKEN = f"muster_{'1' * 48}_{'a' * 32}"
 OTHER = f"muster_{'2' * 48}_{'a' * 32}"
+UNDER_LOCK = {"MUSTER_TOKEN": "17", "MUSTER_LOCK": "backup"}
 REFUSED = Failure(0, Code.PERMISSION, "the token is revoked", details={UNAUTHENTICATED: True})
 
 
@@ -40,8 +41,9 @@ def logged_in(tmp_path):
         (None, {"MUSTER_ADDRESS": "https://c", "MUSTER_TOKEN": OTHER}, ("https://c", OTHER)),
         (None, {"MUSTER_SOCKET": "/s"}, ("/s", "")),
         ("/p", {"MUSTER_ADDRESS": "https://b", "MUSTER_TOKEN": OTHER}, ("/p", OTHER)),
-        ("/p", {"MUSTER_TOKEN": "17"}, ("/p", "")),  # the fencing token of `muster lock`
-        ("/p", {"MUSTER_TOKEN": "17", "MUSTER_ACCESS_TOKEN": OTHER}, ("/p", OTHER)),
+        ("/p", UNDER_LOCK, ("/p", "")),
+        ("/p", UNDER_LOCK | {"MUSTER_ACCESS_TOKEN": OTHER}, ("/p", OTHER)),
+        ("/p", {"MUSTER_TOKEN": "17"}, ("/p", "17")),  # the daemon refuses it
         # as a fence command has them
         (
             None,
@@ -66,7 +68,9 @@ def test_arguments_win_over_the_environment_and_that_over_the_login(
         ({"MUSTER_ADDRESS": f"https://{TOKEN}@a"}, "does not belong in an address"),
         ({"MUSTER_TOKEN_FILE": TOKEN}, "cannot read the file"),
         ({"MUSTER_TOKEN_FILE": "/dev/null"}, "is empty"),
-        ({"MUSTER_TOKEN": TOKEN * 4}, "not a token"),
+        ({"MUSTER_TOKEN": ""}, "MUSTER_TOKEN is empty"),
+        ({"MUSTER_TOKEN": " \n", "MUSTER_SOCKET": "/s"}, "MUSTER_TOKEN is empty"),
+        ({"MUSTER_TOKEN_FILE": ""}, "MUSTER_TOKEN_FILE is empty"),
         ({"MUSTER_CA_FILE": "/dev/null"}, "cannot read the CA file"),
     ],
 )
@@ -74,6 +78,13 @@ def test_a_wrong_setting_is_refused_without_showing_the_token(logged_in, variabl
     with pytest.raises(muster.UsageError, match=said) as caught:
         target_of(None, logged_in | variables)
     assert TOKEN not in str(caught.value)
+
+
+@pytest.mark.parametrize("text", [TOKEN[:-1], f'"{TOKEN}"', f"Bearer {TOKEN}", TOKEN * 4, "17"])
+def test_a_malformed_token_is_refused_as_the_daemon_would(text):
+    with pytest.raises(muster.Forbidden, match="this is not a token of muster") as caught:
+        target_of("https://127.0.0.1:1", {"MUSTER_TOKEN": text})
+    assert caught.value.details["unauthenticated"]
 
 
 def test_a_command_for_a_test_cluster_inherits_nothing_of_another():

@@ -56,6 +56,15 @@ def test_a_command_runs_with_its_token(locks: FakeDaemon) -> None:
     assert (taken.name, taken.places, given.lease) == ("it", 3, taken.lease)
 
 
+def test_a_command_inherits_an_access_token_with_a_line_break(
+    locks: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without it, the command would have the rights of its user."""
+    monkeypatch.setenv("MUSTER_TOKEN", "muster_1\n")
+    ended = run(locks, "lock", "it", "--", "sh", "-c", "echo $MUSTER_ACCESS_TOKEN")
+    assert ended.stdout == "muster_1\n"
+
+
 def test_a_lock_below_itself_is_refused(locks: FakeDaemon) -> None:
     again = f"{sys.executable} -m muster.control.cli.main lock a/b -- true"
     ended = run(locks, "lock", "a/b", "--", "sh", "-c", again)
