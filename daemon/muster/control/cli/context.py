@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from muster.client.target import Target
     from muster.control.cli.parser import Parser
     from muster.control.cli.render import Block, Terminal
+    from muster_protocol.access.rights import Rights
 
 
 # --- exit -----------------------------------------------------------------------------------------
@@ -244,6 +245,37 @@ class Context:
 
         timeout_s = self._timeout_s or TIMEOUT_S
         return self.client.stream(method, item_timeout_s=timeout_s, **fields)
+
+    def require(self, method: str, name: str = "") -> None:
+        """Check the right of a command's main request. Otherwise the daemon would refuse a request
+        that only prepares it, and name a lesser right. `name`: of the program, if the right is one
+        for names. Errors: Forbidden."""
+        from muster.client.errors import Forbidden
+        from muster_protocol.access.rights import EVERYTHING, refusal
+        from muster_protocol.control.methods import METHODS
+
+        role = METHODS[method].right.role
+        assert role is not None
+        who, rights = self._caller()
+        if not (rights.covers(role, name) if name else rights.has_everywhere(role)):
+            refused = refusal(who, rights, role, name or EVERYTHING)
+            raise Forbidden(str(refused), details=refused.details)
+
+    def within_grants(self) -> str:
+        """The words to add to "there is none" if the caller does not see all names; else ""."""
+        _, rights = self._caller()
+        return "" if rights.has_everywhere("view") else " within your grants"
+
+    def _caller(self) -> tuple[str, Rights]:
+        from muster.client.errors import Unsupported
+        from muster_protocol.access.rights import ADMIN, rights_of
+
+        try:
+            caller = self.ask("whoami")
+        except Unsupported:  # an earlier release has no roles
+            return "", ADMIN
+        who = caller.name if caller.kind == "user" else f"{caller.kind} {caller.name}"
+        return who, rights_of(caller.grants)
 
     def show(self, result: Any, view: View) -> None:
         """Show a result: as JSON, which is UTF-8 in every locale, or as its view."""

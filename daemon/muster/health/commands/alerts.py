@@ -61,7 +61,8 @@ def run(args: argparse.Namespace, context: Context) -> int:
         params = {"what": args.what, "for_s": for_s, "reason": args.reason}
         context.show(context.ask("alerts.silence", **params), render.done)
     else:
-        context.show(context.ask("alerts"), alerts_view)
+        alerts = context.ask("alerts")
+        context.show(alerts, lambda _: alerts_view(alerts, context.within_grants()))
     return Exit.OK
 
 
@@ -75,8 +76,9 @@ LATE_S = 120.0
 """A problem of this age without an alert is remarkable: alerts go out after a minute."""
 
 
-def alerts_view(result: AlertsResult) -> list[Block]:
-    """What is wrong, the worst and newest first. Then the silences."""
+def alerts_view(result: AlertsResult, scope: str) -> list[Block]:
+    """What is wrong, the worst and newest first. Then the silences. `scope`: from
+    `within_grants`."""
     active = [row for row in result.alarms if row.state == "lasts"]
     active.sort(key=lambda row: (row.severity != "error", row.age_s))
     rows = [
@@ -91,7 +93,7 @@ def alerts_view(result: AlertsResult) -> list[Block]:
         for row in active
     ]
     headings = ["SEVERITY", "NODE", "KEY", "BEGAN", "NOTIFIED", "WHAT"]
-    blocks: list[Block] = [Table(headings, rows)] if rows else ["there are no problems"]
+    blocks: list[Block] = [Table(headings, rows)] if rows else [f"there are no problems{scope}"]
     for silence in result.silences:
         reason = f" ({silence.reason})" if silence.reason else ""
         blocks.append(f"silenced for {duration(silence.left_s)} more: {silence.what}{reason}")

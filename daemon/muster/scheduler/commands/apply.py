@@ -106,6 +106,7 @@ def _is_down(row: ProgramRow) -> bool:
 def _change(context: Context, wanted: list[dict[str, Any]], removed: list[str]) -> dict[str, int]:
     """Declare and remove these programs. If the daemon fails meanwhile, a note names those that
     are missing. Returns the `rollout_number` of each declared one. Errors: as `Context.ask`."""
+    from muster.client.errors import Forbidden
     from muster.scheduler.commands import repeats
     from muster.scheduler.commands.verdicts import rollout_number
 
@@ -118,8 +119,9 @@ def _change(context: Context, wanted: list[dict[str, Any]], removed: list[str]) 
         for name in removed:
             repeats.end(context, "programs.remove", name)
             del missing[0]
-    except MusterError:
-        context.terminal.note(f"not changed yet: {', '.join(missing)}; repeat this command")
+    except MusterError as error:
+        advice = "" if isinstance(error, Forbidden) else "; repeat this command"
+        context.terminal.note(f"not changed yet: {', '.join(missing)}{advice}")
         raise
     return numbers
 
@@ -218,10 +220,13 @@ def _plan(
     others = [name for name in running if name not in wanted]
     removed = others if args.prune else []
     retained = [] if args.prune else others
+    if removed:
+        with _refused_for(f"--prune would remove {', '.join(removed)}"):
+            context.require("programs.remove")
     programs = []
     faults = _Faults(args.file)
     for name, fields in wanted.items():
-        with faults.of(name):
+        with faults.of(name), _refused_for(f"{args.file}: [{name}]"):
             if name in address_conflicts({**running, name: fields["program"]}):
                 fields["takes_address"] = True
             step = repeats.put(context, replace=True, dry_run=True, **fields)
@@ -235,6 +240,17 @@ def _plan(
             check_no_overlap(name, after, running.get(name))
     faults.refuse()
     return ApplyResult(programs=programs, removed=removed, kept=retained)
+
+
+@contextlib.contextmanager
+def _refused_for(what: str) -> Iterator[None]:
+    """Say in a refusal what it is about."""
+    from muster.client.errors import Forbidden
+
+    try:
+        yield
+    except Forbidden as error:
+        raise Forbidden(f"{what}: {error}", error.hint, error.details) from error
 
 
 def _check_count(file: str, count: int) -> None:

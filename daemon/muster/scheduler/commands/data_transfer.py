@@ -156,7 +156,7 @@ def _export_once(
 
 def run_import(args: argparse.Namespace, context: Context) -> int:
     """Carry out `muster data import`. Returns the exit code."""
-
+    context.require("volumes.import")
     name = args.name
     result = context.ask("programs.data", name=args.name)
     listed = context.ask("programs.list", name=name)

@@ -9,6 +9,7 @@ import os
 import re
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 from msgspec.structs import replace
 
 from muster.agents.commands import packing
@@ -229,10 +230,21 @@ def _secrets(given: list[str], context: Context, directory: str) -> dict[str, by
     secrets = {}
     for text in given:
         name, has_file, file = text.partition("=")
+        _check_secret_name(name)
         if has_file and not file:
             raise UsageError(f"--secret {name}=: name its file")
         secrets[name] = _read(os.path.join(directory, file)) if file else _typed(name, context)
     return secrets
+
+
+def _check_secret_name(name: str) -> None:
+    from muster_protocol.control.programs import SecretName
+
+    try:
+        msgspec.convert(name, SecretName)
+    except msgspec.ValidationError:
+        rule = "use up to 63 letters, digits, and . _ -, with a letter or a digit first"
+        raise UsageError(f"{name!r} is no name for a secret: {rule}") from None
 
 
 def _read(file: str) -> bytes:

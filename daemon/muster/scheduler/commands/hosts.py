@@ -56,6 +56,7 @@ def _move(args: argparse.Namespace, context: Context) -> int:
         rows = ask_patiently(context, "programs.data").programs if before is not None else ()
         return next((row for row in rows if row.name == args.name), None)
 
+    context.require("programs.move")
     volumes = volume_status.data_of(context, context.ask("programs.list", name=args.name))
     before = next((row for row in volumes if row.name == args.name), None)
     host = context.ask("info", node=args.to).member.name if args.to else ""
@@ -255,6 +256,7 @@ def _undrain_arguments(parser: Parser) -> None:
 def _drain(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.volume_status import current_replicas, data_of
 
+    context.require("hosts.drain")
     host = context.ask("info", node=args.node).member.name
     listed = context.ask("programs.list")
     rows = {row.name: row for row in listed.hosts}

@@ -49,6 +49,7 @@ def _begin(context: Context, method: str, names: list[str]) -> int:
     refuse_input(context)
 
     def start(name: str) -> int:
+        context.require(method, name)
         rows = context.ask("programs.list", name=name).programs
         done = context.ask(method, name=name)
         program = rows[0].program if rows else None
@@ -154,6 +155,7 @@ def _resume(args: argparse.Namespace, context: Context) -> int:
         return _hold(args, context, is_held=False)
     from muster.scheduler.commands.volume_status import data_of, replicas_text
 
+    context.require("programs.resume")
     listed = context.ask("programs.list")
     rows = data_of(context, listed) if listed.is_held else []
     for row in rows:

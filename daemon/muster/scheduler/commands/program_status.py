@@ -149,6 +149,7 @@ def _logs(args: argparse.Namespace, context: Context) -> int:
     if re.match(NAME, name) is None:
         raise NotFound(f"there is no program {args.name!r}", "muster ps")
     if key:
+        context.require("programs.logs", name)
         (row,) = listed(context, args.name).programs
         args.name = name
         args.instance = next((instance.copy for instance in row.copies), key)

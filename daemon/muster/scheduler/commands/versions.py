@@ -154,6 +154,7 @@ def _rollback(args: argparse.Namespace, context: Context) -> int:
     name = args.name
     if args.to == 0:
         raise UsageError(f"--to: versions count from 1; see muster history {name}")
+    context.require("programs.rollback", name)
     rows = context.ask("programs.list", name=name).programs
     program = rows[0].program if rows else None
     target = _confirmed_target(args, context, program) if program is not None else args.to or 0

@@ -39,10 +39,11 @@ def current_replicas(row: DataRow) -> list[HostDataRow]:
 # --- views ----------------------------------------------------------------------------------------
 
 
-def list_view(result: DataResult) -> list[Block]:
-    """One line for each program, then what is kept aside."""
+def list_view(result: DataResult, scope: str) -> list[Block]:
+    """One line for each program, then what is kept aside. `scope`: from `within_grants`."""
     if not result.programs:
-        return ["no program has data; run one with: muster run --name wiki --data DIR -- COMMAND"]
+        example = "muster run --name wiki --data DIR -- COMMAND"
+        return [f"no program{scope} has data; run one with: {example}"]
     rows = []
     for row in result.programs:
         size = max((host.size_bytes for host in row.hosts), default=0)

@@ -55,9 +55,15 @@ def _run(args: argparse.Namespace, context: Context) -> int:
         done = context.client.call(f"programs.{args.verb}", timeout_s=timeout_s, name=name)
         context.show(done, render.done)
         return Exit.OK
+    if args.verb == "use":
+        context.require("programs.use")
     result = context.ask("programs.data", name=name)
-    if args.verb in (None, "show"):
-        context.show(result, details_view if name else list_view)
+    if args.verb is None:
+        scope = "" if result.programs else context.within_grants()
+        context.show(result, lambda _: list_view(result, scope))
+        return Exit.OK
+    if args.verb == "show":
+        context.show(result, details_view)
         return Exit.OK
     node = context.ask("info", node=args.node).member.name
     for line in details_view(result):

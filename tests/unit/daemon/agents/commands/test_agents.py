@@ -456,7 +456,7 @@ def test_the_state_of_another_side_is_shown_with_what_became_of_it(
 def test_a_state_is_deleted_only_if_that_is_confirmed(daemon: FakeDaemon, at: Muster) -> None:
     daemon.answers("programs.reset", DoneResult(message="counter begins with a new state"))
     assert "--yes" in at("state", "reset", "counter/1").stderr
-    assert not daemon.requests
+    assert [request.method for request in daemon.requests] == ["whoami"]
     daemon.answers("programs.list", ProgramsResult(programs=[], hosts=[], is_held=False))
     assert at("state", "reset", "counter", "--yes").out == "counter begins with a new state\n"
 
@@ -490,7 +490,8 @@ def test_the_question_says_how_many_states_would_be_lost(
     expected = f"muster: {question} {why}: confirm this with --yes"
     assert (refused.code, refused.stderr.splitlines()[0]) == (2, expected)
     assert "of it/anna? [y/N]" in at("state", "reset", "it/anna", stdin_tty=True).stderr
-    assert [request.method for request in daemon.requests] == ["programs.list"] * 2
+    asked = [request.method for request in daemon.requests if request.method != "whoami"]
+    assert asked == ["programs.list"] * 2
 
 
 def test_all_pages_of_agents_are_listed_in_order(daemon: FakeDaemon, at: Muster) -> None:
