@@ -5,7 +5,8 @@ folder of their own.
 
 - openapi-spec-validator accepts the OpenAPI document.
 - A client in TypeScript, generated from it, compiles, calls an agent, and works a queue.
-- The manual's consumer loop works a queue with curl.
+- The client of a second generator, with its default options, compiles.
+- The manual's commands run as printed, and its consumer loop works a queue with curl.
 - schemathesis finds no server error, and no answer that the document does not describe.
 
 schemathesis declares random programs. So the routes of programs are tried on a host without a
@@ -37,7 +38,13 @@ JUDGES: Final = Path(__file__).with_name("api_judges")
 MANUAL: Final = Path(__file__).parents[2] / "docs/http-api.md"
 
 PYTHON_TOOLS: Final = ("schemathesis>=4,<5", "openapi-spec-validator")
-NODE_TOOLS: Final = ("openapi-typescript@7", "openapi-fetch", "typescript@5", "@types/node@20")
+NODE_TOOLS: Final = (
+    "openapi-typescript@7",
+    "openapi-fetch",
+    "openapi-typescript-codegen",
+    "typescript@5",
+    "@types/node@20",
+)
 
 CHECKS: Final = (
     "not_a_server_error",
@@ -83,15 +90,27 @@ def check_generated_client(tools: Path, node: LocalNode, token: str) -> None:
     run(tools, "node", "client.mjs", API_URL=node.api_url, API_TOKEN=token, **trust)
 
 
-def check_manual(directory: Path, node: LocalNode, token: str) -> None:
-    """Run the manual's commands for the CA and for keys, and then its loop."""
+def check_default_generator(tools: Path) -> None:
+    """This generator makes an identifier of each enum's value."""
+    run(tools, "node_modules/.bin/openapi", "--input", "openapi.json", "--output", "generated")
+    options = ("--strict", "--skipLibCheck", "--noEmit", "--target", "es2022")
+    run(tools, "node_modules/.bin/tsc", *options, "--module", "commonjs", "generated/index.ts")
+
+
+def check_manual(directory: Path, node: LocalNode) -> None:
+    """Run all commands of the manual from top to bottom, with the token that it creates."""
     text = MANUAL.read_text().replace("https://web1:7415", node.api_url)
-    _, authority, function, keys, _, loop = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
+    *steps, loop = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
     (directory / "send-mail").write_text("#!/bin/sh\ngrep -q anna\n")
     (directory / "send-mail").chmod(0o755)
-    environ = os.environ | {"TOKEN": token, "no_proxy": "*"}
-    argv = ["bash", "-ec", authority + function + keys]
-    subprocess.run(argv, cwd=directory, env=environ, timeout=60, check=True)
+    environ = os.environ | {"MUSTER_SOCKET": str(node.socket), "no_proxy": "*"}
+    command = f'muster() {{ {sys.executable} -m muster.control.cli.main "$@"; }}\n'
+    argv = ["bash", "-ec", "".join([command, *steps])]
+    said = subprocess.check_output(argv, cwd=directory, env=environ, timeout=60, text=True)
+    assert '"code"' not in said, said  # each error has one
+    for expected in ('{"value":["tea"]}', '"succeeded":true', '{"key":"shop/sale"'):
+        assert expected in said, said
+    (function,) = re.findall(r"^api\(\).*\n", text, re.MULTILINE)
     argv = ["bash", "-c", function + loop]
     with (
         subprocess.Popen(argv, cwd=directory, env=environ, start_new_session=True) as consumer,
@@ -137,7 +156,8 @@ def main() -> int:
             token = new_token(node, "judge", "use")
             check_document(tools, node)
             check_generated_client(tools, node, token)
-            check_manual(directory, node, token)
+            check_default_generator(tools)
+            check_manual(directory, node)
             fuzz(tools, node, token, "--exclude-tag", "programs", *options)
         with LocalCluster(directory / "idle", 1, has_api=True, network=args.network) as cluster:
             cluster.start()

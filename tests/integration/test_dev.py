@@ -145,17 +145,31 @@ def detach(directory: Path, *options: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen([*command, "--dir", str(directory), *options], cwd=directory.parent)
 
 
-def test_the_api_dies_and_comes_back_with_its_host(tmp_path: Path, network: str) -> None:
+def follow_banner(banner: str) -> None:
+    """Run the commands that `muster dev --api` suggests."""
+    lines = [line[6:] for line in banner.splitlines() if line.startswith(("try:", "      "))]
+    assert not any("Bearer" in line.partition("curl")[2] for line in lines)
+    function = f'muster() {{ {sys.executable} -m muster.control.cli.main "$@"; }}'
+    script = "\n".join([function, "export no_proxy='*'", *lines])
+    said = subprocess.check_output(["bash", "-ec", script], text=True, timeout=IN_TIME_S)
+    assert '"verdict"' in said
+    assert "token me on n1: admin" in said
+
+
+def test_the_api_dies_and_comes_back_with_its_host(
+    tmp_path: Path, network: str, capfd: pytest.CaptureFixture[str]
+) -> None:
     local = {"MUSTER_SOCKET": str(tmp_path / "n1" / "muster.sock")}
     try:
         assert detach(tmp_path, "--network", network, "--api").wait(IN_TIME_S) == 0
-        token = muster("token", "create", "me", "--role", "view", environ=local).out.strip()
+        follow_banner(capfd.readouterr().out)
+        token = muster("token", "create", "you", "--role", "view", environ=local).out.strip()
         with Client(f"https://{network}.1", token=token) as remote:
-            assert remote.call("whoami").name == "me"
+            assert remote.call("whoami").name == "you"
             assert muster("dev", "kill", "n1", environ=local).code == 0
             assert processes_of(tmp_path / "n1") == []
             assert muster("dev", "revive", "n1", environ=local).code == 0
-            assert remote.call("whoami").name == "me"
+            assert remote.call("whoami").name == "you"
     finally:
         muster("dev", "stop", environ=local)
     assert processes_of(tmp_path / "n1") == []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -12,6 +13,7 @@ from muster.api.http.declarations import Route
 from muster.api.http.errors import Error
 from muster.api.http.reading import BODY_BYTES_MAX, HEADERS
 from muster.api.http.streams import MEDIA_TYPE, StreamError
+from muster.api.http.terms import renamed_schema
 from muster.version import __version__
 from muster_protocol.control.methods import METHODS
 
@@ -84,7 +86,7 @@ def document() -> Json:
             "security": [{"token": []}],
             "paths": paths,
             "components": {
-                "schemas": named,
+                "schemas": {name: renamed_schema(name, each) for name, each in named.items()},
                 "responses": {f"Error{each}": _error(each, schemas[Error]) for each in ERRORS},
                 "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
             },
@@ -133,10 +135,14 @@ def _right(route: Route) -> str:
 
 
 def _parameters(route: Route) -> list[Json]:
+    """Those of the path come first, in its order: generators make positional arguments of them."""
     _, named = msgspec.json.schema_components([route.params])
+    properties = named[route.params.__name__]["properties"]
+    in_path = re.findall(r"{(\w+)", route.path)
     parameters = []
-    for name, schema in named[route.params.__name__]["properties"].items():
-        is_in_path = f"{{{name}}}" in route.path.replace(":path", "")
+    for name in dict.fromkeys([*in_path, *properties]):
+        schema = properties[name]
+        is_in_path = name in in_path
         parameter = {"name": name, "in": "path" if is_in_path else "query", "schema": schema}
         if "description" in schema:
             parameter["description"] = schema.pop("description")
@@ -158,7 +164,8 @@ def _error(status: int, schema: Json) -> Json:
 
 def _portable(value: Any) -> Any:
     """Rewrite Python's regular expressions in the dialect of JSON Schema, and mark free-form
-    objects as such: generators would else take them for empty ones."""
+    objects as such: generators would else take them for empty ones. An empty text in an enum gets
+    a name, from which they can make an identifier."""
     if isinstance(value, list):
         return [*map(_portable, value)]
     if not isinstance(value, dict):
@@ -168,4 +175,8 @@ def _portable(value: Any) -> Any:
         rewritten["pattern"] = pattern.replace(r"\Z", "$").replace(r"\0", r"\x00")
     if value.get("type") == "object" and "properties" not in value:
         rewritten.setdefault("additionalProperties", True)
+    if "" in value.get("enum", ()):
+        rewritten["x-enum-varnames"] = [
+            (each or "unset").upper().replace("-", "_") for each in value["enum"]
+        ]
     return rewritten

@@ -7,6 +7,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from muster.api.http.terms import renamed
 from muster_protocol.base.wire.framing import TOO_DEEP
 from muster_protocol.errors import UsageError
 
@@ -17,6 +18,7 @@ _ENCODER: Final = msgspec.json.Encoder()
 
 def to_json(value: Any) -> bytes:
     """Bytes become base64, NaN and infinity null, and a key that is no text its own JSON."""
+    value = renamed(value)
     try:
         return _ENCODER.encode(value)
     except TypeError:

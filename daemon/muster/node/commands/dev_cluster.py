@@ -235,10 +235,12 @@ def _explain(cluster: LocalCluster) -> None:
     print(f"try:  export MUSTER_SOCKET={socket}; muster status")
     if cluster.has_api:
         first = cluster.nodes[0]
-        curl = f'curl --cacert {quote(str(first.ca_file))} -H "Authorization: Bearer $TOKEN"'
-        print(f"API:  {','.join(node.api_url for node in cluster.nodes)}")
+        addresses = ",".join(node.api_url for node in cluster.nodes)
+        curl = f"curl -H @- --cacert {quote(str(first.ca_file))} {first.api_url}/v1/status"
+        print(f"API:  {addresses}")
         print("      TOKEN=$(muster token create me --role admin)")
-        print(f"      {curl} {first.api_url}/v1/status")
+        print(f'      echo "Authorization: Bearer $TOKEN" | {curl}')
+        print(f"      MUSTER_TOKEN=$TOKEN muster whoami --socket {addresses}")
     print(f"logs: {cluster.directory}/n*/log        {stop} stops the cluster")
 
 

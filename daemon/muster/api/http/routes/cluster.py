@@ -13,7 +13,12 @@ from muster_protocol.control.bases import Params
 from muster_protocol.control.methods import EventItem, EventsResult
 
 Since = Annotated[
-    float, msgspec.Meta(ge=0, le=1e11, description="Only those from this Unix time on.")
+    float,
+    msgspec.Meta(
+        ge=0,
+        le=1e11,
+        description="Only those from this time on, in seconds since 1970 (Unix time).",
+    ),
 ]
 Last = Annotated[
     int, msgspec.Meta(ge=0, le=10_000, description="At most so many from the past, the newest.")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from typing import Annotated, Final, Literal
 
@@ -30,6 +30,14 @@ Prefix = Annotated[
 Stale = Annotated[
     bool, msgspec.Meta(description="Read this host's replica as it is. It may be behind.")
 ]
+
+RELATIONS: Final[Mapping[str, Literal["=", "!=", "<", ">"]]] = {
+    "eq": "=",
+    "ne": "!=",
+    "lt": "<",
+    "gt": ">",
+}
+"""The API has words, because generators of clients make identifiers of them."""
 
 
 class KeyPath(Params, frozen=True, kw_only=True):
@@ -126,7 +134,7 @@ class Condition(Params, frozen=True, kw_only=True):
 
     key: Key
     field: commands.Field
-    relation: Literal["=", "!=", "<", ">"] = "="
+    relation: Literal["eq", "ne", "lt", "gt"] = "eq"
     operand: UInt | str
     encoding: Encoding = "utf-8"
 
@@ -134,7 +142,7 @@ class Condition(Params, frozen=True, kw_only=True):
         """The condition as the store takes it. Errors: UsageError."""
         operand = self.operand
         value = as_bytes(operand, self.encoding) if isinstance(operand, str) else operand
-        return commands.Condition(self.key, self.field, self.relation, value)
+        return commands.Condition(self.key, self.field, RELATIONS[self.relation], value)
 
 
 class Put(Params, frozen=True, kw_only=True, tag_field="op", tag="put"):

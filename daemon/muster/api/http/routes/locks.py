@@ -12,6 +12,7 @@ from muster.api.http.errors import ApiError
 from muster.client.calls import TIMEOUT_S
 from muster.client.errors import TimedOut
 from muster_protocol.control.bases import Params, Result
+from muster_protocol.control.connection import BUSY
 from muster_protocol.control.store import PLACES_MAX, LockName, TakeParams
 from muster_protocol.store.leases import LEASE_S
 from muster_protocol.types import HexId
@@ -41,8 +42,9 @@ class Claim(Params, frozen=True, kw_only=True):
 
 
 class Lease(Result, frozen=True, kw_only=True):
-    """`lease`: its id. It lasts for `ttl_s` seconds from the moment at which the request was sent.
-    Afterwards, others may have its locks."""
+    """`lease`: its id, a secret: whoever has it and the role `use` can renew or end the lease. It
+    lasts for `ttl_s` seconds from the moment at which the request was sent. Afterwards, others may
+    have its locks."""
 
     lease: str
     ttl_s: float
@@ -72,7 +74,7 @@ async def take_lock(request: Incoming[LockPath, Claim]) -> object:
     try:
         return await request.client.ask("locks.take", params, timeout_s=claim.wait_s + TIMEOUT_S)
     except TimedOut as error:
-        if str(error).startswith("others have the lock"):  # the daemon has no code for this
+        if error.details.get(BUSY):
             raise ApiError("conflict", str(error)) from error
         raise
 

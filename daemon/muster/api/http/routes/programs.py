@@ -11,6 +11,7 @@ from muster.api.http.declarations import Incoming, Named, Route
 from muster.api.http.errors import ApiError
 from muster.api.http.routes.cluster import Last, Since
 from muster.api.http.streams import Duration, following
+from muster.api.http.terms import renamed
 from muster_protocol.control.bases import Params, Result
 from muster_protocol.control.programs import Declared, ProgramLogItem, ProgramRow, SecretName
 from muster_protocol.types import UInt
@@ -71,7 +72,7 @@ def _fields(query: LogsQuery) -> dict[str, Any]:
 
 async def get_logs(request: Incoming[LogsQuery, None]) -> Logs:
     async with request.client.stream("programs.logs", **_fields(request.params)) as items:
-        return Logs(lines=[item async for item in items])
+        return Logs(lines=[renamed(item) async for item in items])
 
 
 def stream_logs(request: Incoming[LogsStreamQuery, None]) -> AsyncGenerator[ProgramLogItem]:

@@ -6,6 +6,7 @@ import base64
 import functools
 import json
 import math
+import re
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -23,7 +24,7 @@ from muster.api.http.errors import STATUSES
 from muster.api.http.values import to_json
 from muster.base.world import TrioClock
 from muster_protocol.control.connection import FORGOTTEN, UNAUTHENTICATED, Code, Failure
-from muster_protocol.control.programs import CallResult
+from muster_protocol.control.programs import CallResult, ProgramLogItem
 from muster_protocol.control.store import KeyRow, KvResult, KvWatchItem
 from testkit.fake_daemon import SILENCE, FakeDaemon, Stream, a_status, refusal
 
@@ -359,6 +360,23 @@ async def test_a_client_that_leaves_ends_its_request(
     await until(lambda: are_closed(daemon))
 
 
+async def test_a_busy_lock_is_a_conflict_whatever_the_text(api: Api, daemon: FakeDaemon) -> None:
+    busy = Failure(0, Code.TIMED_OUT, "it is taken", details={"busy": True})
+    daemon.answers("locks.take", busy, refusal(Code.TIMED_OUT, "others have the lock, perhaps"))
+    call = f"PUT /v1/leases/{'1' * 32}/locks/a"
+    assert [(await api.ask(call)).status for _ in range(2)] == [409, 503]
+
+
+async def test_a_line_of_output_names_its_instance(api: Api, daemon: FakeDaemon) -> None:
+    item = ProgramLogItem(wall=0.0, node="n1", copy="0", epoch=1, text="copy")
+    daemon.answers("programs.logs", Stream([item]))
+    (line,) = (await api.ask("GET /v1/programs/web/logs")).json["lines"]
+    streamed = (await api.ask("GET /v1/programs/web/logs/stream")).body.splitlines()[0]
+    assert line == json.loads(streamed)
+    assert (line["instance"], line["text"]) == ("0", "copy")
+    assert line.keys() == document()["components"]["schemas"]["ProgramLogItem"]["properties"].keys()
+
+
 # --- the document and the manual ------------------------------------------------------------------
 
 
@@ -369,3 +387,28 @@ def test_the_document_and_the_manual_have_each_route() -> None:
         path = route.path.replace(":path", "")
         assert document()["paths"][path][route.method.lower()]["operationId"] == route.id
         assert f"`{route.method} {path}`" in manual
+
+
+def test_the_parameters_of_the_path_come_first_and_in_its_order() -> None:
+    """Generators make positional arguments of them."""
+    for path, operations in document()["paths"].items():
+        names = re.findall(r"{(\w+)}", path)
+        for operation in operations.values():
+            assert [each["name"] for each in operation.get("parameters", ())][: len(names)] == names
+
+
+def test_generators_can_name_each_value_of_an_enum() -> None:
+    def check(schema: dict[str, Any]) -> dict[str, Any]:
+        names = schema.get("x-enum-varnames", schema.get("enum", ()))
+        assert all(str(name)[:1].isalnum() for name in names), schema
+        return schema
+
+    json.loads(json.dumps(document()), object_hook=check)
+
+
+def test_only_a_volume_has_copies() -> None:
+    schemas = document()["components"]["schemas"]
+    older = [
+        name for name in schemas if re.search(r'["`]cop(y|ies)["`]', json.dumps(schemas[name]))
+    ]
+    assert older == ["DataRules", "DeclaredRules"]
