@@ -111,7 +111,7 @@ def token_of(environ: Mapping[str, str]) -> str:
     """The access token of the environment, or "". Errors: UsageError if a variable or the file is
     empty, or the file is unreadable."""
     token = _variable("MUSTER_TOKEN", environ)
-    if token.isdecimal() and "MUSTER_LOCK" in environ:  # a fencing token
+    if token.isdecimal():  # a fencing token, which scripts may pass on without MUSTER_LOCK
         token = environ.get(INHERITED_TOKEN, "").strip()
     if token or not (path := _variable("MUSTER_TOKEN_FILE", environ)):
         return token

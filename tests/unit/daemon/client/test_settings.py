@@ -43,7 +43,7 @@ def logged_in(tmp_path):
         ("/p", {"MUSTER_ADDRESS": "https://b", "MUSTER_TOKEN": OTHER}, ("/p", OTHER)),
         ("/p", UNDER_LOCK, ("/p", "")),
         ("/p", UNDER_LOCK | {"MUSTER_ACCESS_TOKEN": OTHER}, ("/p", OTHER)),
-        ("/p", {"MUSTER_TOKEN": "17"}, ("/p", "17")),  # the daemon refuses it
+        ("/p", {"MUSTER_TOKEN": "17"}, ("/p", "")),  # as after `docker run -e MUSTER_TOKEN`
         # as a fence command has them
         (
             None,
@@ -80,7 +80,7 @@ def test_a_wrong_setting_is_refused_without_showing_the_token(logged_in, variabl
     assert TOKEN not in str(caught.value)
 
 
-@pytest.mark.parametrize("text", [TOKEN[:-1], f'"{TOKEN}"', f"Bearer {TOKEN}", TOKEN * 4, "17"])
+@pytest.mark.parametrize("text", [TOKEN[:-1], f'"{TOKEN}"', f"Bearer {TOKEN}", TOKEN * 4])
 def test_a_malformed_token_is_refused_as_the_daemon_would(text):
     with pytest.raises(muster.Forbidden, match="this is not a token of muster") as caught:
         target_of("https://127.0.0.1:1", {"MUSTER_TOKEN": text})

@@ -82,7 +82,7 @@ def test_workers_and_daemons_of_two_releases_read_each_others_hello() -> None:
 
 @pytest.mark.parametrize("action", ["muster.reset", "muster.retry", "muster.forget"])
 def test_a_process_sends_the_actions_of_operators_only_to_its_own_agents(action):
-    rights = ProcessRights(link.ProcessScope(process=1, programs=("cart",), digest=""))
+    rights = ProcessRights(link.ProcessScope(process=1, programs=("cart",), digest="", may=()))
     rights.check_call(link.AgentCall(1, "cart/anna", action, b"", "s", 1))
     rights.check_call(link.AgentCall(1, "bank", "add", b"", "s", 1))
     with pytest.raises(Refused, match="another program"):
