@@ -17,6 +17,7 @@ import pytest
 from muster.backups.commands import saving
 from muster.client.errors import RequestError
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
+from muster_protocol.errors import MusterError
 from testkit import commandline
 from testkit.daemons import IN_TIME_S, muster, with_workers
 
@@ -120,8 +121,9 @@ def test_an_export_yields_to_a_move_and_a_missing_volume_fails_the_backup(
     assert "volumes/app.tar is damaged" in muster(n1, "backup", "check", backups, code=1)
 
 
+@pytest.mark.parametrize("why", ["a new version was deployed meanwhile", "no leader"])
 def test_a_backup_leaves_out_a_volume_that_a_newer_version_may_have_migrated(
-    make_cluster: Callable[..., LocalCluster], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    make_cluster, tmp_path, monkeypatch, why
 ) -> None:
     node = with_workers(make_cluster(1))
     declare = ("run", "--name", "app", "--replace", "--data", "/srv/app", "--once", "--", "touch")
@@ -132,11 +134,18 @@ def test_a_backup_leaves_out_a_volume_that_a_newer_version_may_have_migrated(
         muster(node, *declare, str(node.directory / "data/srv/app/v2"))
         return save_shared(*arguments)
 
+    def lose_the_leader(*_):
+        raise MusterError(why)
+
     monkeypatch.setattr(saving, "_save_shared", deploy_meanwhile)
+    if why == "no leader":
+        monkeypatch.setattr(saving, "_has_other_code", lose_the_leader)
     done = commandline.muster("--socket", str(node.socket), "backup", str(tmp_path / "backups"))
     assert done.code == 1
-    assert "a new version was deployed meanwhile" in done.stderr
+    assert why in done.stderr
     assert list(tmp_path.glob("backups/*/volumes/*")) == []
+    (manifest,) = tmp_path.glob("backups/*/manifest.json")
+    assert json.loads(manifest.read_text())["volumes"] == {}
 
 
 def test_a_running_program_without_a_replica_is_exported_at_one_moment(

@@ -96,17 +96,20 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
     except MusterError as error:
         missing[m.SHARED] = str(error)
     for name in _names_with_volumes(state):
+        file = m.volume_file(name)
         try:
-            volumes[name] = _save_volume(context, name, stage / m.volume_file(name), timeout_s)
+            part = _save_volume(context, name, stage / file, timeout_s)
             if _has_other_code(context, name, programs[name]):
                 why = "a new version was deployed meanwhile, and may have migrated it"
-                missing[m.volume_file(name)] = f"{why}: repeat the backup"
-                (stage / m.volume_file(name)).unlink()
-                del volumes[name]
+                missing[file] = f"{why}: repeat the backup"
+            else:
+                volumes[name] = part
         except MusterError as error:
-            missing[m.volume_file(name)] = str(error)
+            missing[file] = str(error)
         except OSError as error:  # such as a disk that is too small for this volume
-            missing[m.volume_file(name)] = f"{stage.parent}: {error.strerror or error}"
+            missing[file] = f"{stage.parent}: {error.strerror or error}"
+        if file in missing:
+            (stage / file).unlink(missing_ok=True)
     contents = contents_of(state)
     return m.Manifest(
         is_complete=not missing,
