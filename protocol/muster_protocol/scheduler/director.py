@@ -15,7 +15,6 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from muster_protocol.programs.exchange import (
@@ -44,11 +43,12 @@ from muster_protocol.programs.records import (
 from muster_protocol.programs.schedule import ReportedMisses
 from muster_protocol.scheduler.capacity import MemoryHistory, Shortage
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
+from muster_protocol.scheduler.checks import Checks
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.fencing import UnresponsiveHost
 from muster_protocol.scheduler.held import HeldInstances, is_superseded, may_stay
 from muster_protocol.scheduler.host_notes import no_host_notes, no_other_host_notes, pulling_hosts
-from muster_protocol.scheduler.hosts import Hosts, is_drained
+from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.instances import CLOCK_SKEW_S
 from muster_protocol.scheduler.moves import MoveTracker
 from muster_protocol.scheduler.names import named_programs
@@ -59,18 +59,11 @@ from muster_protocol.scheduler.overview import (
     OverviewRequest,
     instances_of,
 )
-from muster_protocol.scheduler.placement import (
-    CandidateHost,
-    Choice,
-    Strategy,
-    excluded,
-    is_awaited,
-)
+from muster_protocol.scheduler.placement import Choice, Strategy
 from muster_protocol.scheduler.plan import Plan
 from muster_protocol.scheduler.rebalancing import Rebalancing
 from muster_protocol.scheduler.replicas import Replicas
 from muster_protocol.scheduler.shards import ShardSignals
-from muster_protocol.scheduler.standby import Standby
 from muster_protocol.scheduler.stored import InstanceKey, PendingPrograms, StoredPrograms
 from muster_protocol.scheduler.trials import Trials, stale_rollouts
 from muster_protocol.scheduler.withdrawals import Withdrawals
@@ -88,20 +81,6 @@ CLOCK_JUMP_QUIET_S: Final = 10.0
 
 SHORTAGE_INTERVAL_S: Final = 1.0
 """How often the leader works out for one host whether the others could take its programs."""
-
-EXPLAIN_CHECK_S: Final = 10.0
-"""How long the hosts check a program after a user has asked where it can run."""
-
-
-class ExplainRequest(msgspec.Struct, frozen=True):
-    """A user's `muster explain`, which repeats its request until all hosts have checked the
-    program. `began`, `repeated`: when the first and the newest request came. `was_stopped`: the
-    program was stopped then."""
-
-    began: float
-    repeated: float
-    is_answered: bool
-    was_stopped: bool
 
 
 class Director:
@@ -154,12 +133,8 @@ class Director:
         """The missed runs of each schedule that were reported."""
         self._leaving: Mapping[InstanceKey, None] = {}
         self._leaving_epochs: tuple[int, ...] = ()
-        self._checks: Mapping[str, float] = {}
-        """The programs that the hosts check, and since when."""
-        self._standby = Standby()
+        self._checks = Checks()
         self._names: Mapping[NodeId, str] = {}
-        self._explains: dict[str, ExplainRequest] = {}
-        """By program."""
         self._digests: dict[str, bytes] = {}
         """For each session, the digest of the newest orders that were sent or announced to it."""
 
@@ -210,35 +185,14 @@ class Director:
         ]
         unexpected = [state.epoch for state in self._unexpected(session, stored)]
         checked = self._checked_by(session, stored)
-        checks = [(name, programs[name].revision, self._explain_began(name)) for name in checked]
+        checks = [(name, programs[name].revision, self._checks.asked_at(name)) for name in checked]
         data = [orders[each[0]] for each in assigned if each[0] in orders] if orders else ()
         sends = [(name, self._send(session, name)) for name in self._replicas.hand_overs]
         return digest_of((assigned, unexpected, checks, data, sends))
 
     def _checked_by(self, session: str, stored: StoredPrograms) -> list[str]:
-        """The programs that this worker checks. A check imports an agent, so that is left to the
-        hosts that may run it, and ends when somebody stops it."""
-        names = [
-            name for name in {**self._standby.until, **self._checks} if name in stored.programs
-        ]
-        if not names:
-            return []
         worker = self.worker_sessions.workers[session]
-        host = CandidateHost(
-            worker.node,
-            self._names.get(worker.node, ""),
-            worker.renew.load,
-            worker.renew.facts.labels,
-            is_drained=is_drained(worker, stored.drains),
-        )
-
-        def may_check(name: str) -> bool:
-            program = stored.programs[name].record
-            request = self._explains.get(name)
-            is_wanted = program.is_wanted or (request is not None and request.was_stopped)
-            return program.task.agent is None or (is_wanted and not excluded(program, host))
-
-        return list(filter(may_check, names))
+        return self._checks.of(worker, self._names.get(worker.node, ""), stored)
 
     def _send(self, session: str, name: str) -> DataOrder | None:
         """See `CheckProgram.send`."""
@@ -271,7 +225,7 @@ class Director:
                 name,
                 program.version,
                 program.task,
-                self._explain_began(name),
+                self._checks.asked_at(name),
                 program.alike_since,
                 self._send(session, name),
                 may_load=True,
@@ -280,10 +234,6 @@ class Director:
             for program in [stored.programs[name].record]
         ]
         return (*assigned, *unexpected, *checks)
-
-    def _explain_began(self, name: str) -> float:
-        request = self._explains.get(name)
-        return request.began if request is not None else 0.0
 
     def _order(
         self, instance: InstanceKey, entry: StoredRecord[Place], stored: StoredPrograms
@@ -342,7 +292,7 @@ class Director:
             states,
             self._replicas,
             rollouts=self._trials.rollouts(pending),
-            checks=self._checks,
+            checks=self._checks.since,
             missed=self._missed,
             leaving=self._leaving,
             left=self.worker_sessions.left,
@@ -362,7 +312,7 @@ class Director:
         self._pending.decided(decision.unsettled(), (*self._tracker.under_way, *pending.moves))
         self._remember(decision)
         self._names = names
-        self._update_checks(decision, stored, now)
+        self._checks.update(decision.checks, stored, self._open_workers(stored).values(), now=now)
         changes += decision.changes
         return [
             replace(each, signals=deduplicated(each.signals, classes, now=now)) for each in changes
@@ -389,18 +339,6 @@ class Director:
         self._withdrawals.update(decision)
         self._duplicates = decision.duplicates
         self._missed = decision.missed
-
-    def _update_checks(self, decision: Decision, stored: StoredPrograms, now: float) -> None:
-        """The hosts go on checking a program as long as a user or the plan needs their answers."""
-        self._explains = {
-            name: request
-            for name, request in self._explains.items()
-            if now - request.repeated < EXPLAIN_CHECK_S
-        }
-        self._checks = {name: each.began for name, each in self._explains.items()} | decision.checks
-        self._standby.update(
-            self._checks, stored.programs, self._open_workers(stored).values(), now=now
-        )
 
     def rebalance(
         self, stored: StoredPrograms, names: Mapping[NodeId, str], *, now: float
@@ -533,16 +471,13 @@ class Director:
 
     def _explain(self, name: str, program: Program, hosts: Hosts, now: float) -> tuple[Choice, ...]:
         """Evaluate all hosts for a user, by answers that are not older than the request."""
-        last = self._explains.get(name)
-        # An answered request begins anew, so that the hosts check again. An open one goes on.
-        began = now if last is None or last.is_answered else last.began
+        began = self._checks.request_began(name, now=now)
         choices = tuple(hosts.evaluate(name, program, asked=began))
         if program.data is not None:
             entry = self._held.places.get((name, "0"))
             place = entry.record if entry is not None else Place()
             choices = tuple(self._replicas.restrict((name, "0"), program, place, choices))
-        is_answered = not any(is_awaited(choice.why_not) for choice in choices)
-        self._explains[name] = ExplainRequest(began, now, is_answered, not program.is_wanted)
+        self._checks.explained(name, program, choices, now=now)
         return choices
 
     def _refusal_facts(self, stored: StoredPrograms) -> tuple[object, ...]:

@@ -24,7 +24,8 @@ from muster_protocol.programs.records import (
     WorkerSession,
 )
 from muster_protocol.programs.rollouts import Rollout
-from muster_protocol.scheduler.director import EXPLAIN_CHECK_S, Director
+from muster_protocol.scheduler.checks import EXPLAIN_CHECK_S
+from muster_protocol.scheduler.director import Director
 from muster_protocol.scheduler.overview import OverviewRequest
 from muster_protocol.scheduler.placement import UNCHECKED
 from muster_protocol.scheduler.stored import StoredPrograms

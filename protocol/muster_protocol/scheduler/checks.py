@@ -1,0 +1,102 @@
+"""Which hosts check whether they can run a program, and for how long.
+
+Hosts check a program while a decision needs their answers, or `muster explain` waits for them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Final
+
+import msgspec
+
+from muster_protocol.programs.records import Program
+from muster_protocol.scheduler.hosts import is_drained
+from muster_protocol.scheduler.placement import CandidateHost, Choice, excluded, is_awaited
+from muster_protocol.scheduler.standby import Standby
+from muster_protocol.scheduler.stored import StoredPrograms
+from muster_protocol.scheduler.worker_sessions import ReportedWorker
+
+EXPLAIN_CHECK_S: Final = 10.0
+"""How long the hosts check a program after a user has asked where it can run."""
+
+
+class ExplainRequest(msgspec.Struct, frozen=True):
+    """A user's `muster explain`, which repeats its request until all hosts have checked the
+    program. `began`, `repeated`: when the first and the newest request came. `was_stopped`: the
+    program was stopped then."""
+
+    began: float
+    repeated: float
+    is_answered: bool
+    was_stopped: bool
+
+
+class Checks:
+    """The checks that one leader has ordered."""
+
+    def __init__(self) -> None:
+        self.since: Mapping[str, float] = {}
+        """The programs that the hosts check, and since when."""
+        self._standby = Standby()
+        self._explains: dict[str, ExplainRequest] = {}
+        """By program."""
+
+    def update(
+        self,
+        needed: Mapping[str, float],
+        stored: StoredPrograms,
+        workers: Collection[ReportedWorker],
+        *,
+        now: float,
+    ) -> None:
+        """End the checks that nobody waits for. `needed`: by the newest decision, since when."""
+        self._explains = {
+            name: request
+            for name, request in self._explains.items()
+            if now - request.repeated < EXPLAIN_CHECK_S
+        }
+        explained = {name: request.began for name, request in self._explains.items()}
+        self.since = {**explained, **needed}
+        self._standby.update(self.since, stored.programs, workers, now=now)
+
+    def of(self, worker: ReportedWorker, host_name: str, stored: StoredPrograms) -> list[str]:
+        """The programs that this worker checks. A check imports an agent, so that is left to the
+        hosts that may run it, and ends when somebody stops it."""
+        names = [name for name in {**self._standby.until, **self.since} if name in stored.programs]
+        if not names:
+            return []
+        host = CandidateHost(
+            worker.node,
+            host_name,
+            worker.renew.load,
+            worker.renew.facts.labels,
+            is_drained=is_drained(worker, stored.drains),
+        )
+
+        def may_check(name: str) -> bool:
+            program = stored.programs[name].record
+            request = self._explains.get(name)
+            is_wanted = program.is_wanted or (request is not None and request.was_stopped)
+            return program.task.agent is None or (is_wanted and not excluded(program, host))
+
+        return list(filter(may_check, names))
+
+    def asked_at(self, name: str) -> float:
+        """When a user's request about this program began; 0 if there is none."""
+        request = self._explains.get(name)
+        return request.began if request is not None else 0.0
+
+    def request_began(self, name: str, *, now: float) -> float:
+        """When the request began that a user makes or repeats now. An answered one begins anew, so
+        that the hosts check again."""
+        last = self._explains.get(name)
+        return now if last is None or last.is_answered else last.began
+
+    def explained(
+        self, name: str, program: Program, choices: Collection[Choice], *, now: float
+    ) -> None:
+        """Record the reply that a user gets."""
+        began = self.request_began(name, now=now)
+        is_answered = not any(is_awaited(choice.why_not) for choice in choices)
+        self._explains[name] = ExplainRequest(began, now, is_answered, not program.is_wanted)
