@@ -524,7 +524,8 @@ async def test_held_units_end_with_the_worker(systemd: Systemd) -> None:
 
 async def test_a_job_that_a_signal_has_killed_is_not_done(systemd: Systemd) -> None:
     """For systemd, SIGHUP is a clean end of a simple service."""
-    systemd.has(command=["sh", "-c", "kill -HUP $$"], verdict="success")
+    hang_up = ["env", "--default-signal=HUP", "sh", "-c", "kill -HUP $$"]  # also under nohup
+    systemd.has(command=hang_up, verdict="success")
     assert (await end_of(await started(run_of(once=True)))).code == -signal.SIGHUP
 
 
