@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import functools
+import argparse
 import re
 import time
 from typing import TYPE_CHECKING, Final
@@ -18,8 +18,6 @@ from muster_protocol.errors import UsageError
 from muster_protocol.limits import TOKEN_LIFETIME_S, TOKEN_LIFETIME_S_MAX
 
 if TYPE_CHECKING:
-    import argparse
-
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
     from muster_protocol.control.access import AccessResult, TokenResult, WhoamiResult
@@ -30,6 +28,13 @@ data, agents and queues. deploy: programs and their output. admin: everything. T
 covers that name and all below it, such as shop/anna; 'shop*' covers all names that begin so.
 docs/access.md shows more.
 """
+
+
+def _lifetime_s(text: str) -> float:
+    """Elsewhere a bare number means seconds, but here users mean days."""
+    if text[-1:].isdigit():
+        raise argparse.ArgumentTypeError(f"{text!r} needs a unit, as in 90d or 12h")
+    return seconds(text, longest_s=TOKEN_LIFETIME_S_MAX)
 
 
 def _add_only(parser: Parser, text: str = "only for these names; repeatable") -> None:
@@ -127,7 +132,7 @@ def _token_arguments(parser: Parser) -> None:
     _add_only(create)
     create.add_argument(
         "--expires",
-        type=functools.partial(seconds, longest_s=TOKEN_LIFETIME_S_MAX),
+        type=_lifetime_s,
         default=TOKEN_LIFETIME_S,
         metavar="TIME",
         help="its lifetime, such as 12h (default: 90d)",

@@ -98,7 +98,10 @@ class Tls:
         context.check_hostname = False
         authority = self._download_authority()
         if fingerprint_of(authority) != self._fingerprint:
-            raise OSError("it belongs to another cluster than the token, which was not sent")
+            raise OSError(
+                "its CA does not match the token, which was not sent: the token is mistyped or of "
+                "another cluster, or it or muster-api is older than a `muster token reset`"
+            )
         context.load_verify_locations(cadata=authority)
         return context
 

@@ -160,6 +160,8 @@ class Parser(argparse.ArgumentParser):
             hint = f"{self.prog} --help"
             if unknown := re.match(r"unrecognized arguments: (-[^\s=]+)", message):
                 meant = suggestion(unknown[1], self._option_string_actions)
+                if unknown[1] == "--token":
+                    meant = "set MUSTER_TOKEN, because all users can see a command's arguments"
                 hint = meant or f"{hint}; if {unknown[1]} is a value, write -- before it"
             raise Misused(message, hint)
         choices = re.findall(r"'([^']*)'", choice[2])

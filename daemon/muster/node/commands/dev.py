@@ -59,7 +59,7 @@ def arguments(parser: Parser) -> None:
         "lets two clusters run at once",
     )
     parser.add_argument(
-        "--api", action="store_true", help="also start muster-api on each node, for remote clients"
+        "--api", action="store_true", help="this time, also start muster-api on each node"
     )
     modes = parser.add_mutually_exclusive_group()
     modes.add_argument(

@@ -108,3 +108,13 @@ def test_a_wrong_name_gets_its_rule(at: Muster, argv: tuple[str, ...], said: str
     ended = at(*argv)
     assert ended.code == 2
     assert ended.stderr.startswith(f"muster: {said}: use up to 63 letters")
+
+
+@pytest.mark.parametrize(
+    ("command", "advice"),
+    [("token create ci --expires 90", "needs a unit"), ("whoami --token x", "set MUSTER_TOKEN")],
+)
+def test_a_likely_mistake_gets_its_advice(at, command, advice):
+    ended = at(*command.split())
+    assert ended.code == 2
+    assert advice in ended.stderr
