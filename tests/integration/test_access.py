@@ -60,12 +60,34 @@ def test_a_token_releases_its_program_and_the_history_names_it(host):
     said = run(host, token, "logs", "bank", code=6)
     assert "the role deploy for 'bank', but token ci has deploy:shop*" in said
     assert "token ci" in daemons.muster(host, "events")
+    commands = run(host, token, "events", "--type", "operator.command")
+    assert "token ci" in commands
+    assert "bank" not in commands
+    assert "token create" not in commands
     daemons.muster(host, "token", "revoke", "ci")
     assert "revoked" in run(host, token, "ps", code=6)
     secret = token.split("_")[1].encode()
     files = [path for path in host.socket.parent.rglob("*") if path.is_file()]
     assert any(b"token ci" in path.read_bytes() for path in files)
     assert [path for path in files if secret in path.read_bytes()] == []
+
+
+def test_the_log_has_one_line_for_the_refusals_of_a_caller_and_no_token(host):
+    token = create_token(host, "stray", "use", "cart/")
+    with muster.Client(str(host.socket), token=token) as client:
+        client.kv.put("cart/1", b"")
+        for key in (token, "cart", "bank"):
+            with pytest.raises(muster.Forbidden):
+                client.kv.get(key)
+
+    def refusals():
+        lines = (host.directory / "log").read_text().splitlines()
+        return [line for line in lines if "control.request.refused" in line and "stray" in line]
+
+    wait_for(refusals, 20.0, "the log has no refusal")
+    (line,) = refusals()
+    assert "needs the role use" in line
+    assert token.split("_")[1] not in line
 
 
 BEYOND_A_RELEASE = [

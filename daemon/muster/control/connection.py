@@ -32,6 +32,7 @@ from muster.control import requests
 from muster.control.logins import Credentials, Door, Login, Logins, groups_of
 from muster.control.scheduler import Poller, RequestScheduler
 from muster_protocol.access.rights import NO_RIGHTS
+from muster_protocol.access.tokens import without_tokens
 from muster_protocol.control.connection import (
     Cancel,
     ClientHello,
@@ -100,6 +101,15 @@ class Service:
         if caller.peer:
             fields["peer"] = caller.peer
         self.notices.report((event, why), Notify(event, Severity.WARNING, fields))
+
+    def log_refusal(self, caller: requests.Caller, failure: Failure) -> None:
+        """Log that a caller lacked a right, but not too often. The text has names that the caller
+        chose, so all its refusals count as one kind."""
+        fields = {"by": caller.who, "pid": caller.pid, "reason": without_tokens(failure.message)}
+        if caller.peer:
+            fields["peer"] = caller.peer
+        notice = Notify("control.request.refused", Severity.WARNING, fields)
+        self.notices.report((notice.event, caller.who), notice)
 
     def log_bug(self, method: str, error: Exception) -> None:
         """Report an unexpected exception from a request."""
@@ -477,6 +487,8 @@ class Connection:
         self._requests.pop(request_id, None)
         self._streams_and_waits.pop(request_id, None)
         self._session.answered(request_id)
+        if isinstance(final, Failure) and final.code is Code.PERMISSION:
+            self._service.log_refusal(self._caller, final)
         try:
             self._send(final)
         except Exception as error:  # noqa: BLE001 (nor must a reply that cannot be encoded)

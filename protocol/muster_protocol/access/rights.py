@@ -5,6 +5,7 @@ pattern, written `use:cart*`. One pattern applies to all kinds of names: program
 keys, locks, shared data and signals.
 
     cart     the name `cart`, and all below it, such as the agent or key `cart/anna`
+    cart/    only the names below `cart`
     cart*    all names that begin so
     *        all names
 
@@ -45,7 +46,9 @@ class Grant(msgspec.Struct, frozen=True, array_like=True):
     @property
     def prefix(self) -> str:
         """It covers all names that begin with this."""
-        return self.pattern[:-1] if self.pattern.endswith("*") else f"{self.pattern}/"
+        if self.pattern.endswith(("*", "/")):
+            return self.pattern.removesuffix("*")
+        return f"{self.pattern}/"
 
     def includes(self, role: Role) -> bool:
         """Whether its role is this one, or a higher one."""

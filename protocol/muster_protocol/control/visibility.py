@@ -139,7 +139,9 @@ def _alerts(result: AlertsResult, rights: Rights) -> AlertsResult:
 
 def _event(item: EventItem, rights: Rights) -> EventItem | None:
     family = item.type.partition(".")[0]
-    if family in ("operator", "request"):  # these quote requests, such as elements of shared data
+    if family == "operator" and "program" in item.data:
+        is_visible = rights.covers("view", str(item.data["program"]))
+    elif family in ("operator", "request"):  # these quote requests, such as elements of shared data
         is_visible = rights.has_everywhere("use")
     elif family in ("program", "rollout") and item.subject:
         is_visible = rights.covers("view", item.subject)

@@ -206,7 +206,7 @@ NOTICES: Final = _by_source(
          "info", "every member supports it", data=("version",)),
     # --- what operators do
     Rule("control.command", "operator.command", "operator: {command}{_given}", "info",
-         "{_by}", data=("command", "uid", "pid", "by")),
+         "{_by}", data=("command", "uid", "pid", "by", "program")),
     Rule("keys.replaced", "keys.replaced",
          "the daemon reloaded the cluster's secrets: {keys} in use", "info", "reload",
          data=("keys", "removed")),
@@ -374,6 +374,7 @@ IGNORED: Final[Mapping[str, str]] = {
     "control.client.refused": "a client's own matter",
     "control.client.unread": "a client's own matter",
     "control.login.refused": "a client's own matter",
+    "control.request.refused": "a client's own matter",
     "control.socket.lost": "repeated until the socket is bound again, which is reported",
     "discovery.source.failed": "retried: shown by `muster discovery`",
     "events.failed": "events cannot be written then",

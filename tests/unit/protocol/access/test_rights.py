@@ -20,6 +20,7 @@ PATTERNS = st.tuples(TEXTS, st.sampled_from(["", "*"])).map("".join).filter(bool
 
 
 def matches(pattern, name):
+    pattern = re.sub("/$", "/*", pattern)
     expression = f"{pattern[:-1]}.*" if pattern.endswith("*") else f"{pattern}(/.*)?"
     return re.fullmatch(expression, name) is not None
 
