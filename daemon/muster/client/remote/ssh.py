@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import hashlib
 import os
 import shutil
 import signal
@@ -96,5 +97,9 @@ class Ssh:
         is_usable = Path(private).is_dir() and len(os.fsencode(private)) <= DIRECTORY_BYTES_MAX
         if b"\ncontrolpath " in settings.stdout or not (is_usable and os.access(private, os.W_OK)):
             return []
-        path = f'-oControlPath="{private}/muster-%C"'
+        # ssh's own %C is equal for hosts with one address behind different proxies. Several
+        # machines may share a home directory, so this one's name counts, too.
+        route = repr((socket.gethostname(), argv, settings.stdout)).encode()
+        name = hashlib.blake2b(route, digest_size=20).hexdigest()
+        path = f'-oControlPath="{private}/muster-{name}"'
         return ["-oControlMaster=auto", path, f"-oControlPersist={PERSIST_S}"]
