@@ -25,6 +25,10 @@ class Transport(Protocol):
         """Close a connection. Returns the reason for its end, if there is a known one."""
 
 
+class _NotADaemon(OSError):
+    """Something else has answered, such as a login script."""
+
+
 class Link:
     """A blocking connection. `greeting` is the daemon's hello, or its refusal."""
 
@@ -36,6 +40,9 @@ class Link:
         self.socket.settimeout(CONNECT_TIMEOUT_S)
         try:
             self.greeting = self._exchange(hello)
+        except _NotADaemon:
+            self.close()  # the transport works, so it has only warnings to report
+            raise
         except OSError as error:
             raise OSError(self.close() or error.strerror or str(error)) from None
 
@@ -58,5 +65,5 @@ class Link:
                 if messages := calls.messages(self._session, data):
                     return messages[0]
             except Incompatible:
-                raise OSError(f"this is not the answer of a daemon: {data[:40]!r}") from None
+                raise _NotADaemon(f"this is not the answer of a daemon: {data[:40]!r}") from None
         raise OSError("it closed the connection: its daemon is down, or has too many clients")

@@ -27,6 +27,7 @@ OPTIONS: Final = (
     "-Tax",
     "-oBatchMode=yes",
     "-oClearAllForwardings=yes",
+    "-oPermitLocalCommand=no",
     "-oRemoteCommand=none",
     f"-oServerAliveInterval={KEEPALIVE_S}",
     f"-oServerAliveCountMax={KEEPALIVES}",

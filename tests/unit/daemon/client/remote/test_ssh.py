@@ -8,6 +8,7 @@ import tempfile
 
 import pytest
 
+import muster
 from muster.client.remote.addresses import parse_addresses
 from muster.client.remote.ssh import Ssh
 
@@ -43,3 +44,15 @@ def test_one_address_shares_a_login_only_with_the_same_settings(config, option):
         config.write_text(f"HostName 127.0.0.1\n{option} {site}\n")
         paths.append(settings_of("web1")["controlpath"])
     assert paths[0] == paths[1] != paths[2]
+
+
+def test_a_local_command_cannot_write_into_the_connection(config):
+    config.write_text("PermitLocalCommand yes\nLocalCommand echo connected\n")
+    assert settings_of("web1")["permitlocalcommand"] == "no"
+
+
+def test_a_warning_of_ssh_does_not_hide_the_output_of_a_login_script(config):
+    script = "#!/bin/sh\necho 'Warning: a new host' >&2\necho 'Agent pid 12'\nexec cat >/dev/null\n"
+    config.with_name("ssh").write_text(script)
+    with pytest.raises(muster.Unreachable, match="Agent pid 12"):
+        muster.Client("ssh://web1").status()
