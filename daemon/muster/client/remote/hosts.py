@@ -29,7 +29,7 @@ import msgspec
 
 from muster.client.errors import TurnedAway, Unreachable
 from muster.client.portable import block_signals
-from muster.client.remote.addresses import Address, parse_addresses
+from muster.client.remote.addresses import CONNECT_TIMEOUT_S, Address, parse_addresses
 from muster.client.remote.links import Link, Transport
 from muster.client.remote.tunnel import relay
 from muster.client.target import Target
@@ -50,6 +50,10 @@ FALLBACK_S: Final = 2.0
 FRESH_S: Final = 10.0
 """How long a connection takes new requests. `pool` says why that is limited."""
 
+SSH_LOGINS_MAX: Final = 8
+"""Logins that are under way at one host, besides the probe's. By default, sshd drops some of those
+beyond ten (MaxStartups)."""
+
 HINT: Final = "each host needs a running musterd; https:// needs muster-api, and ssh:// a key"
 
 
@@ -67,10 +71,21 @@ class _Host:
         self.clients: set[socket.socket] = set()
         """Our ends of the clients' connections to it."""
         self.is_watched = False
+        self._logins = threading.Semaphore(SSH_LOGINS_MAX)
 
     @property
     def is_good(self) -> bool:
         return time.monotonic() < self.good_until
+
+    def connect(self, hello: bytes) -> Link:
+        """A new connection. Its wait for other logins is limited, so that attempts do not pile up
+        at a silent host. Errors: OSError."""
+        has_slot = not self.address.is_tls and self._logins.acquire(timeout=CONNECT_TIMEOUT_S)
+        try:
+            return Link(self.transport, hello)
+        finally:
+            if has_slot:
+                self._logins.release()
 
     def check(self, link: Link) -> None:
         """Find out whether it is good. Errors: OSError."""
@@ -194,7 +209,7 @@ class Remote(Target):
     def _attempt(self, host: _Host, hello: bytes, outcomes: queue.SimpleQueue[_Attempt]) -> None:
         link = None
         try:
-            link = Link(host.transport, hello)
+            link = host.connect(hello)
             if isinstance(link.greeting, Failure):
                 outcomes.put(_Attempt(host, link, link.greeting.code is Code.PERMISSION))
                 return

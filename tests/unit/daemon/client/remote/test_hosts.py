@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
 import anyio
 import pytest
 
 import muster
 from muster.client.remote import hosts
+from muster.client.remote.links import Link
 from muster_protocol.control.connection import UNAUTHENTICATED, Code, Failure
 from testkit.fake_daemon import HANG_UP, SILENCE, a_kv_result, a_status, hello, refusal
 from testkit.fake_hosts import ADDRESSES, die, fake_hosts
@@ -104,3 +108,23 @@ def test_the_error_has_a_line_for_each_host(daemons, client):
     daemons[1].greeting = HANG_UP
     with pytest.raises(muster.Unreachable, match=r"ssh://a: .*Welcome.*\n.*ssh://b: it closed"):
         client.status()
+
+
+def test_many_threads_stay_below_the_logins_that_sshd_takes_at_once(daemons, monkeypatch):
+    """A login here lasts until eleven are under way, which sshd refuses, or for a moment."""
+    startups = threading.Semaphore(10)
+    has_dropped = threading.Event()
+
+    def log_in(transport, first_message):
+        if not startups.acquire(blocking=False):
+            has_dropped.set()
+            raise OSError("past MaxStartups")
+        has_dropped.wait(0.2)
+        startups.release()
+        return Link(transport, first_message)
+
+    monkeypatch.setattr(hosts, "Link", log_in)
+    with muster.Client("ssh://a") as client, ThreadPoolExecutor(16) as threads:
+        list(threads.map(client.call, ["whoami"] * 16))
+    assert len(daemons[0].params("whoami")) == 16
+    assert not has_dropped.is_set()
