@@ -2,11 +2,13 @@
 
 The server may read neither the configuration nor a private key, and may not ask the daemon for a
 certificate. This step does all that, and writes one file for the server. The file keeps the last
-certificate from the cluster's CA, so that the server also starts while there is no quorum.
+certificate from the cluster's CA, so that the server also starts without a quorum, or on a full
+disk.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import pwd
 import socket
@@ -69,7 +71,11 @@ def prepare(config: Config, directory: Path, *, user: str, logger: Logger) -> Pr
     except KeyError as error:
         raise ConfigError(f"there is no user {user!r}") from error
     own = _own_pem(config.api)
-    issued = _renewed(config, directory, logger)
+    try:
+        last = read_prepared(directory)
+    except LocalError:
+        last = None
+    issued = _renewed(config, last.issued if last else None, logger)
     prepared = Prepared(
         api=config.api,
         log=config.log,
@@ -85,7 +91,12 @@ def prepare(config: Config, directory: Path, *, user: str, logger: Logger) -> Pr
         mode = 0o600 if group is None else 0o640
         _replace(directory / PREPARED_FILE, msgspec.json.encode(prepared), mode=mode, group=group)
     except OSError as error:
-        raise LocalError(f"cannot write to {directory}: {error.strerror}") from error
+        why = f"cannot write to {directory}: {error.strerror}"
+        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+        if not (is_full and last and _is_only_renewed(last, prepared)):
+            raise LocalError(why) from error
+        logger.warning("api.certificate.not-renewed", why=why)
+        return last
     return prepared
 
 
@@ -130,12 +141,15 @@ def _own_pem(api: ApiSection) -> str:
     return pem
 
 
-def _renewed(config: Config, directory: Path, logger: Logger) -> CertificateResult:
+def _is_only_renewed(last: Prepared, new: Prepared) -> bool:
+    """Whether they differ in nothing but a certificate from the cluster's CA."""
+    pem = new.pem if new.api.certificate else last.pem
+    has_same_settings = msgspec.structs.replace(new, issued=last.issued, pem=pem) == last
+    return has_same_settings and new.issued.authority == last.issued.authority
+
+
+def _renewed(config: Config, last: CertificateResult | None, logger: Logger) -> CertificateResult:
     """A new certificate, or else the last one. Errors: LocalError if there is neither."""
-    try:
-        last = read_prepared(directory).issued
-    except LocalError:
-        last = None
     try:
         return _issue(config, FIRST_TIMEOUT_S if last is None else RENEW_TIMEOUT_S)
     except MusterError as error:
