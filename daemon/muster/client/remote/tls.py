@@ -99,8 +99,8 @@ class Tls:
         authority = self._download_authority()
         if fingerprint_of(authority) != self._fingerprint:
             raise OSError(
-                "its CA does not match the token, which was not sent: the token is mistyped or of "
-                "another cluster, or it or muster-api is older than a `muster token reset`"
+                "the token was not sent, because it is of another cluster or CA. After `muster "
+                "token reset`, use a new token, and restart muster-api on the host"
             )
         context.load_verify_locations(cadata=authority)
         return context

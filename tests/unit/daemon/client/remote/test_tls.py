@@ -54,7 +54,7 @@ def serving(signer: Authority, offered: Authority):
         ("other", "cluster", "other", "127.0.0.1", ADMITTED),
         ("other", "cluster", "other", "localhost", "not trusted .Hostname mismatch"),
         ("other", "cluster", "", "127.0.0.1", "not trusted"),
-        ("other", "other", "", "127.0.0.1", "another cluster"),
+        ("other", "other", "", "127.0.0.1", "another cluster.*token reset.*restart muster-api"),
     ],
 )
 def test_the_token_goes_only_to_a_verified_host(tmp_path, signer, offered, ca_file, host, said):
