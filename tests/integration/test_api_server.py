@@ -166,13 +166,23 @@ def test_plain_http_gets_one_line(api: Api) -> None:
     assert output == "This is muster-api, which speaks only TLS: use https://\n"
 
 
-def test_other_protocols_and_large_headers_are_refused(api: Api) -> None:
+def test_large_headers_are_refused(api: Api) -> None:
     source = api.address()
     assert status(api.curl(source, api.token, "-H", f"X: {'x' * 15_000}")) == "200"
     assert status(api.curl(source, api.token, "-H", f"X: {'x' * 40_000}")) == "431"
-    websocket = ("Connection: Upgrade", "Upgrade: websocket", "Sec-WebSocket-Version: 13")
-    headers = [part for each in (*websocket, "Sec-WebSocket-Key: a") for part in ("-H", each)]
-    assert status(api.curl(source, api.token, *headers)) == "403"
+
+
+@pytest.mark.parametrize("protocol", ["h2c", "websocket"])
+def test_an_offer_to_upgrade_is_ignored(api, protocol):
+    headers = ("-H", "Connection: Upgrade", "-H", f"Upgrade: {protocol}")
+    twice = api.curl(api.address(), api.token, *headers, f"{api.node.api_url}/v1/whoami")
+    assert twice.count("HTTP/1.1 200") == 2
+
+
+def test_the_target_of_a_request_may_be_a_whole_url(api):
+    target = ("--request-target", f"{api.node.api_url}/v1/whoami")
+    assert status(api.curl(api.address(), api.token, *target)) == "200"
+    assert status(api.curl(api.address(), "", *target)) == "401"
 
 
 def test_a_client_that_sends_a_large_body_before_it_reads_gets_the_refusal(api: Api) -> None:

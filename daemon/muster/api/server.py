@@ -8,15 +8,18 @@ from __future__ import annotations
 
 import functools
 import math
+import re
 import socket
 import traceback
 from typing import Any, Final, cast
 
+import h11
 import hypercorn.config
 import hypercorn.logging
 import trio
 from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.events import Event, RawData, Updated
+from hypercorn.protocol.h11 import H11Protocol
 from hypercorn.trio.lifespan import Lifespan
 from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
@@ -56,6 +59,25 @@ _PLAIN_REPLY: Final = (
     b"content-length: %d\r\n\r\n%s" % (len(_USE_TLS), _USE_TLS)
 )
 
+_ORIGIN: Final = re.compile(rb"\Ahttps?://[^/?]*/?", re.IGNORECASE)
+
+
+class _RequestParser(h11.Connection):
+    """Drops the header `Upgrade`, for which hypercorn would switch to HTTP/2 or WebSocket. Also
+    reduces a target that is a whole URL to its path and query (RFC 9112, 3.2.2)."""
+
+    def next_event(self) -> h11.Event | type[h11.NEED_DATA] | type[h11.PAUSED]:
+        event = super().next_event()
+        if not isinstance(event, h11.Request):
+            return event
+        headers = [(name, value) for name, value in event.headers if name != b"upgrade"]
+        target = _ORIGIN.sub(b"/", event.target)
+        if target == event.target and len(headers) == len(event.headers):
+            return event
+        return h11.Request(
+            method=event.method, target=target, headers=headers, http_version=event.http_version
+        )
+
 
 class _HttpConnection(TCPServer):
     """Leaves the timeouts to the connection's `Visitor`."""
@@ -68,6 +90,9 @@ class _HttpConnection(TCPServer):
 
     async def _read_data(self) -> None:
         """End with the input. hypercorn would wait for its idle timer, and so hold the slot."""
+        http = self.protocol.protocol
+        assert isinstance(http, H11Protocol)  # the handshake offers no HTTP/2
+        http.connection = _RequestParser(h11.SERVER, HEADER_BYTES_MAX)
         await super()._read_data()
         raise trio.BrokenResourceError("the connection has ended")
 
@@ -184,9 +209,7 @@ class Server:
         await _HttpConnection(app, self._config, self._context, self._state, tls).run()
 
     async def _request(self, visitor: Visitor, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http":
-            await send({"type": "websocket.close"})
-        elif scope["http_version"] == "2":  # the limits assume one request at a time
+        if scope["http_version"] == "2":  # the limits assume one request at a time
             await PlainTextResponse("muster-api speaks HTTP/1.1\n", 505)(scope, receive, send)
         else:
             exchange = Exchange(receive, send, self._logins, self._clock)
@@ -213,7 +236,6 @@ def _hypercorn_config(server: Server) -> hypercorn.config.Config:
     config.logger_class = Log
     config.errorlog = None
     config.include_server_header = False
-    config.h11_max_incomplete_size = HEADER_BYTES_MAX
     config.h2_max_concurrent_streams = 1
     config.keep_alive_timeout = math.inf
     config.keep_alive_max_requests = 1_000_000
