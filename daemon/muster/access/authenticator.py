@@ -100,7 +100,7 @@ class Authenticator:
         is_unconfirmed = self._clock.now() - self._table.confirmed_at > UNCONFIRMED_AFTER_S
         if entry is None:
             raise _no_quorum() if is_unconfirmed else unauthenticated(INVALID)
-        if entry.expires is not None and self._clock.wall() >= entry.expires:
+        if entry.has_expired(self._clock.wall()):
             raise unauthenticated(f"the token {entry.name} has expired")
         return replace(
             caller,

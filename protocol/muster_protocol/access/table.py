@@ -38,6 +38,10 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     digest: bytes = b""
     expires: float | None = None
 
+    def has_expired(self, wall: float) -> bool:
+        """Whether this is a token that has ended by this wall time."""
+        return self.expires is not None and wall >= self.expires
+
 
 class AccessTable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """All entries. Each change returns a new table."""
@@ -76,7 +80,7 @@ class AccessTable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     def with_token(self, entry: Entry) -> AccessTable:
         """With a new token. It replaces an expired one of the same name. Errors: Refused."""
         before = self.find("token", entry.name)
-        if before is not None and (before.expires or 0.0) > entry.wall:
+        if before is not None and not before.has_expired(entry.wall):
             why = f"there is a token {entry.name!r} already: choose another name, or revoke it"
             raise Refused("conflict", why)
         return self._with(entry)
@@ -110,10 +114,16 @@ class AccessTable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     def _with(self, entry: Entry) -> AccessTable:
         before = self.find(entry.kind, entry.name)
         table = AccessTable(entries=(*(each for each in self.entries if each is not before), entry))
-        if len(table.entries) > ENTRIES_MAX or len(encode(table)) > VALUE_BYTES_MAX:
+        if table._is_too_large():  # until then, an expired token stays for its clearer refusal
+            valid = (each for each in table.entries if not each.has_expired(entry.wall))
+            table = AccessTable(entries=tuple(valid))
+        if table._is_too_large():
             why = f"a cluster has at most {ENTRIES_MAX} users, groups and tokens with grants"
             raise Refused("full", f"{why}, in {VALUE_BYTES_MAX // 1024} KiB: revoke some first")
         return table
+
+    def _is_too_large(self) -> bool:
+        return len(self.entries) > ENTRIES_MAX or len(encode(self)) > VALUE_BYTES_MAX
 
 
 TABLES: Final[Decoder[AccessTable]] = Decoder(AccessTable)

@@ -9,7 +9,7 @@ There are three levels, so that what may grow without bounds never starves the s
 
     1/64 of the limit   states and entries that exist. An agent that fails over writes its state,
                         and a queue must hand out jobs before it can delete them.
-    1/32                leases and locks of clients, alerts, votes
+    1/32                leases and locks of clients, alerts, votes, grants and tokens
     1/16                the scheduler's records, and small changes of a program, such as `stop`
 """
 
@@ -27,7 +27,9 @@ _OF_SCHEDULER: Final = (
     "\0places/", "\0sessions/", "\0drains/", "\0moves/", "\0data/", "\0removed/", "\0fences/",
     "\0cluster", "\0resume", "\0restored", "\0rollouts/",
 )  # fmt: skip
-_OF_CLIENTS: Final = ("\0leases/", "\0leased/", "\0locks/", "\0alarms/", "\0silences/", "\0votes/")
+_OF_CLIENTS: Final = (
+    "\0leases/", "\0leased/", "\0locks/", "\0alarms/", "\0silences/", "\0votes/", "\0access",
+)  # fmt: skip
 _OF_AGENTS: Final = ("\0states/", "\0entries/")
 _PROGRAMS: Final = "\0programs/"
 

@@ -87,3 +87,14 @@ def test_a_token_replaces_only_an_expired_one():
     with pytest.raises(Refused, match="already"):
         table.with_token(token(5))
     assert table.with_token(token(11)).entries == (token(11),)
+
+
+def test_a_full_table_drops_only_its_expired_tokens():
+    def token(wall):
+        grants = (Grant("view"),)
+        return Entry(kind="token", name=str(wall), grants=grants, wall=wall, expires=wall + 2)
+
+    anna = user("anna", "view")
+    table = AccessTable(entries=(anna, *map(token, range(1, ENTRIES_MAX))))
+    new = token(ENTRIES_MAX)
+    assert table.with_token(new).entries == (anna, token(ENTRIES_MAX - 1), new)

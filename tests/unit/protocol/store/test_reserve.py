@@ -6,6 +6,7 @@ import itertools
 
 import pytest
 
+from muster_protocol.access.table import ACCESS
 from muster_protocol.control.backups import RESTORED
 from muster_protocol.health.problems import PROBLEMS, SILENCES
 from muster_protocol.programs import records
@@ -19,7 +20,7 @@ OF_SCHEDULER = (
     records.PLACES, records.SESSIONS, records.DRAINS, records.MOVES, records.DATA, records.REMOVED,
     records.FENCES, records.CLUSTER, records.RESUME, RESTORED,
 )  # fmt: skip
-OF_CLIENTS = (leases.LEASES, leases.LEASED, leases.LOCKS, PROBLEMS, SILENCES, VOTES)
+OF_CLIENTS = (leases.LEASES, leases.LEASED, leases.LOCKS, PROBLEMS, SILENCES, VOTES, ACCESS)
 OF_USERS = ("", records.PROGRAMS, records.SECRETS, records.CODE, records.STATES, records.ENTRIES)
 
 
