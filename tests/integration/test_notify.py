@@ -107,3 +107,25 @@ def test_a_watchdogs_kill_leaves_the_stack_of_the_loops(node: LocalNode, manager
     log = node.log()
     assert "Fatal Python error: Aborted" in log
     assert "muster/node/daemon.py" in log
+
+
+HANG_UP_BEFORE_READY = """
+import signal, sys, trio
+from muster.node import daemon, entry
+
+async def ready(self, ready=daemon.Reporter.ready):
+    signal.raise_signal(signal.SIGHUP)
+    await trio.sleep(0.2)  # a slow recovery
+    await ready(self)
+
+daemon.Reporter.ready = ready
+sys.exit(entry.main(sys.argv[sys.argv.index("--config"):]))
+"""
+
+
+def test_a_sighup_during_the_start_reloads_after_it(node, manager):
+    node.prefix = (sys.executable, "-c", HANG_UP_BEFORE_READY)
+    start(node, manager, WATCHDOG_USEC="600000000")
+    assert "leader" in manager.until("READY")["STATUS"]
+    manager.until("RELOADING")
+    manager.until("READY")

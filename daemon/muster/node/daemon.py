@@ -47,11 +47,9 @@ from muster_protocol.errors import (
     IdentityError,
     LocalError,
     MusterError,
-    Refused,
     SafetyViolation,
     StorageCorrupt,
     StorageError,
-    UsageError,
 )
 from muster_protocol.store.versions import ReleaseTooOld
 
@@ -177,6 +175,8 @@ class _Daemon:
                     starting.cancel_scope.cancel()
                 self._logger.info("daemon.ready", build=__version__)
                 nursery.start_soon(reporter.run, control)
+                if reloader.has_early_signal:
+                    await reloader.on_signal()
 
     def _log(self, component: str, notice: Notify) -> None:
         log_notify(self._logger.bind(part=component), notice)
@@ -188,8 +188,7 @@ class _Daemon:
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:
             async for number in signals:
                 if number == signal.SIGHUP:
-                    with contextlib.suppress(Refused, UsageError):  # already in log and status
-                        await reloader.reload()
+                    await reloader.on_signal()
                     continue
                 self._stops += 1
                 if self._stops > 1:

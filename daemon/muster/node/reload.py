@@ -14,6 +14,7 @@ and in the status until a reload succeeds.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
@@ -54,6 +55,16 @@ class Reloader(msgspec.Struct, eq=False, kw_only=True):
     is_ready: bool = False
     """Whether the start is over. Before that, systemd would take the end of a reload for the
     end of the start."""
+    has_early_signal: bool = False
+    """SIGHUP came during the start, when the files were already read."""
+
+    async def on_signal(self) -> None:
+        """Reload after SIGHUP. Its sender would not learn of a refusal, so during the start this
+        only sets `has_early_signal`."""
+        self.has_early_signal = not self.is_ready
+        if self.is_ready:
+            with contextlib.suppress(Refused, UsageError):  # already in log and status
+                await self.reload()
 
     async def reload(self, secrets: Sequence[bytes] = ()) -> ReloadResult:
         """Read and apply secrets and configuration. `secrets`: those of the secret file, from a
