@@ -320,4 +320,5 @@ def test_a_manual_page_is_formatted_without_a_warning(
     command = ["groff", "-man", "-Tutf8", "-k", "-w", "mac", "-w", "reg", "-w", "syntax"]
     done = subprocess.run([*command, tmp_path / page], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
-    assert len(done.stdout.splitlines()) > 60
+    plain = re.sub(".\b", "", done.stdout)  # bold letters are struck twice
+    assert {"NAME", "SEE ALSO"} <= set(plain.splitlines())  # the first and the last section
