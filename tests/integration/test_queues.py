@@ -80,14 +80,14 @@ client = muster.Client()
 for job in client.queue("jobs").work(sys.argv[1]):
     if job.id != sys.argv[1]:
         continue
+    if sys.argv[1] != "batch":
+        print("begun", flush=True)
+        sys.stdin.readline()
     if sys.argv[1] == "forks" and os.fork() == 0:
         # The child keeps all descriptors until its input is closed. It must not read the input.
         (closed := select.poll()).register(0, select.POLLHUP)
         closed.poll()
         os._exit(0)
-    if sys.argv[1] != "batch":
-        print("begun", flush=True)
-        sys.stdin.readline()
     print("computing", flush=True)
     ctypes.PyDLL(None).sleep(600)  # with the GIL
 """
@@ -150,5 +150,6 @@ def test_the_daemon_vouches_for_a_consumer_until_it_is_stopped_or_dead(
         assert [row.tries for row in queue.view("waiting").jobs if row.kind == "batch"] == [0] * 50
         while time.monotonic() < computing_at + 5.0:  # longer than any lease from its own thread
             assert running() == {"computes", "batch"}
+        assert lists() == 4  # the forked child keeps that connection open
         consumers["stops"].kill()
         wait_for(lambda: lists() == 3, IN_TIME_S, "the daemon has not closed the files")
