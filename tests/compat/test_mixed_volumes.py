@@ -34,11 +34,14 @@ def test_a_volume_moves_to_the_previous_release_and_back(
 ) -> None:
     cluster = make_cluster()
     new, other, old = cluster.nodes
-    for node in (new, other):
-        node.start_host()
+    new.start_host()
+    other.start()
     old.start(environment(previous))
     old.worker = launch(WORKER, old.config_path, environ=environment(previous))
+    cluster.wait_for_leader()
+    other.stop()  # so that the leader can hand over to only one node
     wait_for(lambda: lead(cluster, new), IN_TIME_S, "this release does not lead")
+    other.start_host()
     wait_for(lambda: hosts(new) == 3, IN_TIME_S, "not all hosts run programs")
     found = tmp_path / "found"
     ended = tmp_path / "ended"
