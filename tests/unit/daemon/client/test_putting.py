@@ -109,19 +109,26 @@ def test_an_unknown_outcome_reaches_each_caller_and_nothing_is_put_again():
 
 def test_an_interrupted_put_that_still_waits_is_never_sent():
     producer = Producer(Mails)
+    handled = []
+
+    def raise_once(number, _frame):
+        if not handled:
+            handled.append(number)
+            raise KeyboardInterrupt
 
     def interrupt():
+        """A signal that comes just before a thread blocks does not wake it, so it is repeated."""
         until(producer.waiting)
-        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR2)
+        until(lambda: handled or signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR2))
 
-    before = signal.signal(signal.SIGUSR2, signal.default_int_handler)
+    before = signal.signal(signal.SIGUSR2, raise_once)
     with ThreadPoolExecutor(3) as pool:
         futures = producer.put_at_once(pool, [{"data": 1}, {"data": 2}])
         pool.submit(interrupt)
         with pytest.raises(KeyboardInterrupt):
             producer.queue("mails").put(3)
-        signal.signal(signal.SIGUSR2, before)
         producer.release.set()
+    signal.signal(signal.SIGUSR2, before)
     assert sorted(producer.saved()) == sorted(future.result() for future in futures)
 
 
