@@ -273,7 +273,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             daemon("agents.process.others:AGENT_CALL_TIMEOUT_S")],
         "timeout of an action": [daemon("runtime.actions:ACTION_TIMEOUT_S"),
                                  daemon("agents.process.last_step:WATCHDOG_INTERVAL_S")],
-        "blocked action is reported": [daemon("worker.agent_processes:UNRESPONSIVE_AFTER_S")],
+        "blocked action is reported": [daemon("worker.agent_process:UNRESPONSIVE_AFTER_S")],
         "`async` actions may finish at a stop": [
             daemon("scheduler.commands.declaring:STOP_TIMEOUT_S"),
             daemon("agents.process.lifecycle:LAST_SAVE_RESERVE_S")],

@@ -30,7 +30,8 @@ from muster.worker import health
 from muster.worker.addresses import Addresses
 from muster.worker.admission import Admission
 from muster.worker.agent_checks import AgentChecks
-from muster.worker.agent_processes import AgentInstance, AgentProcesses
+from muster.worker.agent_process import AgentInstance
+from muster.worker.agent_processes import AgentProcesses
 from muster.worker.archives import Archives
 from muster.worker.cgroups import Cgroups
 from muster.worker.config_files import ConfigFiles

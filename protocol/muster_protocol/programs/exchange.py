@@ -147,6 +147,14 @@ class HostLoad(msgspec.Struct, frozen=True, array_like=True):
     nearness: float | None = None
 
 
+class Gpu(msgspec.Struct, frozen=True, array_like=True):
+    """One GPU of a host. `memory_bytes`: 0 if that is not known."""
+
+    uuid: str
+    name: str = ""
+    memory_bytes: UInt = 0
+
+
 class HostFacts(msgspec.Struct, frozen=True, array_like=True):
     """Facts about a host that seldom change. `boot`: the kernel's boot id. `memory_bytes`, `cores`:
     all that it has; 0 if it does not say. `booted`: when it has booted; 0 from an older worker."""
@@ -156,6 +164,7 @@ class HostFacts(msgspec.Struct, frozen=True, array_like=True):
     memory_bytes: UInt = 0
     cores: UInt = 0
     booted: Wall = 0.0
+    gpus: tuple[Gpu, ...] = ()
 
 
 class SetAside(msgspec.Struct, frozen=True, array_like=True):
@@ -433,6 +442,7 @@ class WorkerReloaded(msgspec.Struct, frozen=True):
     """The administrator of this host has changed its labels, or what may run here."""
 
     labels: dict[str, str]
+    gpus: tuple[Gpu, ...] = ()
 
 
 class DataKnown(msgspec.Struct, frozen=True):

@@ -10,6 +10,8 @@ OPTIONS: Final = {
     "secrets_id": "secret",
     "memory_bytes_max": "memory",
     "cpus_max": "cpus",
+    "needs": "gpus",
+    "targets": "target",
     "mounts": "needs-mount",
     "stop_within_s": "stop-after",
     "start_within_s": "start-within",

@@ -90,6 +90,10 @@ PROGRAMS_MAX: Final = 1_000
 
 REPLICAS_MAX: Final = 100
 
+GPU: Final = "gpu"
+GPUS_MAX: Final = 64
+"""GPUs of one host. Each renewal lists them. Eight cards with seven MIG instances each are 56."""
+
 DIRECTORIES_MAX: Final = 16
 """Directories in one volume. Each snapshot walks all of them while the program is frozen."""
 
@@ -297,6 +301,13 @@ class Task(Record, frozen=True, kw_only=True):
     """Its grants in the cluster, such as "use:cart*". It gets a token with these, and no others."""
     not_as_root: bool = False
     """A host refuses to run it as root. The daemon sets this when a limited `deploy` changes it."""
+    needs: dict[str, UInt] = {}
+    """Devices that each instance has to itself. So far only `{"gpu": N}`."""
+
+    @property
+    def gpus(self) -> int:
+        """How many GPUs each instance gets."""
+        return self.needs.get(GPU, 0)
 
     @property
     def volume(self) -> tuple[str, ...]:
@@ -434,6 +445,8 @@ class Program(Record, frozen=True, kw_only=True):
     """The number of this declaration in `muster history`."""
     secrets_id: str = ""
     """Names the contents of its secret files, which a rollback needs, too. See `secret_key`."""
+    targets: tuple[str, ...] = ()
+    """What the calls of an agent have to meet, such as "99% in 100ms" and "1% errors"."""
 
     @property
     def has_schedule(self) -> bool:
@@ -485,6 +498,11 @@ class Program(Record, frozen=True, kw_only=True):
         return any(each.may or each.not_as_root for each in (self.task, *self.task.members))
 
     @property
+    def has_model_options(self) -> bool:
+        """It has GPUs or targets."""
+        return bool(self.task.needs or self.targets)
+
+    @property
     def has_rollout_options(self) -> bool:
         """Its user has set what a failed rollout does, or its deadline."""
         return self.on_failure == "rollback" or bool(self.healthy_within_s)
@@ -520,6 +538,7 @@ NEEDED: Final[Mapping[str, int]] = dict.fromkeys(
         "has_stack_options",
         "has_rollout_options",
         "has_access_options",
+        "has_model_options",
     ),
     5,
 )

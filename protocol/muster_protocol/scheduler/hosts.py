@@ -41,7 +41,7 @@ def _has_new_fields(program: Program) -> bool:
     give a version on trial its address at once."""
     task = program.task
     withholds_address = program.on_failure == "rollback" and task.data and task.address
-    has_options = task.has_stack_options or program.has_access_options
+    has_options = task.has_stack_options or program.has_access_options or program.has_model_options
     return bool(task.more_data or task.start_within_s or withholds_address or has_options)
 
 

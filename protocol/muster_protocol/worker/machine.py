@@ -260,7 +260,7 @@ class WorkerMachine:
             self._data = event.data
             self._has_news = True
         elif isinstance(event, WorkerReloaded):
-            self._facts = replace(self._facts, labels=event.labels)
+            self._facts = replace(self._facts, labels=event.labels, gpus=event.gpus)
             self._fit_at = dict.fromkeys(self._fit_at, now)
             self._has_news = True
         elif isinstance(event, Poke):

@@ -36,6 +36,7 @@ RELOADED_BY_WORKER: Final = (
     "worker.data",
     "worker.addresses",
     "worker.labels",
+    "worker.gpus",
 )
 """Settings that only `muster-worker` uses, and applies when it is reloaded. The daemon says so
 once."""

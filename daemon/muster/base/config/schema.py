@@ -338,6 +338,8 @@ class WorkerSection(Section, frozen=True, kw_only=True):
     """Addresses that programs may bring to this host, with their prefix lengths."""
     labels: Annotated[tuple[Label, ...], msgspec.Meta(max_length=16)] = ()
     """NAME=VALUE. A program can demand them. Each renewal carries them, hence the bound."""
+    gpus: Annotated[tuple[str, ...], msgspec.Meta(max_length=64)] = ("auto",)
+    """The UUIDs of the GPUs that `--gpus` may give out. "auto": all that nvidia-smi lists."""
     socket: str = ""
     """Where `musterd` reaches the worker. "": /run/muster-worker/worker.sock, in a directory that
     belongs to the worker's unit, because /run/muster disappears with `musterd`. With a

@@ -18,7 +18,7 @@ from muster.scheduler.commands.option_tables import from_table
 from muster.scheduler.commands.option_values import shell
 from muster.scheduler.commands.run_options import CONTAINER_KEYS, OLD_KEYS, add_options
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.records import NAME, Container, DataRules, Health, Program, Task
+from muster_protocol.programs.records import GPU, NAME, Container, DataRules, Health, Program, Task
 
 if TYPE_CHECKING:
     import argparse
@@ -78,6 +78,7 @@ def declared(
         fence=args.fence,
         at_boot=args.at_boot,
         waits=args.if_running == "wait",
+        targets=tuple(args.target),
         on_failure=args.on_failure,
         **({"healthy_within_s": args.healthy_within} if args.healthy_within else {}),
         **({"delay_s": args.random_delay} if args.random_delay else {}),
@@ -169,6 +170,7 @@ def _task(args: argparse.Namespace, local: LocalFiles) -> Task:
         container=container,
         like_cron=args.like_cron,
         may=tuple(args.may),
+        needs={GPU: args.gpus} if args.gpus else {},
         **({"start_within_s": args.start_within} if args.start_within else {}),
         **({"limit_s": args.time_limit} if args.time_limit else {}),
     )

@@ -60,6 +60,7 @@ NEWER_KEYS: Final = frozenset(
     (
         *CONTAINER_KEYS,
         *("file", "env-file", "health-start-period", "healthy-within", "on-failure", "may"),
+        *("gpus", "target"),
     )
 ) - {"volume", "network"}
 """After the command, these options are the command's own, also without `--`: releases that did not
@@ -107,10 +108,12 @@ def _add_what(parser: Parser) -> None:
          "a right in the cluster, such as use:'cart*': it gets a token with only these"),
         ("-m --memory", "SIZE", size, 0, "such as 200M"),
         ("--cpus", "N", number, 0.0, "such as 0.5"),
+        ("--gpus", "N", positive, 0,
+         "each instance waits for so many GPUs of its own: $CUDA_VISIBLE_DEVICES"),
         ("--stop-after", "T", seconds, None,
          f"kill it if it has not ended so long after SIGTERM, such as 10m ({STOPS})"),
         ("--start-within", "T", seconds, None,
-         "how long a host may take to import an agent (default: 10m)"),
+         "how long a host may take to import an agent and load its resources (default: 10m)"),
     ))  # fmt: skip
 
 
@@ -135,6 +138,8 @@ def _add_health(parser: Parser) -> None:
          "--healthy-within if that is longer)")),
         ("--healthy-within", "T", seconds, None,
          "a new version has failed if an instance is not healthy by then (default: 5m)"),
+        ("--target", "TARGET", str, [],
+         "an agent: report a problem if its calls miss '99%% in 100ms', or exceed '1%% errors'"),
     ))  # fmt: skip
     group.add_argument(
         "--on-failure",

@@ -57,6 +57,7 @@ LOST_IN_A_DOWNGRADE: Final = {
     "has_stack_options": "these options of containers and groups need",
     "has_rollout_options": "--on-failure rollback and --healthy-within need",
     "has_access_options": "--may needs",
+    "has_model_options": "--gpus and --target need",
 }
 
 

@@ -25,6 +25,7 @@ NOT_OF_A_MEMBER: Final = {
     "start_within_s": "start-within",
     "like_cron": "like-cron",
     "may": "may",
+    "needs": "gpus",
 }
 """Fields that would have no effect there, each with its option."""
 

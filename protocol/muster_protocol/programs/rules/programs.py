@@ -6,11 +6,12 @@ from typing import Final
 
 from muster_protocol.access.rights import GRANTS_MAX, rights_of
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.records import Program, Task
+from muster_protocol.programs.records import GPU, GPUS_MAX, Program, Task
 from muster_protocol.programs.rules.broken import broken_if, first_broken
 from muster_protocol.programs.rules.groups import why_member_only, why_no_group
 from muster_protocol.programs.rules.tasks import why_no_task
 from muster_protocol.programs.schedule import why_no_step
+from muster_protocol.programs.targets import why_no_targets
 
 DECLARATION_BYTES_MAX: Final = 64 * 1024
 """The size of a declaration with its secret files. A host gets those of all its instances in one
@@ -72,10 +73,29 @@ def why_never(program: Program, size: int) -> str:
         ),
         (program.retry and not task.once, "only a job can be repeated after its host died"),
         broken_if(_why_no_trial(program)),
+        broken_if(_why_no_gpus(task) or why_no_targets(program)),
         broken_if(why_member_only(task)),
         broken_if(_why_no_grants(task)),
         broken_if(_why_too_large(task, size)),
     ) or (why_no_group(program) if task.members else why_no_task(task))
+
+
+def _why_no_gpus(task: Task) -> str:
+    if not task.needs:
+        return ""
+    return first_broken(
+        (list(task.needs) != [GPU], f"`needs` counts only `{GPU}`"),
+        (not 1 <= task.gpus <= GPUS_MAX, f"an instance has 1 to {GPUS_MAX} GPUs"),
+        (
+            task.unit or task.members or task.where,
+            "only a command, a container or an agent gets `gpus`",
+        ),
+        (task.keyed, "a keyed class gets no `gpus`: let it call an agent that has them"),
+        (
+            "CUDA_VISIBLE_DEVICES" in task.environment,
+            "`gpus` sets CUDA_VISIBLE_DEVICES: leave that out of `env`",
+        ),
+    )
 
 
 def _why_no_schedule(program: Program) -> str:

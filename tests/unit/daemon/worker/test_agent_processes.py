@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from muster.agents.process.output import TaggedOutput
 from muster.base.world import BootClock
 from muster.runtime.lines import Frames
-from muster.worker import agent_checks, agent_processes
+from muster.worker import agent_checks, agent_process, agent_processes
 from muster.worker.agent_checks import AgentChecks
 from muster.worker.agent_processes import AgentProcesses
 from muster.worker.host_command import Accounts, Commands
@@ -228,16 +228,16 @@ async def test_an_older_muster_of_an_agent_is_named_as_the_reason(
     keyed = replace(order.task, agent=replace(order.task.agent, keyed=True))
     agents.keep({"cart": 1})
     with trio.fail_after(20):
-        assert await agents.check(CheckProgram("cart", 1, keyed)) == agent_processes.TOO_OLD
+        assert await agents.check(CheckProgram("cart", 1, keyed)) == agent_process.TOO_OLD
         second = agents.start(replace(order, slot="1"), log)
-        assert (await second.wait()).why == agent_processes.TOO_OLD
+        assert (await second.wait()).why == agent_process.TOO_OLD
 
 
 async def test_an_unresponsive_agent_is_reported(
     agents: AgentProcesses, run: Callable[[str], RunInstance], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(agent_processes, "POLL_INTERVAL_S", 0.1)
-    monkeypatch.setattr(agent_processes, "UNRESPONSIVE_AFTER_S", 0.5)
+    monkeypatch.setattr(agent_process, "UNRESPONSIVE_AFTER_S", 0.5)
     log: Any = Log()
     problems: list[str] = []
     is_well = trio.Event()
