@@ -86,6 +86,9 @@ class CallStats(msgspec.Struct, frozen=True, array_like=True):
     errors: UInt
     median_s: Seconds
     p99_s: Seconds
+    histogram: dict[int, UInt] = {}
+    """The calls by the bucket of their time (`targets.bucket_of`). Of the shards of a keyed class,
+    only one on each host has it."""
 
 
 class InstanceState(msgspec.Struct, frozen=True, array_like=True):

@@ -607,6 +607,8 @@ class Place(Record, frozen=True, kw_only=True):
     host has to be fenced before the instance starts elsewhere."""
     boot: str = ""
     """For a job at boot: the kernel's boot id of the newest boot that it has followed."""
+    gpus: UInt = 0
+    """How many GPUs it holds, or held. Its program may need another number by now."""
 
 
 class NewestReplica(Record, frozen=True, kw_only=True):

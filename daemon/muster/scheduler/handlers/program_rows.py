@@ -306,6 +306,7 @@ def _merge_shards(shards: list[InstanceRow]) -> InstanceRow:
 def _metrics(state: InstanceState) -> dict[str, Any]:
     """The metrics of an instance, by the names of `InstanceRow`."""
     calls = asdict(state.calls) if state.calls is not None else {}
+    calls.pop("histogram", None)
     shown = {"restarts": state.restarts, "memory_bytes": state.memory_bytes, "cores": state.cores}
     return shown | calls
 
