@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, overload
 
 from muster.client.errors import BadRequest, Failed, RequestError, Unknown
 from muster_protocol import errors
+from muster_protocol.agents import values
 from muster_protocol.agents.link import CALL_S, CALL_S_MAX
 from muster_protocol.agents.method_calls import Async, AsyncCalls, Called, P, Plain, R
 
@@ -128,7 +129,7 @@ def request(name: str, action: str, params: dict[str, Any], timeout_s: float) ->
         "timeout_s": timeout_s + MARGIN_S,
         "name": name,
         "action": action,
-        "params": params,
+        "params": values.plain(params, f"the call of {name} {action}"),
         "within_s": timeout_s,
     }
 

@@ -41,6 +41,7 @@ import trio
 
 from muster.runtime import asyncio_actions
 from muster.runtime.directives import Forget, Reply
+from muster_protocol.agents import values
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE, AsyncCalls
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import Effect
@@ -282,7 +283,8 @@ class Action:
         elif self._is_only_parameter(raw):
             raw = dict.fromkeys(self.params.__struct_fields__, raw)
         elif isinstance(raw, msgspec.Struct):
-            raw = msgspec.to_builtins(raw)
+            sent = values.plain(raw, f"the input of {self.name}")
+            raw = msgspec.to_builtins(raw) if sent is raw else sent
         if not isinstance(raw, Mapping):
             raise ActionParamsInvalid(
                 f"action {self.name}: expected named parameters, got {type(raw).__name__}"
@@ -292,9 +294,10 @@ class Action:
                 if key not in self.params.__struct_encode_fields__:
                     raise ActionParamsInvalid(f"action {self.name}: unknown parameter {key!r}")
         try:
-            return msgspec.convert(dict(raw), self.params, strict=not is_text)
+            params: msgspec.Struct = values.convert(dict(raw), self.params, is_text=is_text)
         except (msgspec.ValidationError, RecursionError) as error:
             raise ActionParamsInvalid(f"action {self.name}: {_naming_the_field(error)}") from error
+        return params
 
 
 def _naming_the_field(error: Exception) -> str:

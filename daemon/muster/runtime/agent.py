@@ -65,6 +65,7 @@ from muster.runtime.triggers import Every as Every
 from muster.runtime.triggers import Target, Targets
 from muster.runtime.unlisted import unlist
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE
+from muster_protocol.agents.values import as_sent
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import DeadlineReached, Effect, Notify
 from muster_protocol.errors import LocalError, Refused, UsageError
@@ -401,7 +402,7 @@ class Agent(Acting):
         error = (str(failed.error) or type(failed.error).__name__)[:ERROR_CHARS_MAX]
         given = {**failed.params, "error": error, "may_be_done": failed.may_be_done}
         known = {name: given[name] for name in declared.params.__struct_fields__ if name in given}
-        return Invoke(declared.name, msgspec.msgpack.decode(encode(known)), failed.call_id)
+        return Invoke(declared.name, as_sent(known), failed.call_id)
 
     def every(self, tick: Tick) -> Every:
         """The schedule to which a tick belongs."""

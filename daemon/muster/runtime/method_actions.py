@@ -32,6 +32,7 @@ import msgspec
 
 from muster.runtime.actions import Action, ActionContext, OtherAgents
 from muster.runtime.directives import Invoke, Reply, Schedule, is_answer
+from muster_protocol.agents import values
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE, Called, P, Plain
 from muster_protocol.effects import Effect, Emit
 from muster_protocol.errors import UsageError
@@ -202,13 +203,8 @@ def _types(annotated: Any, place: str, names: Mapping[str, Any]) -> dict[str, An
 
 def _check_serializable(place: str, *kinds: Any) -> None:
     """Errors: UsageError if values of these types cannot be sent."""
-
-    def refuse(kind: Any) -> Any:
-        hint = "use a msgspec.Struct, or a dataclass"
-        raise UsageError(f"{place}: muster cannot send a {kind.__name__}: {hint}")
-
     try:
-        msgspec.json.schema_components(kinds, schema_hook=refuse)
+        values.check_annotations(*kinds)
     except TypeError as error:
         raise UsageError(f"{place}: {error}") from None
 

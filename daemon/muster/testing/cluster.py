@@ -33,11 +33,10 @@ from muster.runtime.bus import Bus
 from muster.runtime.lines import Frames
 from muster.testing.harness import TESTER, Scenario, VirtualClock
 from muster.testing.lone_node import NODE, LoneNode, MemoryStore
-from muster_protocol.agents import link
+from muster_protocol.agents import link, values
 from muster_protocol.agents.method_calls import AsyncCalls
 from muster_protocol.agents.process_control import StartAgent
 from muster_protocol.agents.state import SAVED_STATES
-from muster_protocol.base.wire.framing import encode
 from muster_protocol.control.programs import CallResult
 from muster_protocol.effects import Emit
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError, first_of
@@ -319,7 +318,8 @@ class AgentOf(AsyncCalls):
     async def _call(
         self, action: str, params: dict[str, Any], *, timeout_s: float = link.CALL_S
     ) -> Any:
-        call = link.AgentCall(0, self._name, action, encode(params), os.urandom(16).hex(), 1)
+        payload = values.encoded(params, f"the call of {self._name} {action}", around=1)
+        call = link.AgentCall(0, self._name, action, payload, os.urandom(16).hex(), 1)
         return await self._cluster.call(call, timeout_s=timeout_s)
 
 

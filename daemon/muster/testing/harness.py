@@ -31,7 +31,7 @@ from muster.runtime.executor import Executor, Services
 from muster.runtime.host import AgentHost
 from muster.runtime.mailbox import Mailbox, is_refused
 from muster_protocol.agents.method_calls import Async, AsyncCalls, Called, P, Plain, R
-from muster_protocol.base.wire.framing import encode
+from muster_protocol.agents.values import as_sent
 from muster_protocol.effects import Effect, Emit, Notify, Persist
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.agent_names import with_key
@@ -177,11 +177,6 @@ class _Peer(AsyncCalls):
         command = Invoke(action, as_sent(params | more))
         call = functools.partial(self._host.call, timeout_s=CALL_S)
         return as_sent(await asyncio_actions.in_trio(call, command))
-
-
-def as_sent(value: Any) -> Any:
-    """The value as another host gets it: maps and lists, and never the agent's own objects."""
-    return msgspec.msgpack.decode(encode(value))
 
 
 class _Peers(OtherAgents):

@@ -11,6 +11,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, overload
 
 import msgspec
 
+from muster_protocol.agents import values
 from muster_protocol.agents.link import CALL_S
 from muster_protocol.errors import UsageError
 
@@ -50,7 +51,7 @@ class Called:
     def typed(self, answer: Any) -> Any:
         """The answer in the type that the method names. Errors: UsageError."""
         try:
-            return msgspec.convert(answer, self._answer_type)
+            return values.convert(answer, self._answer_type)
         except msgspec.ValidationError as error:
             why = f"{self.name} was done, and its answer has another type than here"
             raise UsageError(f"{why}: {error}") from error

@@ -31,6 +31,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import asdict, replace
 
+from muster_protocol.agents import values
 from muster_protocol.agents.state import CLOCK_CHANGE_S, NEVER, SavedState, SavedTimer
 from muster_protocol.base.wire.framing import encode
 
@@ -108,7 +109,7 @@ class PlannedAction(msgspec.Struct, frozen=True):
 
     def step_begun(self, tries: int, params: dict[str, Any]) -> PlannedAction:
         """A try of a step begins now. `params`: with all defaults."""
-        timer = replace(self.timer, params=params)
+        timer = replace(self.timer, params=values.plain(params, "an argument"))
         return replace(self, has_begun=True, tries=tries, timer=timer)
 
     def failed(self, why: str, *, wall: float, backoff_s: float | None = None) -> PlannedAction:

@@ -72,7 +72,7 @@ def _call_agent(
         name = shlex.quote(args.name)
         error.hint = f"muster state show {name}; muster logs {args.name.partition('/')[0]}"
         raise
-    context.show(result, _answer)
+    context.show(_readable(result), _answer)
     refused = {f"{args.name}/{reply.copy}": reply for reply in result.answers if reply.refusal}
     if result.refusal and not refused:
         refused = {args.name: result}
@@ -91,6 +91,16 @@ def _value(name: str, text: str) -> Any:
         return parse_json(name, text)
     except ValueError as error:
         raise UsageError(f"{name}: this is no JSON: {error}") from error
+
+
+def _readable(result: CallResult) -> CallResult:
+    """The result with nested lists in place of arrays."""
+    from msgspec.structs import replace
+
+    from muster_protocol.agents.arrays import readable
+
+    answers = [replace(reply, value=readable(reply.value)) for reply in result.answers]
+    return replace(result, value=readable(result.value), answers=answers)
 
 
 def _answer(result: CallResult) -> list[Block]:

@@ -10,9 +10,10 @@ import msgspec
 
 from muster.runtime.actions import ERRORS_OF_THE_WORLD, REFUSALS, PureActionInvalid
 from muster.runtime.directives import ActionSucceeded, Caused, Fail, Reply
+from muster_protocol.agents import values
 from muster_protocol.agents.link import failure, is_reserved_signal
 from muster_protocol.agents.state import STATE_BYTES_MAX
-from muster_protocol.base.wire.framing import CannotEncode, encode, encoded
+from muster_protocol.base.wire.framing import CannotEncode, encode
 from muster_protocol.effects import Effect, Emit, Notify
 from muster_protocol.errors import LocalError, OutcomeUnknown, Refused, UsageError
 from muster_protocol.limits import CALL_BYTES_MAX
@@ -35,7 +36,7 @@ def checked(effect: Effect) -> Caused:
         raise UsageError("an agent's state is saved by itself, without Persist")
     bare = effect.effect
     if isinstance(bare, Reply):
-        value = encoded(bare.value, "the answer")
+        value = values.encoded(bare.value, "the answer")
         if len(value) > CALL_BYTES_MAX:
             why = f"the answer would have {len(value)} bytes, and {CALL_BYTES_MAX} fit"
             raise Refused("too-large", why)

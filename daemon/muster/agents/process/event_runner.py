@@ -46,9 +46,9 @@ from muster.runtime.directives import (
     cause_of,
 )
 from muster.runtime.mailbox import TimerHeap
+from muster_protocol.agents import values
 from muster_protocol.agents.link import failure
 from muster_protocol.agents.planned import BACKOFF_MAX_S, INTERRUPTED, PlannedAction
-from muster_protocol.base.wire.framing import encoded
 from muster_protocol.effects import DeadlineReached, Effect
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
 
@@ -213,7 +213,7 @@ class EventRunner:
         if outcome is None:
             return None
         result = outcome.validate({} if event.result is None else event.result, allow_unknown=True)
-        params = msgspec.msgpack.decode(encoded(asdict(result), "the result"))
+        params = msgspec.msgpack.decode(values.encoded(asdict(result), "the result"))
         follow_up = self._plans.draft(outcome.name, params, self._wall())
         id_ = event.call_id or follow_up.id
         return replace(follow_up, id=id_, next_wall=follow_up.due_wall, follows=True)

@@ -34,6 +34,7 @@ from muster.client.bursts import Bursts
 from muster.client.errors import TimedOut
 from muster.runtime.actions import OtherAgent, OtherAgents
 from muster.runtime.asyncio_actions import in_trio
+from muster_protocol.agents import values
 from muster_protocol.agents.link import (
     CALL_S,
     SHARED,
@@ -49,7 +50,7 @@ from muster_protocol.agents.link import (
 from muster_protocol.agents.method_calls import AsyncCalls
 from muster_protocol.agents.process_control import StartAgent
 from muster_protocol.agents.state import Apart, SavedState
-from muster_protocol.base.wire.framing import encode, encoded
+from muster_protocol.base.wire.framing import encode
 from muster_protocol.control.methods import METHODS
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
 from muster_protocol.limits import CALL_BYTES_MAX
@@ -107,8 +108,9 @@ class AgentClient(OtherAgents):
         return await in_trio(self._call, name, action, params)
 
     async def _call(self, name: str, action: str, params: dict[str, Any]) -> Any:
-        payload = encoded(params, f"the call of {name} {action}", around=1)
-        digest = hashlib.blake2b(encode((name, action, params)), digest_size=8).digest()
+        payload = values.encoded(params, f"the call of {name} {action}", around=1)
+        whole = encode((name, action, msgspec.Raw(payload)))
+        digest = hashlib.blake2b(whole, digest_size=8).digest()
         self._call_counts[digest] += 1
         if len(payload) > CALL_BYTES_MAX:
             why = f"its parameters have {len(payload)} bytes, and {CALL_BYTES_MAX} fit"

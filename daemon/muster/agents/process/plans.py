@@ -22,6 +22,7 @@ from muster.runtime.actions import PureActionInvalid
 from muster.runtime.agent import Agent, Tick
 from muster.runtime.directives import Cause, Invoke, Schedule
 from muster.runtime.mailbox import TimerHeap
+from muster_protocol.agents import values
 from muster_protocol.agents.planned import (
     BACKOFF_MAX_S,
     ENDED,
@@ -34,7 +35,7 @@ from muster_protocol.agents.planned import (
     problem,
 )
 from muster_protocol.agents.state import CLOCK_CHANGE_S, STATE_BYTES_MAX, SavedTimer
-from muster_protocol.base.wire.framing import encode, encoded
+from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import Refused, UsageError
 
 ChangeTimers = Callable[[tuple[SavedTimer, ...]], tuple[SavedTimer, ...]]
@@ -122,14 +123,15 @@ class Plans:
             self._agent.action(event.action).validate(event.params, allow_unknown=True)
         except UsageError as error:  # a mistake of the agent, not of its caller
             raise PureActionInvalid(str(error)) from error
-        encoded(event.params, f"the plan of {event.action}")
+        values.encoded(event.params, f"the plan of {event.action}")
         planned = self.draft(event.action, event.params, due_wall)
         self._timers.add(Schedule(planned, effect.delay_s), cause, now)
         self.put(planned)
 
     def draft(self, action: str, params: Mapping[str, Any], due_wall: float) -> PlannedAction:
         """A new record with an unused id. It is not stored yet."""
-        return plan(self._agent.name, action, params, due_wall, self._actions)
+        saved = values.plain(dict(params), f"the plan of {action}")
+        return plan(self._agent.name, action, saved, due_wall, self._actions)
 
     def put(self, planned: PlannedAction) -> None:
         """Store a record, without a timer."""

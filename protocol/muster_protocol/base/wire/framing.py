@@ -37,6 +37,12 @@ class CannotEncode(UsageError):
     """A value has a part that MessagePack does not know. The message gives its path."""
 
 
+class Unsendable(TypeError):
+    """An encoder's hook refuses a value. The message describes it: "an array of object"."""
+
+
+ENCODING_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
+
 TOO_DEEP: Final = f"nested more than {DEPTH_MAX} levels deep"
 
 _FLAT: Final = frozenset((str, int, float, bool, bytes, type(None), msgspec.Raw))
@@ -52,18 +58,27 @@ _UNENCODABLE: Final = {
 }
 
 
-def encoded(value: Any, name: str, path: str = "", *, around: int = 0) -> bytes:
+def encoded(
+    value: Any,
+    name: str,
+    path: str = "",
+    *,
+    around: int = 0,
+    encoder: Callable[[Any], bytes] = encode,
+) -> bytes:
     """As `encode`, for a value of a user. `name`, `around`: as in `check_depth`. Errors:
     CannotEncode, such as "the answer has a Socket at items[3].source"."""
     try:
-        data = encode(value)
-    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+        data = encoder(value)
+    except ENCODING_ERRORS as error:
         if not isinstance(error, RecursionError):
-            for step, part in _parts(value):
-                encoded(part, name, path + step, around=around)  # the innermost part raises
+            for step, part in _parts(value):  # the innermost part raises
+                encoded(part, name, path + step, around=around, encoder=encoder)
         kind = type(value).__name__
         article = "an" if kind[0] in "AEIOUaeiou" else "a"
         what = _UNENCODABLE.get(type(error), f"{article} {kind}")
+        if isinstance(error, Unsendable):
+            what = str(error)
         fault = f"has {what} at {path.lstrip('.')}" if path else f"is {what}"
         raise CannotEncode(f"{name} {fault}") from error
     if len(data) > DEPTH_MAX and not _has_few_headers(data):  # each level takes a byte

@@ -10,6 +10,7 @@ from muster.api.http.clients import DaemonClient
 from muster.api.http.declarations import IDEMPOTENCY_KEY, WAIT_S_MAX, Incoming, Named, Route
 from muster.api.http.errors import ApiError
 from muster.client.agents import MARGIN_S, answer
+from muster_protocol.agents.arrays import readable
 from muster_protocol.agents.link import CALL_S
 from muster_protocol.control.bases import Result
 from muster_protocol.control.programs import AgentCallParams, StateResult
@@ -99,7 +100,7 @@ def _agent(params: Named) -> str:
 async def call_agent(request: Incoming[CallQuery, dict[str, Any]]) -> Reply:
     query = request.params
     value = await call(request, _agent(query), query.action, request.body, query.timeout_s)
-    return Reply(value=value)
+    return Reply(value=readable(value))
 
 
 async def get_state(request: Incoming[Named, None]) -> StateResult:

@@ -1,0 +1,104 @@
+"""pydantic models, to and from the mappings of their fields.
+
+A model is dumped in Python mode, because JSON mode fails on bytes. What MessagePack does not know
+then, such as a URL, gets its JSON form. So validation cannot be strict.
+
+This module never imports pydantic: a process that has a model has done so.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+import typing
+from typing import Any, Final
+
+import msgspec
+
+from muster_protocol.agents import arrays
+from muster_protocol.base.wire.framing import Unsendable
+
+ERRORS_MAX: Final = 3
+"""The validation errors that a message lists. A long list may have one for each item."""
+
+
+def is_model(kind: Any) -> bool:
+    """Whether this is the class of a model of pydantic 2."""
+    base = getattr(sys.modules.get("pydantic.main"), "BaseModel", ())
+    return isinstance(kind, type) and issubclass(kind, base) and hasattr(kind, "model_validate")
+
+
+def check_annotation(kind: Any) -> None:
+    """Errors: TypeError if a field of this model, at any depth, would not arrive unchanged."""
+    pending = [(kind.__name__, kind)]
+    seen: list[Any] = []
+    while pending:
+        place, part = pending.pop()
+        if any(part is other for other in seen):
+            continue
+        seen.append(part)
+        if why := _why_not(part):
+            raise TypeError(f"{place} is {why}")
+        inner = (*typing.get_args(part), typing.get_origin(part), getattr(part, "__value__", None))
+        pending += [(place, each) for each in inner]
+        if is_model(part):
+            for name, field in part.model_fields.items():
+                _check_aliases(part, name, field)
+                pending.append((f"{part.__name__}.{name}", field.annotation))
+        elif dataclasses.is_dataclass(part):
+            pending += [(f"{place}.{each.name}", each.type) for each in dataclasses.fields(part)]
+
+
+def _why_not(kind: Any) -> str:
+    if arrays.is_array(kind):
+        return "an array inside a pydantic model (use a dataclass)"
+    if isinstance(kind, type) and hasattr(kind, "get_secret_value"):
+        return f"a {kind.__name__}, which would arrive as asterisks (use str or bytes)"
+    return ""
+
+
+def _check_aliases(model: Any, name: str, field: Any) -> None:
+    """A field that is written under one name and read under another would get its default."""
+    written = field.serialization_alias or name
+    read = [*getattr(field.validation_alias, "choices", [field.validation_alias or name])]
+    if model.model_config.get("validate_by_alias") is False:
+        read = []
+    if model.model_config.get("populate_by_name") or model.model_config.get("validate_by_name"):
+        read.append(name)
+    if written not in read:
+        why = f"is serialized as {written!r}, but not validated by that name"
+        raise TypeError(f"{model.__name__}.{name} {why}: use one alias for both")
+
+
+def pack(model: Any) -> msgspec.Raw:
+    """The encoded fields. Errors: TypeError, ValueError."""
+    fields = model.model_dump(mode="python", by_alias=True, round_trip=True)
+    return msgspec.Raw(msgspec.msgpack.encode(fields, enc_hook=_pack_field))
+
+
+def _pack_field(value: Any) -> Any:
+    if why := _why_not(type(value)):
+        raise Unsendable(why)
+    if arrays.is_scalar(type(value)):
+        return arrays.pack_scalar(value)
+    try:
+        return sys.modules["pydantic_core"].to_jsonable_python(value)
+    except ValueError as error:
+        raise Unsendable(f"a model with a value of type {type(value).__name__}") from error
+
+
+def unpack(kind: Any, value: Any) -> Any:
+    """A validated model. Errors: ValueError, in one line."""
+    if isinstance(value, kind):
+        return value
+    try:
+        return kind.model_validate(value, strict=False)
+    except sys.modules["pydantic_core"].ValidationError as error:
+        faults = [
+            f"{'.'.join(map(str, (kind.__name__, *fault['loc'])))}: {fault['msg']}"
+            for fault in error.errors()
+        ]
+        more = f" (and {len(faults) - ERRORS_MAX} more)" if len(faults) > ERRORS_MAX else ""
+        raise ValueError("; ".join(faults[:ERRORS_MAX]) + more) from None
+    except Exception as error:  # a validator is the user's code, and must not end the agent
+        raise ValueError(f"A validator of {kind.__name__} raised {error!r}") from error

@@ -1,0 +1,118 @@
+"""The arguments and replies of actions: all that msgspec knows, numpy's types and pydantic models.
+
+They travel as plain values. The receiver's annotation alone decides what is built from them, so no
+class name travels, and a sender cannot make a receiver run code.
+
+Whatever is saved keeps the plain form. The gate compares planned actions after each event, and
+`==` on arrays gives no truth value.
+
+Rejected: MessagePack extension types, which cannot be printed as JSON.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any, Final
+
+import msgspec
+
+from muster_protocol.agents import arrays, pydantic_models
+from muster_protocol.base.wire import framing
+
+
+def _pack(value: Any) -> Any:
+    kind = type(value)
+    if arrays.is_array(kind):
+        return arrays.pack(value)
+    if arrays.is_scalar(kind):
+        return arrays.pack_scalar(value)
+    if pydantic_models.is_model(kind):
+        return pydantic_models.pack(value)
+    raise TypeError(f"Encoding objects of type {kind.__name__} is unsupported")
+
+
+def _unpack(kind: Any, value: Any, *, is_text: bool = False) -> Any:
+    """Finished objects pass, because the arguments of an `async` action are validated twice."""
+    if arrays.is_array(kind):
+        return arrays.unpack(kind, value)
+    if arrays.is_scalar(kind):
+        is_word = is_text and isinstance(value, str)
+        number = msgspec.convert(value, int | float | bool, strict=False) if is_word else value
+        return arrays.unpack_scalar(kind, number)
+    if pydantic_models.is_model(kind):
+        return pydantic_models.unpack(kind, value)
+    return value  # msgspec checks its class
+
+
+_encode: Final = msgspec.msgpack.Encoder(enc_hook=_pack).encode
+_unpack_text: Final = functools.partial(_unpack, is_text=True)
+
+
+def encoded(value: Any, name: str, *, around: int = 0) -> bytes:
+    """As `framing.encoded`, also for arrays and models. Errors: CannotEncode."""
+    return framing.encoded(value, name, around=around, encoder=_encode)
+
+
+def as_sent(value: Any, name: str = "the value") -> Any:
+    """The value as another host gets it: maps and lists, and never the sender's own objects.
+    Errors: CannotEncode."""
+    return msgspec.msgpack.decode(encoded(value, name, around=1))
+
+
+def plain(value: Any, name: str) -> Any:
+    """The value itself if `framing.encode` takes it, and otherwise `as_sent`. Errors:
+    CannotEncode."""
+    try:
+        framing.encode(value)
+    except framing.ENCODING_ERRORS:
+        return as_sent(value, name)
+    return value
+
+
+def convert(value: Any, kind: Any, *, is_text: bool = False) -> Any:
+    """Build the annotated type. `is_text`: "3" is also a number. Errors: ValidationError."""
+    hook = _unpack_text if is_text else _unpack
+    try:
+        return msgspec.convert(value, kind, strict=not is_text, dec_hook=hook)
+    except msgspec.ValidationError as error:
+        # A result on its way to `outcomes` has not travelled: its `float` may be numpy's.
+        try:
+            sent = plain(value, "the value")
+        except framing.CannotEncode:
+            raise error from None
+        if sent is value:
+            raise
+    return msgspec.convert(sent, kind, strict=not is_text, dec_hook=hook)
+
+
+def check_annotations(*kinds: Any) -> None:
+    """Errors: TypeError if values of these types cannot be sent."""
+    try:
+        pending: list[Any] = [*msgspec.inspect.multi_type_info(kinds)]
+    except TypeError as error:
+        if "custom type" not in str(error):
+            raise
+        why = "a union with a class such as an array or a model can have only None beside it"
+        raise TypeError(f"{why}: use one parameter or field for each type") from None
+    seen = set()
+    while pending:
+        node = pending.pop()
+        if id(node) in seen:
+            continue
+        seen.add(id(node))
+        if isinstance(node, msgspec.inspect.CustomType):
+            _check_class(node.cls)
+        elif isinstance(node, msgspec.inspect.Type | msgspec.inspect.Field):
+            pending += msgspec.structs.astuple(node)
+        elif isinstance(node, tuple):
+            pending += node
+
+
+def _check_class(kind: Any) -> None:
+    if arrays.is_array(kind) or arrays.is_scalar(kind):
+        arrays.check_annotation(kind)
+    elif pydantic_models.is_model(kind):
+        pydantic_models.check_annotation(kind)
+    else:
+        hint = "use a msgspec.Struct, a dataclass or a pydantic model"
+        raise TypeError(f"muster cannot send a {kind.__name__}: {hint}")
