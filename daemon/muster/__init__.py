@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from muster.runtime.agent import Agent
     from muster.runtime.directives import Invoke, Schedule
     from muster.runtime.queue import Queue
+    from muster.runtime.resources import resource
     from muster.runtime.sensors import PeriodicSensor, Sensor, every
     from muster.runtime.skills import Skill
     from muster.runtime.triggers import Every
@@ -116,6 +117,7 @@ _PLACES = {
     "Invoke": "muster.runtime.directives",
     "Schedule": "muster.runtime.directives",
     "Queue": "muster.runtime.queue",
+    "resource": "muster.runtime.resources",
     "PeriodicSensor": "muster.runtime.sensors",
     "Sensor": "muster.runtime.sensors",
     "every": "muster.runtime.sensors",
@@ -183,6 +185,7 @@ __all__ = [
     "action",
     "connect",
     "every",
+    "resource",
 ]
 
 

@@ -31,6 +31,10 @@ class Embed(muster.Agent):
     async def repeatable(self) -> str:
         return await work("repeatable")
 
+    @muster.action(read_only=True, timeout_s=300.0)
+    async def read(self) -> str:
+        return await work("read")
+
     @muster.action(timeout_s=300.0)
     async def once(self) -> str:
         return await work("once")
@@ -70,9 +74,9 @@ def test_calls_on_a_dead_instance_go_to_another_one_or_end_with_its_host(make_cl
     def begun(action):
         return sorted(each.suffix[1:] for each in tmp_path.glob(f"{action}.*"))
 
-    with first.client(IN_TIME_S) as client, ThreadPoolExecutor(6) as pool:
+    with first.client(IN_TIME_S) as client, ThreadPoolExecutor(9) as pool:
         embed = client.agent("embed", timeout_s=200.0)
-        calls = {"repeatable": [], "once": []}
+        calls = {"repeatable": [], "read": [], "once": []}
         for action, futures in calls.items():  # each goes to the instance with the fewest calls
             futures += [pool.submit(embed.call, action) for _ in range(3)]
             wait_for(lambda: len(begun(action)) == 3, IN_TIME_S, "not begun")  # noqa: B023 (called here)
@@ -80,6 +84,7 @@ def test_calls_on_a_dead_instance_go_to_another_one_or_end_with_its_host(make_cl
         killed_at = time.monotonic()
         (tmp_path / "go").touch()
         assert {call.result() for call in calls["repeatable"]} == {"n1", "n2"}
+        assert {call.result() for call in calls["read"]} == {"n1", "n2"}
         (error,) = filter(None, (call.exception() for call in calls["once"]))
     assert isinstance(error, OutcomeUnknown)
     assert "n3 has failed while embed did this" in str(error)

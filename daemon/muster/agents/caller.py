@@ -68,6 +68,10 @@ one: a move takes a fraction of a second, the death of a host ten seconds."""
 
 DIAL_TIMEOUT_S: Final = 2.0
 
+DIAL_GRACE_S: Final = 0.05
+"""How long a call waits for a new connection before it tries another instance. Otherwise the first
+burst of a node would stay on its own host."""
+
 CANCEL_SINCE_MINOR: Final = 3
 """Nodes that speak this minor version know `CallOver`."""
 
@@ -130,6 +134,8 @@ class AgentCaller(Agent):
 
         def ended(ending: link.Ending) -> None:
             load.calls -= 1
+            if isinstance(ending, link.NotHere):
+                self.finder.note_unready(target)
             outcome = attempts.ended(ending)
             if outcome is not None:
                 self.call_seconds.observe(self._clock.now() - begun_at)
@@ -164,6 +170,8 @@ class AgentCaller(Agent):
         if call.since is not None and "/" not in call.agent:
             # The caller retries it, because its daemon has ended. One instance may have run it.
             instances = await self.finder.instances(call.agent, deadline=deadline)
+            if len(instances) > 1 and (outcome := await self._ask_any(call, deadline)) != link.NEW:
+                return outcome
             for agent in instances.values() if len(instances) > 1 else ():
                 lookup = msgspec.structs.replace(call, agent=agent, is_question=True)
                 outcome = await self.call(lookup, deadline=deadline)
@@ -200,6 +208,9 @@ class AgentCaller(Agent):
                     if outcome is not None:
                         self.call_seconds.observe(self._clock.now() - begun_at)
                         return outcome
+                elif target is not None and not self._awaits_dial(target, begun_at):
+                    attempts.missed(target.agent)
+                    self.finder.note_unready(target)
                 await self._clock.sleep(backoff_s)
                 backoff_s = min(backoff_s + BACKOFF_STEP_S, BACKOFF_MAX_S)
         error = attempts.given_up()
@@ -209,6 +220,16 @@ class AgentCaller(Agent):
         if isinstance(error, Refused) and target is not None:
             raise self._timeout_error(attempts.agent, target.node, is_reached=line is not None)
         raise error
+
+    async def _ask_any(self, call: link.AgentCall, deadline: float) -> link.CallOutcome:
+        """Ask a ready instance about a retried call. It answers a `read_only` one itself, which so
+        does not wait for the instance on a dead host."""
+        question = msgspec.structs.replace(call, is_question=True)
+        attempts = CallAttempts(question, revision=self._store.current().revision())
+        return await self._retry(attempts, deadline, self._clock.now())
+
+    def _awaits_dial(self, target: Target, begun_at: float) -> bool:
+        return target.node != self._me and self._clock.now() < begun_at + DIAL_GRACE_S
 
     def _timeout_error(self, agent: str, node: NodeId, *, is_reached: bool) -> Refused:
         """The timeout of a call to an agent that has a host."""

@@ -3,7 +3,8 @@
 **Instances.** A call that names only the program goes to the instance on this host, if no call of
 this node is in flight there, and otherwise to the one with the fewest. Each instance has a state of
 its own. So after an attempt with an unknown outcome, only the same instance knows whether the call
-was done. An instance that starts or stops takes no calls, so the next attempt goes to another one.
+was done. An instance that loads or stops takes no calls, so the next attempt goes to another one,
+and so do new calls for a moment.
 
 **An agent that no host can load** will not come by waiting, so its calls are refused.
 
@@ -23,6 +24,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
 from muster_protocol.programs.agent_names import full_name, held_name, instance_of, slots_of
+from muster_protocol.programs.loading import is_failed_load
 from muster_protocol.programs.records import DECODERS, PLACES, PROGRAMS, Program, place_key
 from muster_protocol.store.commands import Done, Get, KeyValue
 from muster_protocol.types import NodeId
@@ -31,11 +33,18 @@ if TYPE_CHECKING:
     from muster.agents.ports import CallerContext
     from muster.agents.store_client import StoreClient
     from muster_protocol.agents.link import CallAttempts
+    from muster_protocol.scheduler.overview import Overview
     from muster_protocol.store.registry import Registry
 
 ASK_LEADER_INTERVAL_S: Final = 0.5
 """How often a node asks the leader why agents do not run, however many calls wait, and how long it
 waits for the answer."""
+
+UNREADY_S: Final = 0.5
+"""How long new calls avoid an instance that has not taken one. It is idle, so each would try it."""
+
+FAILED_LOADS_MAX: Final = 3
+"""After so many failed loads in a row, calls no longer wait for an instance."""
 
 PLACES_MAX: Final = 1_024
 """Decoded places that are cached: the shards of 16 keyed classes."""
@@ -43,11 +52,12 @@ PLACES_MAX: Final = 1_024
 
 class Load:
     """This node's calls in flight to one instance. `chosen_at`: a counter's value when it was last
-    chosen."""
+    chosen. `unready_until`: see `UNREADY_S`."""
 
     def __init__(self) -> None:
         self.calls = 0
         self.chosen_at = 0
+        self.unready_until = -math.inf
 
     def __enter__(self) -> None:
         self.calls += 1
@@ -113,6 +123,10 @@ class AgentFinder:
                 raise OutcomeUnknown(f"{why}: muster explain {name}")
         return target
 
+    def note_unready(self, target: Target) -> None:
+        """This instance has not taken a call."""
+        target.load.unready_until = self._node.clock.now() + UNREADY_S
+
     def has_lost_host(self, call: CallAttempts) -> bool:
         """Whether the host of an attempt with an unknown outcome has failed since."""
         members = self._node.members() if call.node else ()
@@ -139,12 +153,7 @@ class AgentFinder:
         with contextlib.suppress(Refused):  # no leader answers now, so the calls go on waiting
             overview = await worker_link.overview(deadline=now + ASK_LEADER_INTERVAL_S)
             self._expected = {(c.name, c.slot) for c in overview.instances if not c.is_refused}
-            starting = {c.name for c in overview.instances if not (c.epoch or c.is_unloadable)}
-            self._unloadable = {
-                (instance.name, overview.programs[instance.name].version): instance.note
-                for instance in overview.instances
-                if instance.is_unloadable and instance.name not in starting
-            }
+            self._unloadable = _unloadable(overview)
 
     async def instances(self, agent: str, *, deadline: float) -> dict[str, str]:
         """The names of all instances of an agent, by the number of each or its node's name. Errors:
@@ -183,11 +192,14 @@ class AgentFinder:
         if not instances:
             return None
         me = self._node.me
-        misses = call.misses
-        chosen = min(
-            instances,
-            key=lambda c: (misses.get(c.agent, 0), c.load.calls, c.node != me, c.load.chosen_at),
-        )
+        now = self._node.clock.now()
+
+        def rank(each: Target) -> tuple[int, ...]:
+            load = each.load
+            misses = call.misses.get(each.agent, 0)
+            return misses, now < load.unready_until, load.calls, each.node != me, load.chosen_at
+
+        chosen = min(instances, key=rank)
         chosen.load.chosen_at = next(self._choices)
         return chosen
 
@@ -221,6 +233,26 @@ class AgentFinder:
             instance for instance in overview.instances if instance.name == name and instance.epoch
         ]
         return overview.programs[name], {c.slot: NodeId(c.place.node) for c in instances}.get
+
+
+def _unloadable(overview: Overview) -> dict[tuple[str, int], str]:
+    """Why no host can load an agent, by its program's name and version."""
+    reasons = {}
+    starting = set()
+    for instance in overview.instances:
+        program = overview.programs.get(instance.name)
+        if program is None or instance.epoch:
+            continue
+        key = instance.name, program.version
+        place = instance.place
+        keeps_failing = place.version == program.version and place.failures >= FAILED_LOADS_MAX
+        if instance.is_unloadable:
+            reasons[key] = instance.note
+        elif keeps_failing and place.ended is not None and is_failed_load(place.ended.why):
+            reasons[key] = place.ended.why
+        else:
+            starting.add(key)
+    return {key: why for key, why in reasons.items() if key not in starting}
 
 
 def _entry(replica: Registry | None, key: str) -> KeyValue | None:

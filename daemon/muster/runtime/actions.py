@@ -40,11 +40,11 @@ import msgspec
 import trio
 
 from muster.runtime import asyncio_actions
-from muster.runtime.directives import Forget, Reply
+from muster.runtime.directives import Fail, Forget, Reply
 from muster_protocol.agents import values
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE, AsyncCalls
 from muster_protocol.base.wire.framing import encode
-from muster_protocol.effects import Effect
+from muster_protocol.effects import Effect, Notify
 from muster_protocol.errors import (
     LocalError,
     MusterError,
@@ -241,13 +241,15 @@ class Action:
     errors: tuple[type[Exception], ...] = ERRORS_OF_THE_WORLD + REFUSALS
     retry_on: tuple[type[Exception], ...] = ERRORS_OF_THE_WORLD
     may_repeat: bool = False
-    """Whether the action may be done twice: its author has set `retries`."""
+    """Whether the action may be done twice: its author has set `retries` or `read_only`."""
     ends_with_call: bool = False
     """The action is cancelled if its caller waits no longer."""
     answer: Any = None
     """The type of the answer of a method."""
     asyncio: bool = False
     """It runs with asyncio (`asyncio_actions`), not with trio."""
+    read_only: bool = False
+    """It changes nothing, so nothing is saved, and any instance may repeat it."""
     is_effectful: bool = field(init=False, repr=False, compare=False)
     """Its function is `async`."""
 
@@ -315,6 +317,7 @@ class Options(TypedDict, total=False):
     errors: tuple[type[Exception], ...]
     retry_on: tuple[type[Exception], ...]
     ends_with_call: bool
+    read_only: bool
 
 
 @overload
@@ -348,6 +351,7 @@ def action(
     retry_on: tuple[type[Exception], ...] = ERRORS_OF_THE_WORLD,
     ends_with_call: bool = False,
     asyncio: bool = False,
+    read_only: bool = False,
 ) -> Any:
     """Mark a method of an `Agent` as an action, which callers, signals and timers can run.
 
@@ -378,6 +382,9 @@ def action(
       `Connect`, `Network`, `Timeout` or `Shutdown` in their class name.
     - `ends_with_call`: cancel an `async` action when its caller stops waiting. That counts as a
       failure.
+    - `read_only`: the action changes nothing. Its calls save nothing, and another instance repeats
+      them if the host dies. A change of the state or the entries, a plan or a signal fails the
+      call.
     - `errors`: for the daemon's components, the exceptions that do not count as bugs.
 
     `name`, `params` and `asyncio` are for the older style, a function `(state, params, context)`
@@ -388,6 +395,8 @@ def action(
     """
     assert timeout_s > 0
     assert retries is None or retries >= 0
+    if read_only and retries is None:
+        retries = 0
 
     def declare(function: Callable[..., Any]) -> Any:
         if not name and (params is not NoParams or not inspect.isfunction(function)):
@@ -401,7 +410,8 @@ def action(
             backoff=backoff or Backoff(),
             errors=errors,
             retry_on=retry_on,
-            may_repeat=bool(retries),
+            may_repeat=bool(retries) or read_only,
+            read_only=read_only,
             ends_with_call=ends_with_call,
             asyncio=asyncio,
         )
@@ -424,14 +434,28 @@ def apply(
 
     Errors: PureActionInvalid, and all errors of the action. The state has not changed then.
     """
+    before = encode(state) if declared.read_only else b""
     outcome = declared(state, params, context)
     match outcome:
         case (new_state, tuple(effects)) if all(isinstance(e, Effect) for e in effects):
+            if declared.read_only:
+                _check_unchanged(declared, before, new_state, effects)
             return new_state, effects
         case _:
             raise PureActionInvalid(
                 f"action {declared.name}: expected (state, (effect, ...)), got {outcome!r}"
             )
+
+
+def _check_unchanged(
+    declared: Action, before: bytes, state: Any, effects: tuple[Effect, ...] = ()
+) -> None:
+    """Errors: Refused if a `read_only` action has done more than to answer."""
+    rule = f"action {declared.name} is read_only, so it cannot"
+    if encode(state) != before:
+        raise Refused("read-only", f"{rule} change the state")
+    if not all(isinstance(effect, Reply | Fail | Notify) for effect in effects):
+        raise Refused("read-only", f"{rule} plan, emit or forget")
 
 
 @dataclass(frozen=True, slots=True)
@@ -459,6 +483,8 @@ async def attempt(
         try:
             with clock.move_on_after(declared.timeout_s):
                 result = await begin(state, params, context)
+                if declared.read_only:
+                    _check_unchanged(declared, before, state)
                 lost_change = _warn_of_lost_change(declared, state, before, result)
                 return Outcome(result, None, number + 1, lost_change)
             raise ActionTimedOut(f"action {declared.name}: took longer than {declared.timeout_s} s")

@@ -39,7 +39,7 @@ from typing import Any, ClassVar, Final
 import msgspec
 
 from muster.base.polling import next_poll
-from muster.runtime import method_actions
+from muster.runtime import method_actions, resources
 from muster.runtime.actions import ACTION_TIMEOUT_S, ACTIONS_MAX, Action, ActionContext, apply
 from muster.runtime.directives import (
     ActionFailed,
@@ -144,7 +144,7 @@ class Agent(Acting):
 
     Plain actions run one at a time. Their reply is sent only after the state is saved on a majority
     of the voters. If one raises an exception, its changes are undone. Only `state`, `entries` and
-    planned actions are saved, and no other attribute.
+    planned actions are saved, and no other attribute. Load a model with `@muster.resource`.
 
     **An `async` action cannot change the state.** It runs in the background on a copy of the agent,
     and is the place for I/O. Return the result, and store it in the plain action that `outcomes`
@@ -227,6 +227,7 @@ class Agent(Acting):
         frame = sys._getframe(1)  # noqa: SLF001 (documented)
         names = {**frame.f_globals, **frame.f_locals, **nested}
         cls.method_actions = method_actions.declared(cls, Agent, names)
+        resources.check_names(cls, Agent)
         if "state_schema" not in vars(cls):
             cls.state_schema = method_actions.state_type(cls, names) or cls.state_schema
 
@@ -534,6 +535,9 @@ class Agent(Acting):
             return (begin,)
         key = self._wiring.state_keys.get(declared.name)
         before = getattr(self.state, key) if key else self.state
+        if declared.read_only:
+            why_not = f"action {declared.name} is read_only, so it cannot change entries"
+            context = replace(context, entries=self.own_entries.read_only(why_not))
         after, effects = apply(declared, before, params, context)
         if type(after) is not type(before):
             raise StateInvalid(
@@ -593,6 +597,10 @@ class _Wiring:
         for skill in agent.skills:
             self._check_slice(skill)
             self._add_declarations(skill, priority=SKILL_PRIORITY, state_key=skill.state_key)
+        for name in (*self.outcomes, *self.failures):
+            if name in self.actions and self.actions[name].read_only:
+                why = "so it can have no `outcomes` or `failures`"
+                raise UsageError(f"agent {agent.name}: {name} is read_only, {why}")
         for name, target in self.failures.items():
             self._check_failure(name, target)
         for name in self.outcomes:

@@ -231,9 +231,7 @@ def _as_pure(method: Callable[..., Any]) -> Callable[..., Any]:
 def _as_effectful(method: Callable[..., Any]) -> Callable[..., Any]:
     @functools.cache
     def warn_once(attribute: str) -> None:
-        hint = (
-            "keep a model or a pool in a function with @functools.cache, and a count in the state"
-        )
+        hint = "keep a model or a pool in a @muster.resource, and a count in the state"
         what = f"action {method.__name__} is async, so its change of self.{attribute} is lost"
         logging.getLogger("muster").warning("%s: %s", what, hint)
 

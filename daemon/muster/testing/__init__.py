@@ -16,3 +16,4 @@ from muster.testing.harness import MockAgent as MockAgent
 from muster.testing.harness import VirtualClock as VirtualClock
 from muster.testing.harness import mock_agent as mock_agent
 from muster.testing.harness import simulate as simulate
+from muster.testing.resources import with_resources as with_resources

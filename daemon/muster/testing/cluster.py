@@ -7,6 +7,7 @@ network and Raft are missing. So one host has all agents, and a save takes no ti
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import traceback
 from collections.abc import AsyncIterator, Sequence
@@ -31,6 +32,7 @@ from muster.control.requests import failure_of
 from muster.runtime.agent import Agent
 from muster.runtime.bus import Bus
 from muster.runtime.lines import Frames
+from muster.runtime.resources import loaded, resources_of, with_values
 from muster.testing.harness import TESTER, Scenario, VirtualClock
 from muster.testing.lone_node import NODE, LoneNode, MemoryStore
 from muster_protocol.agents import link, values
@@ -107,7 +109,8 @@ class Cluster(Scenario):
 
     As on a real cluster, an exception in an action does not end the test: it is printed, and the
     caller gets `Refused`. One host runs all agents at a time, and there is no `kv`, `lock` or
-    shared data. `emitted` lists the published signals, and `deaths` counts the killed hosts.
+    shared data. `emitted` lists the published signals, and `deaths` counts the killed hosts. Each
+    host loads the resources again, and an error in one ends the test.
 
     Errors: UsageError outside `simulate`, or if you pass an instance instead of a class.
     """
@@ -168,15 +171,23 @@ class Cluster(Scenario):
     async def _run_host(self, nursery: trio.Nursery, stream: trio.SocketStream) -> None:
         await Frames(stream).receive()  # it is for the worker
         nursery.start_soon(self._agents.serve, cast("ByteStream", _Stream(stream)))
-        async with trio.open_nursery() as agents:
+        async with contextlib.AsyncExitStack() as resources, trio.open_nursery() as agents:
+            values = {
+                name: await resources.enter_async_context(loaded(kind()))
+                for name, kind in self._classes.items()
+                if resources_of(kind)
+            }
             for name, kind in self._classes.items():
                 self._store.put(records.PROGRAMS + name, _program(kind))
                 for slot in range(SHARDS if kind.keyed else 1):
-                    agents.start_soon(self._run_agent, name, kind, str(slot))
+                    agents.start_soon(self._run_agent, name, kind, str(slot), values.get(name, {}))
         await trio.testing.wait_all_tasks_blocked()  # the last answers leave
 
-    async def _run_agent(self, name: str, kind: type[Agent], slot: str) -> None:
+    async def _run_agent(
+        self, name: str, kind: type[Agent], slot: str, resources: dict[str, Any]
+    ) -> None:
         """Run an agent, or a shard. If it ends by itself, start it again."""
+        make_agent = functools.partial(with_values, kind, resources)
         held = held_name(_program(kind), name, slot)
         code = f"{kind.__module__}:{kind.__qualname__}"
         while not self._is_stopping:
@@ -184,7 +195,7 @@ class Cluster(Scenario):
             epoch = self._store.put(records.place_key(name, slot), place)
             start = StartAgent(held, epoch, code)
             try:
-                await self._agents.run(start, kind, on_running=lambda _: None)
+                await self._agents.run(start, make_agent, on_running=lambda _: None)
             except* (Exception, SystemExit) as group:  # noqa: BLE001 (the user's code)
                 traceback.print_exception(first_of(group))
                 await self.clock.sleep(RESTART_DELAY_S)

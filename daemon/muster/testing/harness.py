@@ -30,6 +30,7 @@ from muster.runtime.directives import Asked, Cause, Fail, Forget, Invoke, Reply,
 from muster.runtime.executor import Executor, Services
 from muster.runtime.host import AgentHost
 from muster.runtime.mailbox import Mailbox, is_refused
+from muster.runtime.resources import loaded
 from muster_protocol.agents.method_calls import Async, AsyncCalls, Called, P, Plain, R
 from muster_protocol.agents.values import as_sent
 from muster_protocol.effects import Effect, Emit, Notify, Persist
@@ -107,6 +108,13 @@ def simulate(scenario: Callable[[], Awaitable[T]]) -> T:
         raise
 
 
+def _only_error(error: BaseException) -> BaseException:
+    """The error without the groups of nurseries, if they have no other."""
+    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+        error = error.exceptions[0]
+    return error
+
+
 class Scenario(abc.ABC):
     """A block of a test, `async with ... as ...`, in which agents run on a virtual clock."""
 
@@ -133,7 +141,12 @@ class Scenario(abc.ABC):
         self._threads = _Threads(clock)
         trio.lowlevel.add_instrument(self._threads)
         self._exit.callback(trio.lowlevel.remove_instrument, self._threads)
-        await self._exit.enter_async_context(self._open())
+        try:
+            await self._exit.enter_async_context(self._open())
+        except BaseExceptionGroup as group:
+            await self._exit.aclose()
+            leaf = _only_error(group)
+            raise leaf from leaf.__cause__
         return self
 
     async def __aexit__(
@@ -145,9 +158,7 @@ class Scenario(abc.ABC):
         try:
             return bool(await self._exit.__aexit__(kind, error, traceback))
         except BaseExceptionGroup as group:
-            leaf: BaseException = group
-            while isinstance(leaf, BaseExceptionGroup) and len(leaf.exceptions) == 1:
-                leaf = leaf.exceptions[0]
+            leaf = _only_error(group)
             if leaf is group:
                 raise
         raise leaf
@@ -323,7 +334,9 @@ class AgentHarness(Scenario):
         )
         self._tester = Executor(services, agent=TESTER)
         self.bus.attach(("**",), name=TESTER, sink=self._record_signal)
-        async with trio.open_nursery() as nursery:
+        async with contextlib.AsyncExitStack() as resources, trio.open_nursery() as nursery:
+            for agent in (*self._peers, self.agent):
+                await resources.enter_async_context(loaded(agent))
             peers = {
                 with_key(peer.name, peer.key): AgentHost(peer, services, mailbox=_Mailbox(peer))
                 for peer in self._peers

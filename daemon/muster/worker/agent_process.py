@@ -28,7 +28,7 @@ from muster_protocol.agents import process_control as control
 from muster_protocol.agents.link import ProcessScope
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.programs.exchange import RunInstance
-from muster_protocol.programs.loading import loading
+from muster_protocol.programs.loading import loading, not_loaded
 from muster_protocol.programs.records import IMPORT_TIMEOUT_S, Task
 
 SECRETS: Final = ".secrets"
@@ -55,6 +55,8 @@ FAILED: Final = 1
 UNDECODABLE: Final = b"undecodable message"
 """In the last output of a process that does not know a message."""
 
+STOPPED_WHILE_LOADING: Final = "it had to stop while it was loading"
+
 TOO_OLD: Final = "its interpreter has an older muster, without instances and agents with keys"
 
 
@@ -76,7 +78,7 @@ class AgentInstance:
 
     async def until_up(self, report: Callable[[str], object], clock: Clock) -> None:
         """Wait until the agent runs or has ended. Its process may still have to import it, if the
-        one of the check has ended. `report` gets the progress of that."""
+        one of the check has ended, and to load its resources. `report` gets the progress."""
         began = clock.now()
         while not self.process.has_loaded:
             with clock.move_on_after(POLL_INTERVAL_S):
@@ -85,7 +87,8 @@ class AgentInstance:
             elapsed_s = clock.now() - began
             report(loading(elapsed_s))
             if elapsed_s > load_within_s(self.run.task) and not self.process.has_loaded:
-                self.process.kill(too_slow(self.run.task))
+                what = "resources" if self.process.has_resources else "import"
+                self.process.kill(too_slow(self.run.task, what))
         await self.is_up.wait()
 
     def ask_to_stop(self) -> None:
@@ -93,7 +96,7 @@ class AgentInstance:
         self.process.send(control.EndAgent(self.run.epoch))
         instances = self.process.instances.values()
         if not self.process.has_loaded and all(instance.is_stopping for instance in instances):
-            self.process.kill("it had to stop while it was loading")
+            self.process.kill(STOPPED_WHILE_LOADING)
 
     def kill(self) -> None:
         """Kill the process with all its agents, because this agent does not stop."""
@@ -138,6 +141,8 @@ class AgentProcess:
         self.on_standby: dict[str, int] = {}
         """The same for those whose agents may still start here after a check."""
         self.has_loaded = False
+        """The import has ended, and so has the load of the resources."""
+        self.has_resources = False
         self.why_killed = ""
         self.culprit: AgentInstance | None = None
         """The agent that has ended this process, if that is known."""
@@ -254,13 +259,15 @@ class AgentProcess:
         """Take a message from the process. Returns whether it wants a connection to the daemon."""
         if isinstance(message, control.ConnectionWanted):
             return True
-        self.has_loaded = True
         if isinstance(message, control.AgentChecked):
+            self.has_resources = message.has_resources
+            self.has_loaded |= not message.has_resources
             self._checks[message.agent, message.version] = message.why_not
             self._wake()
         elif (instance := self.instances.get(message.epoch)) is None:
             pass  # it was killed meanwhile
         elif isinstance(message, control.AgentRunning):
+            self.has_loaded = True
             instance.is_up.set()
             instance.problem = message.problem
             instance.on_problem(message.problem)
@@ -281,6 +288,8 @@ class AgentProcess:
         why = self.why_killed or status.why or last.why
         if not why and self._is_too_old:
             why = TOO_OLD
+        elif not (self.has_loaded or last.action) and why != STOPPED_WHILE_LOADING:
+            why = not_loaded(why)
         if self.culprit is None:
             for instance in self.instances.values():
                 instance.end(ExitStatus(code, why))
@@ -299,10 +308,10 @@ class AgentProcess:
 
 
 def load_within_s(task: Task) -> float:
-    """How long the import of this task's agent may take."""
+    """How long the import of this task's agent may take, and its resources."""
     return task.start_within_s or IMPORT_TIMEOUT_S
 
 
-def too_slow(task: Task) -> str:
-    """The reason for ending an import that takes longer."""
-    return f"its import took more than {load_within_s(task):g} s: raise --start-within"
+def too_slow(task: Task, what: str = "import") -> str:
+    """The reason for ending a load that takes longer."""
+    return f"its {what} took more than {load_within_s(task):g} s: raise --start-within"

@@ -154,6 +154,8 @@ class AgentProcesses:
         """Forget an instance that has ended. The last one ends its process."""
         del instance.process.instances[instance.run.epoch]
         instance.process.on_standby.pop(instance.run.name, None)
+        if instance.process.has_resources:  # only the end of a process surely frees a model
+            instance.process.on_standby.clear()
         self._end_if_unused(instance.process)
 
     async def serve(self, frames: Frames, hello: WorkerHello) -> None:

@@ -389,7 +389,7 @@ class CallAttempts:
         self.avoided: tuple[str, ...] = ()
         """The instances whose hosts have died during this call."""
         self.misses: dict[str, int] = {}
-        """How often each instance has answered `NotHere`, by its full name."""
+        """How often each instance has not taken the call, by its full name."""
         self._call = call
         self._sent = call
         self._revision = revision
@@ -416,7 +416,7 @@ class CallAttempts:
             return None if is_in_doubt else outcome
         if isinstance(ending, NotHere):  # nothing has happened, as if this was never sent
             self._call = self._sent
-            self.misses[self._sent.agent] = self.misses.get(self._sent.agent, 0) + 1
+            self.missed(self._sent.agent)
             return None
         self._lost += 1  # the agent has ended, and may have done it
         self.instance = self._sent.agent
@@ -425,6 +425,10 @@ class CallAttempts:
             return None
         why = f"{self.agent} has ended twice while it did this"
         return CallOutcome(refusal="unknown-outcome", why=why)
+
+    def missed(self, instance: str) -> None:
+        """The instance with this full name has not taken the call."""
+        self.misses[instance] = self.misses.get(instance, 0) + 1
 
     def for_failover(self) -> CallAttempts:
         """This call for any other instance, to which it is new."""

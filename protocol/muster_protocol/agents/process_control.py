@@ -42,11 +42,12 @@ class CheckAgent(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class AgentChecked(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """`why_not`: "" if it could."""
+    """`why_not`: "" if it could. `has_resources`: its start will still have to load them."""
 
     agent: AgentName
     version: UInt
     why_not: str
+    has_resources: bool = False
 
 
 class StartAgent(msgspec.Struct, frozen=True, array_like=True, tag=4):

@@ -26,6 +26,9 @@ TOO_SLOW: Final = f"its code was not loaded within {EARLIER_LIMIT_S:.0f} s"
 
 STILL_HANGS: Final = "the last check still hangs"
 
+NOT_LOADED: Final = "it did not load"
+"""In the reason for the end of an instance that has failed before it took its state."""
+
 _CONTENDED: Final = re.compile(
     r"out ?of ?memory|MemoryError|ResourceExhausted|(failed to|cannot|unable to) allocate"
     r"|already in use|BlockingIOError|resource (temporarily unavailable|busy)|is locked",
@@ -41,6 +44,16 @@ def loading(for_s: float) -> str:
 def is_loading(text: str) -> bool:
     """Whether a host's answer, or the note about an instance, reports an import in progress."""
     return text.startswith(f"{LOADING} ")
+
+
+def not_loaded(why: str) -> str:
+    """The reason for the end of an instance whose import or resources have failed."""
+    return f"{NOT_LOADED}: {why}" if why else NOT_LOADED
+
+
+def is_failed_load(why: str) -> bool:
+    """Whether an instance has failed during its load, or has missed a deadline meanwhile."""
+    return any(part == NOT_LOADED or is_loading(part) for part in why.split(": ")[:2])
 
 
 def is_pending(why_not: str) -> bool:

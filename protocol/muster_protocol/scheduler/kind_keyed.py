@@ -1,7 +1,8 @@
 """Keyed classes have one agent for each key. Their instances are shards (`shards`).
 
-Shards are spread evenly over the hosts. No shard can answer for another, so a rollout replaces all
-at once. And a shard never gives up: one of its agents must not stop all others for ever.
+Shards are spread evenly over the hosts. No shard can answer for another, so a rollout is quick: one
+shard shows that the new version loads its resources, and then all others follow at once. A shard
+never gives up: one of its agents must not stop all others for ever.
 """
 
 from __future__ import annotations
@@ -11,13 +12,19 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from muster_protocol.programs.exchange import Phase
+from muster_protocol.programs.loading import BLOCKED
 from muster_protocol.programs.records import InstanceEnd, Place, Program
 from muster_protocol.scheduler import instances
 from muster_protocol.scheduler.decision import Decision, HostSearch
 from muster_protocol.scheduler.kind_agent import AgentService
 from muster_protocol.scheduler.placement import Choice, is_awaited
+from muster_protocol.scheduler.rollout import KEEPS_EARLIER
 from muster_protocol.scheduler.shards import surplus
 from muster_protocol.scheduler.stored import InstanceKey
+
+CANARY: Final = "0"
+"""The shard that gets a new version first."""
 
 EVICTED_MAX: Final = 2
 """If more shards of a class have left a host because of its faults, it gets no others. Fewer may
@@ -47,7 +54,26 @@ class KeyedClass(AgentService):
     def may_replace(
         self, decision: Decision, search: HostSearch, instance: InstanceKey, place: Place
     ) -> bool:
-        return self._has_replacement(decision, search, instance, place)
+        if not self._has_replacement(decision, search, instance, place):
+            return False
+        name, slot = instance
+        if slot == CANARY or not self._awaits_canary(decision, name):
+            return True
+        decision.notes[instance] = KEEPS_EARLIER.format("the first shard")
+        return False
+
+    def _awaits_canary(self, decision: Decision, name: str) -> bool:
+        """Whether the canary does not run the new version yet. If a host cannot import it beside
+        the running one, there can be no canary."""
+        rollout = decision.rollouts.get(name)
+        if rollout is None or not (rollout.is_new and rollout.is_open):
+            return False
+        if BLOCKED in decision.hosts.answers(name, self.program).values():
+            return False
+        canary = name, CANARY
+        state = decision.state(canary)
+        is_up = state is not None and state.phase is Phase.RUNNING
+        return not (is_up and decision.version(canary) == self.program.version)
 
     def _has_stalled(self, _decision: Decision, _name: str, _running: Place) -> bool:
         return False

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from muster_protocol.programs import rollouts
 from muster_protocol.programs.exchange import MEMBER_RESTARTS, InstanceState, Phase
-from muster_protocol.programs.loading import TOO_SLOW
+from muster_protocol.programs.loading import TOO_SLOW, is_failed_load
 from muster_protocol.programs.records import (
     PROGRAMS,
     ROLLOUTS,
@@ -137,10 +137,12 @@ class Trials:
         return None
 
     def _fail(self, trial: _Trial, failure: Failure) -> PlannedChange:
-        """Store a failure, with the rollback if the program wants one."""
+        """Store a failure, with the rollback if the program wants one. An agent that did not load
+        has done nothing, so it is always rolled back, as after a failed import."""
         rollout = trial.rollout
         good = rollout.good
-        if rollout.is_new and trial.program.on_failure == "rollback":
+        did_not_load = trial.program.task.agent is not None and is_failed_load(failure.why)
+        if rollout.is_new and (trial.program.on_failure == "rollback" or did_not_load):
             why_not = trial.why_no_rollback() or self._why_agent_stays(trial)
             if good is not None and not why_not:
                 return trial.roll_back(good, failure)

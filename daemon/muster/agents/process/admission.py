@@ -8,6 +8,8 @@ The first rule that applies:
 4. It has started a step that is still planned: its caller waits for the end of that.
 5. The gate knows its answer, or that it may have been done: it gets that answer again.
 6. It is new, and the agent runs it.
+
+A call of a `read_only` action is never recorded. Each attempt is new, also one that is a question.
 """
 
 from __future__ import annotations
@@ -65,6 +67,8 @@ class Admission:
         """Apply the rules. None: the caller has its answer, or waits for earlier work."""
         if self._calls.join(call, caller):
             return None
+        if (call.since is not None or call.is_question) and self._is_read_only(call):
+            call = msgspec.structs.replace(call, since=None, is_question=False)
         id_ = CallId(call.session, call.request, call.since)
         recorded = self._look_up(id_)
         outcome = self._immediate_outcome(call, caller, is_new=recorded is None)
@@ -95,6 +99,12 @@ class Admission:
             why = f"agent {self._agent.name} already runs {self._agent.async_actions_max} actions"
             return CallOutcome(self._in_flight.ended, "busy", why, is_forgotten=True)
         return None
+
+    def _is_read_only(self, call: AgentCall) -> bool:
+        try:
+            return self._agent.action(call.action).read_only
+        except UsageError:  # a reserved action, or running it reports that
+            return False
 
     def _may_take_over(self, call: AgentCall) -> bool:
         """Whether this instance takes a call that a dead one may have done. Each instance has its

@@ -125,6 +125,7 @@ class StepWriter(trio.abc.Instrument):
         self._turns = 0
         self._action = ""
         self._name = ""
+        self._is_suspended = False
         self._is_frozen = False
         """The note stays as it is: an action blocks the loop of asyncio."""
 
@@ -155,13 +156,20 @@ class StepWriter(trio.abc.Instrument):
         self._turns += 1
         self._shared_turns[0] = self._turns
 
+    def suspend_watchdog(self, *, is_suspended: bool) -> None:
+        """Stop the watchdog now, or let it go on within `WATCHDOG_INTERVAL_S`."""
+        self._is_suspended = is_suspended
+        if is_suspended:
+            faulthandler.cancel_dump_traceback_later()
+
     async def run(self, longest_s: float) -> None:
         """End this process if its event loop stands still for more than `longest_s`. Runs until
         cancelled."""
         busy_s = longest_s + WATCHDOG_INTERVAL_S
         try:
             while True:
-                faulthandler.dump_traceback_later(busy_s, exit=True, file=self._descriptor)
+                if not self._is_suspended:
+                    faulthandler.dump_traceback_later(busy_s, exit=True, file=self._descriptor)
                 await trio.sleep(WATCHDOG_INTERVAL_S)
                 await self._watch_asyncio()
         finally:

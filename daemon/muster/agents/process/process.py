@@ -13,7 +13,6 @@ import socket
 import sys
 import traceback
 import warnings
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -22,17 +21,20 @@ import trio
 from muster.agents.process import loading, output
 from muster.agents.process.last_step import StepWriter
 from muster.agents.process.lifecycle import EPOCH, check_planned, restored
+from muster.agents.process.resources import SharedResources
 from muster.agents.process.running import RunningAgents
 from muster.base.net.tcp import THIS_HOST, SocketStream
 from muster.base.world import RunClock
 from muster.runtime.actions import ACTION_TIMEOUT_S
 from muster.runtime.agent import Agent
+from muster.runtime.resources import resources_of
 from muster_protocol.agents import link
 from muster_protocol.agents import process_control as control
 from muster_protocol.agents.state import SAVED_STATES, SavedState
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import LocalError, first_of
 from muster_protocol.programs.agent_names import SHARDS, called_name, instance_of
+from muster_protocol.programs.loading import not_loaded
 
 WHY_MAX: Final = 1_000
 """Characters of an error in a message to the worker. Each renewal of the worker repeats it."""
@@ -57,19 +59,21 @@ class Process:
             self._agents.ports.note = steps.note
             self._agents.ports.steps.before_step = steps.before_task_step
         self._reported: dict[int, str] = {}  # the problems of which the worker knows, by epoch
-        self._starting: dict[int, bool] = {}
-        """The agents that wait for the import, by epoch. False once they have to stop."""
+        self._starting: dict[int, trio.CancelScope] = {}
+        """The agents that wait for the import or the resources, by epoch."""
         self._has_loaded = trio.Event()
-        self._make_agent: Callable[[], Agent] = Agent
+        self._make_agent: type[Agent] = Agent
         self._load_error = ""
         self._code = ""
         """`AgentCode.identity`."""
         self._nursery: trio.Nursery
+        self._resources: SharedResources
 
     async def run(self) -> None:
         """Run until the worker closes its socket."""
         trio.lowlevel.add_instrument(self._agents.turns)
         async with trio.open_nursery() as self._nursery:
+            self._resources = SharedResources(self._nursery, self._on_loading)
             await self._send(control.ConnectionWanted())
             self._nursery.start_soon(self._report_problems)
             while True:
@@ -93,10 +97,10 @@ class Process:
         elif isinstance(message, control.CheckAgent):
             self._nursery.start_soon(self._check, message)
         elif isinstance(message, control.StartAgent):
-            self._starting[message.epoch] = True
+            self._starting[message.epoch] = trio.CancelScope()
             self._nursery.start_soon(self._run_agent, message)
         elif message.epoch in self._starting:
-            self._starting[message.epoch] = False
+            self._starting[message.epoch].cancel()
         elif (run := self._agents.runs.get(message.epoch)) is not None:
             run.stop()
 
@@ -151,7 +155,10 @@ class Process:
                 why_not = str(error)
             except Exception as error:  # noqa: BLE001 (the user's constructor)
                 why_not = f"{type(error).__name__}: {error}"
-        await self._send(control.AgentChecked(message.agent, message.version, why_not[:WHY_MAX]))
+        has_resources = bool(resources_of(self._make_agent))
+        await self._send(
+            control.AgentChecked(message.agent, message.version, why_not[:WHY_MAX], has_resources)
+        )
 
     async def _check_state(self, message: control.CheckAgent) -> None:
         """Errors: LocalError if this code cannot read the saved state, or that of the first agent
@@ -193,27 +200,37 @@ class Process:
     async def _run_agent(self, start: control.StartAgent) -> None:
         """Run one agent until its end. An error in it does not end the others."""
         await self._has_loaded.wait()
-        why = self._load_error
-        is_wanted = self._starting.pop(start.epoch)
+        why = self._load_error and not_loaded(self._load_error)
         EPOCH.set(start.epoch)
         with warnings.catch_warnings():
             pass  # this forgets the warnings that came while the code loaded, which no log has
         try:
-            if is_wanted and not why:
-                await self._agents.run(
-                    start,
-                    self._make_agent,
-                    on_running=functools.partial(self._running, start.epoch),
-                )
+            if not (why or self._starting[start.epoch].cancel_called):
+                await self._run_with_resources(start)
         except* LocalError as group:
             why = str(first_of(group))
         except* (Exception, SystemExit) as group:  # noqa: BLE001 (the user's code)
             error = first_of(group)
             traceback.print_exception(error)
             why = f"{type(error).__name__}: {error}"
+        self._starting.pop(start.epoch, None)
         self._agents.send(link.CloseAgent(start.agent, start.epoch))
         await self._agents.flush()  # the worker kills this process after its last agent
         await self._send(control.AgentEnded(start.epoch, why[:WHY_MAX]))
+
+    async def _run_with_resources(self, start: control.StartAgent) -> None:
+        """The state is read after the load, so a version that cannot load never converts it."""
+        async with self._resources.used(self._make_agent) as load:
+            with self._starting[start.epoch]:
+                make_agent = await load.maker()
+            if not self._starting.pop(start.epoch).cancel_called:
+                on_running = functools.partial(self._running, start.epoch)
+                await self._agents.run(start, make_agent, on_running=on_running)
+
+    def _on_loading(self, is_loading: bool) -> None:
+        """A load may hold the GIL for minutes. The worker applies `--start-within` to it."""
+        if self._steps is not None:
+            self._steps.suspend_watchdog(is_suspended=is_loading)
 
     def _running(self, epoch: int, problem: str) -> None:
         self._reported[epoch] = problem  # it lasts from the previous run, without a gap

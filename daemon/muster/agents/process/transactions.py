@@ -157,7 +157,8 @@ class Transactions:
         if not isinstance(run, RunAction) or run.call_id in self._plans:
             return effect
         is_called = bool(run.call_id) or run.request is not None
-        is_resumable = not is_called and self._agent.action(run.action).may_repeat
+        declared = self._agent.action(run.action)
+        is_resumable = not is_called and declared.may_repeat and not declared.read_only
         if not (is_resumable or self._agent.is_step(run.action)):
             return effect
         planned = self._plans.draft(run.action, run.params, self._wall())

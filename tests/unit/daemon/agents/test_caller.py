@@ -177,8 +177,10 @@ async def test_a_call_that_was_lost_with_its_daemon_is_done_by_one_instance(
     repeated = msgspec.structs.replace(CALL, since=3)
     caller.begin(repeated, answers.append, deadline=trio.current_time() + 30)
     outcome = await answers[0]()
-    assert outcome.value == ("it", "it/1")[knows or 0]
-    assert [done for copy in copies for done in copy.done] == (["it"] if knows is None else [])
+    assert outcome.value in {None: ("it", "it/1"), 0: ("it",), 1: ("it/1",)}[knows]
+    assert [done for copy in copies for done in copy.done] == (
+        [outcome.value] if knows is None else []
+    )
 
 
 async def test_a_stopping_daemon_refuses_no_call_that_may_be_done(

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from muster.agents.lookup import AgentFinder
+from muster.agents.lookup import UNREADY_S, AgentFinder
 from muster.agents.store_client import StoreClient
 from muster_protocol.agents.link import AgentCall, CallAttempts, CallLost, NotHere
 from muster_protocol.errors import Refused, UsageError
@@ -37,6 +37,8 @@ class Cluster:
         node: Any = SimpleNamespace(
             me="n1", worker_link=lambda: None, names=lambda: NAMES, store=lambda: self
         )
+        self.now = 0.0
+        node.clock = SimpleNamespace(now=lambda: self.now)
         self.finder = AgentFinder(node, StoreClient(node))
 
     def put(self, key: str, record: Record) -> None:
@@ -176,3 +178,12 @@ def test_a_call_passes_over_an_instance_that_stops(cluster: Cluster) -> None:
     attempts.begin("cart")
     attempts.ended(NotHere(0))
     assert cluster.find("cart", attempts) == ("cart/1", "n2")
+
+
+def test_new_calls_avoid_an_instance_that_has_just_missed_one() -> None:
+    cluster = Cluster()
+    cluster.run("model", {"0": "n1", "1": "n2"}, replicas=2)
+    cluster.finder.note_unready(cluster.finder.find_here(call("model")))
+    assert cluster.find("model") == ("model/1", "n2")
+    cluster.now += UNREADY_S
+    assert cluster.find("model") == ("model", "n1")
