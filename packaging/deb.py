@@ -193,12 +193,13 @@ def _install_python(root: Path, wheel: Path, work: Path) -> None:
     # By name: a wheel that is given by its path leaves that path in the package.
     names = (f"musterd=={__version__}", f"musterd-simulator=={__version__}")
     _pip(*into, "--no-index", "--find-links", wheel.parent, *names)
-    shutil.rmtree(site / "bin")
     if not (site / "muster/base" / LIBRARY.name).exists():
         why = "the library in C was not built, so writes are a little slower"
         print(f"make deb: {why}: apt-get install gcc libc6-dev", file=sys.stderr)
     home = root / HOME
     (home / "bin").mkdir()
+    (site / "bin/uv").rename(home / "bin/uv")
+    shutil.rmtree(site / "bin")
     (home / "bin/python3").symlink_to(f"/usr/bin/{PYTHON}")
     version = PYTHON.removeprefix("python")
     (home / "pyvenv.cfg").write_text(f"home = /usr/bin\nversion = {version}\n", encoding="utf-8")

@@ -27,6 +27,9 @@ AGENT_PROCESS: Final = "muster.user_agents.process"
 WORKER: Final = "muster.programs.worker"
 """Runs `muster-worker`, in release 3abc00f7 and in all later ones."""
 
+ENVIRONMENT_BUILD: Final = "muster.worker.environment_build"
+"""Builds the environment of a program with `--deps`."""
+
 FORWARDED: Final = {
     # A worker of 80e3efab starts these. It starts the subreaper by its path.
     "muster.worker.agents": "muster.agents.process",

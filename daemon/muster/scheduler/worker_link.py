@@ -31,6 +31,7 @@ from muster.base.notices import RateLimitedNotices
 from muster.base.polling import until_poll
 from muster.runtime.agent import Agent
 from muster.runtime.supervisor import AgentSpec
+from muster.scheduler.code_link import send_code
 from muster.scheduler.host_metrics import HostMetrics
 from muster.scheduler.names.latest import LatestNames
 from muster.scheduler.volume_link import VolumeLink
@@ -42,7 +43,9 @@ from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.programs.exchange import (
     LEASE_S,
     MESSAGES,
+    CodeWanted,
     DataStreamWanted,
+    FromWorker,
     InstanceState,
     Poke,
     RenewalAnswer,
@@ -119,6 +122,7 @@ class WorkerLink(Agent):
         self.metrics = HostMetrics(node)
         self._notices = RateLimitedNotices(clock, functools.partial(node.log, self.name))
         self.data = VolumeLink(clock, self.streams, self.addresses, self.greet_worker)
+        self.send_code = functools.partial(send_code, node, self.greet_worker)
         self.names = LatestNames(clock, self.overview)
         self._to_leader: PeerConnection | None = None
         """Left open for the next query: to greet takes more time than to answer."""
@@ -414,6 +418,9 @@ class RenewalRelay:
                     if isinstance(renew, DataStreamWanted):
                         nursery.start_soon(self._link.data.connect, renew)
                         continue
+                    if isinstance(renew, CodeWanted):
+                        nursery.start_soon(self._link.send_code, renew)
+                        continue
                     if not isinstance(renew, WorkerRenewal):
                         raise RemoteError("programs", "the worker sent no renewal")
                     renew = self._link.metrics.complete(renew)
@@ -483,7 +490,7 @@ class RenewalRelay:
                 nursery.start_soon(self._send_renewals, lane, connection)
                 while data := await connection.receive():
                     answer = MESSAGES.decode(data)
-                    if isinstance(answer, WorkerRenewal | DataStreamWanted):
+                    if isinstance(answer, FromWorker):
                         raise RemoteError("programs", "a renewal where an answer was expected")
                     self._answered(answer)
                 nursery.cancel_scope.cancel()

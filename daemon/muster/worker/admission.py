@@ -69,6 +69,8 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
     why_not_podman: Callable[[Task, WorkerSection], Awaitable[str]]
     """Takes a container, or a group with a network."""
     why_not_agent: Callable[[CheckProgram], Awaitable[str]]
+    why_no_environment: Callable[[str, int, Task], Awaitable[str]]
+    """Takes the name, the version and the task of a program with `deps`."""
     find_runner: Callable[[CheckProgram], RunCommand | None]
     """For the commands of a new health check, if an instance runs here that only needs that."""
     reloading: trio.Lock = msgspec.field(default_factory=trio.Lock)
@@ -88,7 +90,8 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
         began = self._began.get(program)
         if began is not None:
             is_stuck = now - began > 2 * CHECK_TIMEOUT_S and not self.is_inspecting(check.name)
-            return Fit(*program, STILL_HANGS, asked=check.asked) if is_stuck else None
+            stuck = Fit(*program, STILL_HANGS, asked=check.asked, only_build=check.only_build)
+            return stuck if is_stuck else None
         self._began[program] = now
         try:
             while True:
@@ -99,11 +102,13 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
                         break
         finally:
             del self._began[program]
-        return Fit(*program, why_not[:REASON_CHARS_MAX], runs_unit, check.asked)
+        return Fit(*program, why_not[:REASON_CHARS_MAX], runs_unit, check.asked, check.only_build)
 
     async def _evaluate(self, check: CheckProgram) -> tuple[str, bool]:
         """Why this host cannot run a program, and whether the program's unit runs here already."""
         task = check.task
+        if check.only_build:
+            return await self.why_no_environment(check.name, check.version, task), False
         why = ""
         runs_unit = False
         for member in map(task.member, range(len(task.members))):
@@ -141,6 +146,8 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
         why = ""
         if task.container is not None or task.has_network:
             return await self.why_not_podman(task, self.section)
+        if task.deps is not None:
+            why = await self.why_no_environment(check.name, check.version, task)
         health = task.health.command if task.health is not None else ()
         for argv in (task.command, health):
             if argv and not why:
@@ -154,7 +161,7 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
         task = check.task
         now = self.clock.now()
         self._lookups = {key: lookup for key, lookup in self._lookups.items() if now < lookup.until}
-        path = task.environment.get("PATH")
+        path = task.environment.get("PATH"), task.deps
         key = (command, task.user, task.directory, path, task.not_as_root, *self.section.users)
         lookup = self._lookups.setdefault(key, _Lookup(until=now + LOOKUP_CACHE_S))
         async with lookup.running:

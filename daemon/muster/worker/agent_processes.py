@@ -223,6 +223,8 @@ class AgentProcesses:
         if task.may:
             secrets |= token_variables(directory.with_suffix(TOKEN), self._commands.tokens_socket)
         python = code.python or sys.executable
+        if task.deps is not None:
+            python = f"{command.environment['VIRTUAL_ENV']}/bin/python"
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         memory = last_step.make_memory()
         pass_fds = theirs.fileno(), memory

@@ -19,8 +19,9 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from muster.base.config.paths import SYSTEM_SOCKET, tokens_socket
+from muster.base.config.paths import SYSTEM_ENVIRONMENTS, SYSTEM_SOCKET, tokens_socket
 from muster.base.world import Clock
+from muster.worker.environment_files import FILES, VENV, EnvironmentPaths, paths_of
 from muster.worker.instances import CannotStart, not_allowed
 from muster_protocol.programs import crontab
 from muster_protocol.programs.exchange import CheckProgram, RunInstance
@@ -143,12 +144,15 @@ class Commands:
         secrets: Path,
         data_below: str = "",
         control_socket: str = SYSTEM_SOCKET,
+        environments: str = SYSTEM_ENVIRONMENTS,
     ) -> None:
         """`node`: the node's name. `environ`: the worker's own. `secrets`: a directory in memory,
-        which this empties. `data_below`: as in the settings. `control_socket`: the daemon's."""
+        which this empties. `data_below`: as in the settings. `control_socket`: the daemon's.
+        `environments`: the directory for programs with `deps`."""
         self.accounts = accounts
         """May be replaced."""
         self.node = node
+        self.environments = Path(environments).absolute()
         self.data_below = data_below
         self.tokens_socket = Path(tokens_socket(control_socket))
         self._inherited = {name: environ[name] for name in INHERITED_VARIABLES if name in environ}
@@ -174,14 +178,23 @@ class Commands:
         """Delete the directory of the secret files."""
         shutil.rmtree(self._secrets, ignore_errors=True)  # the next worker reports an error
 
-    def make(self, name: str, task: Task, argv: Sequence[str]) -> ProcessSpec:
-        """A command in the environment of a task. `name`: the program's. Errors: CannotStart."""
+    def _account(self, task: Task) -> Account:
         account = self.accounts.find(task.user)
         if task.not_as_root and account.uid == 0:
             raise CannotStart(
                 f"it would run as {account.name}, but somebody with a limited `deploy` has changed "
                 "it: an administrator has to declare it, or give it another --user"
             )
+        return account
+
+    def environment_paths(self, name: str, task: Task) -> EnvironmentPaths:
+        """The directories of a program with `deps`. Errors: CannotStart."""
+        assert task.deps is not None
+        return paths_of(self.environments, self._account(task).uid, name, task.deps)
+
+    def make(self, name: str, task: Task, argv: Sequence[str]) -> ProcessSpec:
+        """A command in the environment of a task. `name`: the program's. Errors: CannotStart."""
+        account = self._account(task)
         environment = {
             # Python buffers what it writes into a pipe, and `muster logs` would show nothing.
             "PYTHONUNBUFFERED": "1",
@@ -196,12 +209,20 @@ class Commands:
             "MUSTER_NODE": self.node,
             **volume_variables(task, below=self.data_below),
         }
+        directory = task.directory or account.directory
+        if task.deps is not None:
+            paths = self.environment_paths(name, task)
+            venv = paths.packages / VENV
+            environment["VIRTUAL_ENV"] = str(venv)
+            environment["PATH"] = f"{venv}/bin:{environment.get('PATH', os.defpath)}"
+            if paths.project is not None:
+                directory = str(paths.project / FILES)
         return ProcessSpec(
             name=name,
             argv=argv,
             account=account,
             environment=environment,
-            directory=task.directory or account.directory,
+            directory=directory,
         )
 
     @contextlib.contextmanager

@@ -28,7 +28,9 @@ from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import LocalError, RemoteError, first_of
 from muster_protocol.programs.exchange import (
     MESSAGES,
+    CodeWanted,
     DataStreamWanted,
+    FromWorker,
     Poke,
     WorkerRenewal,
 )
@@ -71,10 +73,11 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
     serve_agents: Callable[[Frames, WorkerHello], Awaitable[None]]
     serve_volume: Callable[[Frames], Awaitable[None]]
     serve_archive: Callable[[Frames], Awaitable[None]]
-    """These three take over a connection with their purpose."""
+    serve_code: Callable[[Frames], Awaitable[None]]
+    """These four take over a connection with their purpose."""
     _renewal: WorkerRenewal | None = None
     """The newest one, until it is sent. It replaces those that were not sent."""
-    _stream_requests: list[DataStreamWanted] = []
+    _stream_requests: list[DataStreamWanted | CodeWanted] = []
     _has_outgoing: trio.Event = msgspec.field(default_factory=trio.Event)
     """Set if anything has to be sent."""
     _daemon: trio.CancelScope | None = None
@@ -86,8 +89,9 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
             self._renewal = renew
             self._has_outgoing.set()
 
-    def request_stream(self, stream: DataStreamWanted) -> bool:
-        """Ask the daemon for a connection to another host. False if there is no daemon."""
+    def request_stream(self, stream: DataStreamWanted | CodeWanted) -> bool:
+        """Ask the daemon for a connection to another host, or one with code. False if there is no
+        daemon."""
         if self._daemon is None:
             return False
         self._stream_requests.append(stream)
@@ -146,6 +150,8 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
                 await self.serve_agents(frames, hello)
             elif purpose == "data":
                 await self.serve_volume(frames)
+            elif purpose == "code":
+                await self.serve_code(frames)
             elif purpose == "archives":
                 await self.serve_archive(frames)
             else:
@@ -169,7 +175,7 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
                 self.deliver(Poke())
                 while (payload := await frames.receive()) is not None:
                     message = MESSAGES.decode(payload)
-                    if isinstance(message, WorkerRenewal | DataStreamWanted):
+                    if isinstance(message, FromWorker):
                         raise RemoteError("garbage", "a worker takes answers only")
                     self.deliver(message)
             finally:

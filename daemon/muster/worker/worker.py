@@ -34,9 +34,11 @@ from muster.worker.agent_process import AgentInstance
 from muster.worker.agent_processes import AgentProcesses
 from muster.worker.archives import Archives
 from muster.worker.cgroups import Cgroups
+from muster.worker.code_requests import CodeRequests
 from muster.worker.config_files import ConfigFiles
 from muster.worker.container_options import container_name
 from muster.worker.containers import Containers
+from muster.worker.environments import Environments
 from muster.worker.group import Group, Member
 from muster.worker.group_setup import GroupSetup
 from muster.worker.held_addresses import HeldAddresses
@@ -66,6 +68,7 @@ from muster_protocol.programs.exchange import (
     IDLE_RENEW_INTERVAL_S,
     AskToStop,
     CheckProgram,
+    CodeWanted,
     DataOrder,
     DataStreamWanted,
     Exited,
@@ -142,11 +145,9 @@ class Worker:
             secrets=runtime / "secrets",
             data_below=section.data_below,
             control_socket=config.control.socket,
+            environments=section.environments_dir or f"{Path(section.state_dir)}-environments",
         )
-        self.agents = AgentProcesses(
-            self.commands, self.processes, clock, directory=runtime / "agents"
-        )
-        self.agent_checks = AgentChecks(self.agents, clock)
+        self._open_python(section, environ)
         self._open_containers(environ, cgroups)
         machine = _machine(section, replaces, now=clock.now())
         self.driver = Driver(machine, name="worker", clock=clock, perform=self._perform)
@@ -164,6 +165,23 @@ class Worker:
             serve_agents=self.agents.serve,
             serve_volume=self.volumes.take_connection,
             serve_archive=archives.serve,
+            serve_code=self._code.serve,
+        )
+
+    def _open_python(self, section: WorkerSection, environ: Mapping[str, str]) -> None:
+        """Make what agents and programs with `deps` need. Errors: OSError."""
+        directory = self._runtime / "agents"
+        self.agents = AgentProcesses(self.commands, self.processes, self.clock, directory=directory)
+        self.agent_checks = AgentChecks(self.agents, self.clock)
+        self._code = CodeRequests(self.clock, self.logger, self._request_stream)
+        self._environments = Environments(
+            section,
+            self.commands,
+            self.processes,
+            fetch=self._code.fetch,
+            environ=environ,
+            clock=self.clock,
+            logger=self.logger,
         )
 
     def _open_containers(self, environ: Mapping[str, str], cgroups: Cgroups | None) -> None:
@@ -193,16 +211,18 @@ class Worker:
             is_inspecting=self.volumes.is_inspecting,
             why_not_podman=self.containers.why_not,
             why_not_agent=self.agent_checks.check,
+            why_no_environment=self._environments.check,
             find_runner=self._find_runner,
         )
 
-    def _request_stream(self, request: DataStreamWanted) -> bool:
+    def _request_stream(self, request: DataStreamWanted | CodeWanted) -> bool:
         return self.server.request_stream(request)
 
     async def run(self, listener: socket.socket) -> None:
         """Run until `stop` has ended all instances."""
         async with trio.open_nursery() as self._nursery:
             await self._nursery.start(self.agent_checks.run)
+            await self._nursery.start(self._environments.run)
             self._nursery.start_soon(self.driver.run)
             self._nursery.start_soon(self.logs.run)
             self._nursery.start_soon(self.agents.run)
@@ -238,6 +258,7 @@ class Worker:
         self.commands.accounts = accounts
         self._admission.section = section
         self.volumes.section = section
+        self._environments.apply_settings(section)
         self.driver.complete(WorkerReloaded(section.labels_by_name))
 
     async def _measure(self) -> None:
@@ -338,7 +359,10 @@ class Worker:
 
     async def _run_to_end(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
         try:
-            with self._held_addresses.of(instance, self._admission.section.addresses):
+            with (
+                self._held_addresses.of(instance, self._admission.section.addresses),
+                self._environments.in_use(instance.run.name, instance.run.task),
+            ):
                 return await self._run(instance, log)
         except CannotStart as error:
             return ExitStatus(NOT_STARTED, str(error))

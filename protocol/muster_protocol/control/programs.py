@@ -36,6 +36,7 @@ from muster_protocol.programs.records import (
     ConfigFile,
     Container,
     DataRules,
+    Dependencies,
     Health,
     Program,
     ProgramName,
@@ -57,6 +58,10 @@ class DeclaredCode(AgentCode, frozen=True, kw_only=True, forbid_unknown_fields=T
     """An `AgentCode` in a request. The daemon fills in `digest`."""
 
 
+class DeclaredDependencies(Dependencies, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """`Dependencies` in a request. The daemon fills in the digests."""
+
+
 class DeclaredContainer(Container, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A `Container` in a request."""
 
@@ -73,6 +78,7 @@ class DeclaredTask(Task, frozen=True, kw_only=True, forbid_unknown_fields=True):
     container: DeclaredContainer | None = None
     members: tuple[DeclaredTask, ...] = ()
     files: tuple[DeclaredFile, ...] = ()
+    deps: DeclaredDependencies | None = None
 
 
 class DeclaredRules(DataRules, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -98,11 +104,13 @@ class PutParams(Params, frozen=True, kw_only=True):
     program: Declared
     secrets: dict[SecretName, bytes] = {}
     code: bytes = b""
-    """A zip file with the code of an agent."""
+    """A zip file with the code of an agent, or of a command with `deps`."""
     replace: bool = False
     restart: bool = False
     dry_run: bool = False
     takes_address: bool = False
+    lock: bytes = b""
+    """The packages of a task with `deps`, as `muster run --deps` resolves them."""
 
     def __repr__(self) -> str:
         return f"PutParams(name={self.name!r})"

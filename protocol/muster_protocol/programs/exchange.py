@@ -38,6 +38,7 @@ from muster_protocol.effects import Effect
 from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.programs.records import (
     NO_MARK,
+    Digest,
     Health,
     ProgramName,
     Seconds,
@@ -131,7 +132,7 @@ class Fit(msgspec.Struct, frozen=True, array_like=True):
     """Whether this host can run a version of a program: `why_not` is "" if it can.
 
     `runs_unit`: the program's systemd unit runs here, but no leader has given it to this host.
-    `asked`: as in the `CheckProgram` that this answers.
+    `asked`, `only_build`: as in the `CheckProgram` that this answers.
     """
 
     name: ProgramName
@@ -139,6 +140,7 @@ class Fit(msgspec.Struct, frozen=True, array_like=True):
     why_not: str
     runs_unit: bool = False
     asked: Seconds = 0.0
+    only_build: bool = False
 
 
 class HostLoad(msgspec.Struct, frozen=True, array_like=True):
@@ -318,6 +320,8 @@ class CheckProgram(msgspec.Struct, frozen=True, array_like=True, tag="check"):
     """The leader knows the answers of `loading`."""
     token: bytes = b""
     """The program's, if the check runs its commands (`needs_token`)."""
+    only_build: bool = False
+    """Only build its environment (`Task.deps`). The answer does not say whether it can run."""
 
     @property
     def needs_token(self) -> bool:
@@ -326,7 +330,8 @@ class CheckProgram(msgspec.Struct, frozen=True, array_like=True, tag="check"):
 
     def is_alike(self, run: RunInstance) -> bool:
         """Whether this instance only needs another health check to run this version."""
-        return run.name == self.name and 0 < self.alike_since <= run.version < self.version
+        is_about_it = run.name == self.name and not self.only_build
+        return is_about_it and 0 < self.alike_since <= run.version < self.version
 
 
 Order = RunInstance | StopInstance | CheckProgram
@@ -357,8 +362,16 @@ class DataStreamWanted(msgspec.Struct, frozen=True, array_like=True, tag=6):
     name: ProgramName
 
 
-MESSAGES: Final[Decoder[WorkerRenewal | RenewalAnswer | Poke | DataStreamWanted]] = Decoder(
-    WorkerRenewal | RenewalAnswer | Poke | DataStreamWanted
+class CodeWanted(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    """The worker asks its daemon for a file of the store (`worker.messages.StoredCode`)."""
+
+    digest: Digest
+
+
+FromWorker = WorkerRenewal | DataStreamWanted | CodeWanted
+
+MESSAGES: Final[Decoder[FromWorker | RenewalAnswer | Poke]] = Decoder(
+    FromWorker | RenewalAnswer | Poke
 )
 
 

@@ -24,6 +24,11 @@ EARLIER_LIMIT_S: Final = 10.0
 TOO_SLOW: Final = f"its code was not loaded within {EARLIER_LIMIT_S:.0f} s"
 """In place of `loading`, if the worker or the leader has an earlier release."""
 
+INSTALLING: Final = "installing packages"
+BUILD_FAILED: Final = "its packages cannot be installed"
+NO_SPARE: Final = "no spare host is ready"
+"""About programs with `deps`: in two answers of hosts, and in a note."""
+
 STILL_HANGS: Final = "the last check still hangs"
 
 NOT_LOADED: Final = "it did not load"
@@ -39,6 +44,21 @@ _CONTENDED: Final = re.compile(
 def loading(for_s: float) -> str:
     """The answer of a host whose import has run for so long."""
     return f"{LOADING} ({for_s:.0f} s)"
+
+
+def building(for_s: float, step: str = "") -> str:
+    """The answer of a host that builds a program's environment. It counts as loading."""
+    return f"{LOADING} ({for_s:.0f} s, {INSTALLING}{': ' if step else ''}{step})"
+
+
+def is_building(text: str) -> bool:
+    """Whether a host's answer, or the note about an instance, reports a build in progress."""
+    return is_loading(text) and INSTALLING in text
+
+
+def lacks_spare(note: str) -> bool:
+    """Whether a note says that the build has failed on all hosts that could take over."""
+    return note.startswith(NO_SPARE) and INSTALLING not in note
 
 
 def is_loading(text: str) -> bool:

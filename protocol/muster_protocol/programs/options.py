@@ -37,6 +37,7 @@ OPTIONS: Final = {
     "ulimits": "ulimit",
     "digest": "code",
     "kind": "class",
+    "lock": "deps",
 }
 """Fields that have other names than their options."""
 

@@ -14,7 +14,7 @@ also one that does not know them.
     rollouts/NAME        `Rollout`: its last good version and its trial, written by the leader alone
     secrets/NAME/FILE    a sealed file that the program gets; see `secret_key`
     secrets/NAME/.token  the same for its token, if it has `may`. All its versions share it
-    code/DIGEST          a zip file with the code of agents
+    code/DIGEST          a zip file with code, or a lock (`dependencies`)
     states/AGENT         the saved state of an agent (`agents.state`), written by its process
     entries/AGENT\\0KEY one of its entries (`agents.entries`), from cluster version 3 on
     fences/NODE          `Fence`: how a host was last fenced, written by the leader, or by
@@ -143,11 +143,26 @@ class AgentCode(Record, frozen=True, kw_only=True):
     python: str = ""
     keyed: bool = False
     """The class has one agent for each key (`agent_names`)."""
+    lock: str = ""
+    """The daemon copies `Dependencies.lock` here: with other packages, it is other code."""
 
     @property
     def identity(self) -> str:
         """Equal for equal code, as far as the cluster can tell."""
-        return self.digest or f"{self.module}:{self.kind}"
+        code = self.digest or f"{self.module}:{self.kind}"
+        return f"{code}+{self.lock}" if self.lock else code
+
+
+Digest = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{64})?\Z")]
+"""The SHA-256 of a file in the store; "" if there is none."""
+
+
+class Dependencies(Record, frozen=True, kw_only=True):
+    """The Python environment of a command or an agent. `lock`: lists its packages. `project`: a zip
+    file with the code of a command, which starts among these files."""
+
+    lock: Digest = ""
+    project: Digest = ""
 
 
 class VolumeVersion(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -303,6 +318,8 @@ class Task(Record, frozen=True, kw_only=True):
     """A host refuses to run it as root. The daemon sets this when a limited `deploy` changes it."""
     needs: dict[str, UInt] = {}
     """Devices that each instance has to itself. So far only `{"gpu": N}`."""
+    deps: Dependencies | None = None
+    """Set by `muster run --deps`: each host installs its Python packages."""
 
     @property
     def gpus(self) -> int:
@@ -499,8 +516,8 @@ class Program(Record, frozen=True, kw_only=True):
 
     @property
     def has_model_options(self) -> bool:
-        """It has GPUs or targets."""
-        return bool(self.task.needs or self.targets)
+        """It has dependencies, GPUs or targets."""
+        return bool(self.task.deps or self.task.needs or self.targets)
 
     @property
     def has_rollout_options(self) -> bool:

@@ -4,9 +4,10 @@ With `deploy` for all names, a caller may declare any program. It gives none mor
 itself, and does not change one that has more.
 
 A *limited* `deploy` makes only a release of an existing program: it changes the image's tag, the
-code, the command, the environment, the files and the secrets. All other fields can lead to root or
-to another program, and so can any change of what runs with privileges. The comparison starts from
-the old record and lists what may differ, so a new field is refused until somebody allows it here.
+code, its packages, the command, the environment, the files and the secrets. All other fields can
+lead to root or to another program, and so can any change of what runs with privileges. The
+comparison starts from the old record and lists what may differ, so a new field is refused until
+somebody allows it here.
 """
 
 from __future__ import annotations
@@ -129,6 +130,7 @@ def _released(before: Task, after: Task) -> Task:
         agent=agent,
         members=members,
         command=after.command,
+        deps=after.deps,
         environment=after.environment,
         files=after.files,
         secrets=after.secrets,
@@ -157,7 +159,7 @@ def _differences(allowed: Program, after: Program) -> list[str]:
             options += _inner_differences(*parts)
         else:
             options.append(f"`{option_of(field)}`")
-    return options
+    return list(dict.fromkeys(options))
 
 
 def _inner_differences(old: Any, new: Any) -> list[str]:

@@ -1,6 +1,7 @@
 """Which hosts check whether they can run a program, and for how long.
 
 Hosts check a program while a decision needs their answers, or `muster explain` waits for them.
+At other times, they only build the environment of one with `deps`, so a failover needs no index.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from muster_protocol.programs.records import Program
+from muster_protocol.programs.records import NEEDED, Program, StoredRecord
 from muster_protocol.scheduler.hosts import is_drained
 from muster_protocol.scheduler.placement import CandidateHost, Choice, excluded, is_awaited
 from muster_protocol.scheduler.standby import Standby
@@ -41,6 +42,9 @@ class Checks:
         self._standby = Standby()
         self._explains: dict[str, ExplainRequest] = {}
         """By program."""
+        self._programs: Mapping[str, StoredRecord[Program]] = {}
+        self._built_ahead: list[str] = []
+        """Those of `_programs` whose environments the hosts keep ready."""
 
     def update(
         self,
@@ -61,9 +65,11 @@ class Checks:
         self._standby.update(self.since, stored.programs, workers, now=now)
 
     def of(self, worker: ReportedWorker, host_name: str, stored: StoredPrograms) -> list[str]:
-        """The programs that this worker checks. A check imports an agent, so that is left to the
-        hosts that may run it, and ends when somebody stops it."""
+        """The programs that this worker checks. A check imports an agent and installs packages, so
+        that is left to the hosts that may run it, and ends when somebody stops it."""
         names = [name for name in {**self._standby.until, **self.since} if name in stored.programs]
+        if worker.renew.version >= NEEDED["has_model_options"]:
+            names += filter(self.is_only_build, self._to_build(stored))
         if not names:
             return []
         host = CandidateHost(
@@ -78,9 +84,23 @@ class Checks:
             program = stored.programs[name].record
             request = self._explains.get(name)
             is_wanted = program.is_wanted or (request is not None and request.was_stopped)
-            return program.task.agent is None or (is_wanted and not excluded(program, host))
+            task = program.task
+            is_cheap = task.agent is None and task.deps is None
+            # Any host may have the newest replica of a volume.
+            return is_cheap or bool(task.data) or (is_wanted and not excluded(program, host))
 
         return list(filter(may_check, names))
+
+    def is_only_build(self, name: str) -> bool:
+        """`CheckProgram.only_build` for a program of `of`."""
+        return name not in self.since and name not in self._standby.until
+
+    def _to_build(self, stored: StoredPrograms) -> list[str]:
+        if stored.programs is not self._programs:
+            self._programs = stored.programs
+            programs = stored.programs.items()
+            self._built_ahead = [name for name, each in programs if _is_built_ahead(each.record)]
+        return self._built_ahead
 
     def asked_at(self, name: str) -> float:
         """When a user's request about this program began; 0 if there is none."""
@@ -100,3 +120,9 @@ class Checks:
         began = self.request_began(name, now=now)
         is_answered = not any(is_awaited(choice.why_not) for choice in choices)
         self._explains[name] = ExplainRequest(began, now, is_answered, not program.is_wanted)
+
+
+def _is_built_ahead(program: Program) -> bool:
+    """Whether a program has packages, and may start on another host without a user's command."""
+    may_start = not program.task.once or program.has_schedule or program.retry
+    return program.task.deps is not None and program.is_wanted and may_start

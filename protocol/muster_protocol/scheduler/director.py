@@ -47,7 +47,12 @@ from muster_protocol.scheduler.checks import Checks
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.fencing import UnresponsiveHost
 from muster_protocol.scheduler.held import HeldInstances, is_superseded, may_stay
-from muster_protocol.scheduler.host_notes import no_host_notes, no_other_host_notes, pulling_hosts
+from muster_protocol.scheduler.host_notes import (
+    no_host_notes,
+    no_other_host_notes,
+    no_spare_notes,
+    pulling_hosts,
+)
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.instances import CLOCK_SKEW_S
 from muster_protocol.scheduler.moves import MoveTracker
@@ -185,7 +190,15 @@ class Director:
         ]
         unexpected = [state.epoch for state in self._unexpected(session, stored)]
         checked = self._checked_by(session, stored)
-        checks = [(name, programs[name].revision, self._checks.asked_at(name)) for name in checked]
+        checks = [
+            (
+                name,
+                programs[name].revision,
+                self._checks.asked_at(name),
+                self._checks.is_only_build(name),
+            )
+            for name in checked
+        ]
         data = [orders[each[0]] for each in assigned if each[0] in orders] if orders else ()
         sends = [(name, self._send(session, name)) for name in self._replicas.hand_overs]
         return digest_of((assigned, unexpected, checks, data, sends))
@@ -229,6 +242,7 @@ class Director:
                 program.alike_since,
                 self._send(session, name),
                 may_load=True,
+                only_build=self._checks.is_only_build(name),
             )
             for name in self._checked_by(session, stored)
             for program in [stored.programs[name].record]
@@ -425,7 +439,8 @@ class Director:
         notes = self.notes
         if is_complete:  # a new leader waits
             no_other_host = no_other_host_notes(stored, hosts) if len(names) > 1 else {}
-            notes = {**no_other_host, **notes, **no_host_notes(stored, hosts, notes)}
+            no_spare = no_spare_notes(stored, hosts, self._open_workers(stored).values())
+            notes = {**no_spare, **no_other_host, **notes, **no_host_notes(stored, hosts, notes)}
         return Overview(
             is_leader=True,
             is_held=stored.is_held,

@@ -3,14 +3,16 @@ which ones pull its image."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from muster_protocol.programs.exchange import PULLING
+from muster_protocol.programs.loading import BUILD_FAILED, INSTALLING, NO_SPARE, is_building
 from muster_protocol.programs.schedule import NOT_DUE
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.instances import may_move
-from muster_protocol.scheduler.placement import explained
+from muster_protocol.scheduler.placement import Choice, explained, reasons
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
+from muster_protocol.scheduler.worker_sessions import ReportedWorker
 
 
 def no_host_notes(
@@ -41,6 +43,41 @@ def no_other_host_notes(stored: StoredPrograms, hosts: Hosts) -> dict[InstanceKe
         if unwanted is not None:
             notes[instance] = explained("no other host can run it", unwanted)
     return notes
+
+
+def no_spare_notes(
+    stored: StoredPrograms, hosts: Hosts, workers: Collection[ReportedWorker]
+) -> dict[InstanceKey, str]:
+    """For each running service with `deps`: why none of the hosts that could take over
+    has its packages. Nothing while one of them has not answered."""
+    notes: dict[InstanceKey, str] = {}
+    for name, entry in stored.programs.items():
+        program = entry.record
+        if program.task.deps is None or program.task.once or program.everywhere:
+            continue
+        held = {key: each.record for key, each in stored.places.items() if key[0] == name}
+        held = {key: place for key, place in held.items() if place.session}
+        busy = {place.node for place in held.values()}
+        if program.keyed and len(busy) > 1:
+            continue  # its hosts take over from each other
+        spare = hosts.answers(name, program).keys() - busy
+        choices = [
+            Choice(each.node, hosts.name(each.node), _why_unbuilt(each, name, program.version), 0.0)
+            for each in workers
+            if each.node in spare
+        ]
+        if choices and all(choice.why_not for choice in choices):
+            notes |= dict.fromkeys(held, f"{NO_SPARE} ({reasons(choices)})")
+    return notes
+
+
+def _why_unbuilt(worker: ReportedWorker, name: str, version: int) -> str:
+    fit = worker.answers.builds.get((name, version)) or worker.answers.of.get((name, version))
+    if fit is None:
+        return ""
+    if is_building(fit.why_not):
+        return INSTALLING
+    return fit.why_not if fit.only_build or fit.why_not.startswith(BUILD_FAILED) else ""
 
 
 def pulling_hosts(

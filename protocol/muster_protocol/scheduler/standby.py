@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
-from muster_protocol.programs.loading import is_loading
+from muster_protocol.programs.loading import is_building, is_loading
 from muster_protocol.programs.records import Program, StoredRecord
 from muster_protocol.scheduler.worker_sessions import ReportedWorker
 
@@ -37,6 +37,7 @@ class Standby:
         may finish, so that the next `muster explain` has its result."""
         self.until = {name: until for name, until in self.until.items() if now < until}
         fits = (fit for worker in workers for fit in worker.renew.fits) if self.until else ()
-        for name in (*checked, *(fit.name for fit in fits if is_loading(fit.why_not))):
+        loading = (fit for fit in fits if is_loading(fit.why_not) and not is_building(fit.why_not))
+        for name in (*checked, *(fit.name for fit in loading)):
             if name in programs and programs[name].record.task.agent is not None:
                 self.until[name] = now + STANDBY_S

@@ -34,8 +34,10 @@ class HostFits:
 
     def __init__(self, fits: tuple[Fit, ...] = ()) -> None:
         self.fits = fits
-        self.of = {(fit.name, fit.version): fit for fit in fits}
+        self.of = {(fit.name, fit.version): fit for fit in fits if not fit.only_build}
         """By name and version."""
+        self.builds = {(fit.name, fit.version): fit for fit in fits if fit.only_build}
+        """The same for the answers that are only about an environment."""
         self.runnable = frozenset(
             key for key, fit in self.of.items() if not (fit.why_not or fit.runs_unit)
         )

@@ -215,8 +215,8 @@ class WorkerMachine:
         self._fits: dict[tuple[str, int], Fit] = {}
         self._fit_at: dict[tuple[str, int], float] = {}
         """When to check again whether this host can run a program."""
-        self._asked: dict[tuple[str, int], float] = {}
-        """`CheckProgram.asked` of the programs that the leader has checked here."""
+        self._asked: dict[tuple[str, int], tuple[float, bool]] = {}
+        """`CheckProgram.asked` and `only_build` of the present checks."""
 
     # --- the machine ------------------------------------------------------------------------
 
@@ -424,7 +424,7 @@ class WorkerMachine:
         checks = [order for order in self._orders if isinstance(order, CheckProgram)]
         self._send_volumes(tuple(replace(check, asked=0.0) for check in checks if check.send))
         before = self._asked
-        self._asked = {(check.name, check.version): check.asked for check in checks}
+        self._asked = {(each.name, each.version): (each.asked, each.only_build) for each in checks}
         self._fits = {key: fit for key, fit in self._fits.items() if key in self._asked}
         self._fit_at = {
             key: self._fit_at[key] if before.get(key) == asked else now
@@ -612,7 +612,7 @@ class WorkerMachine:
         key = fit.name, fit.version
         if key not in self._asked:
             return
-        if fit.asked != self._asked[key]:
+        if (fit.asked, fit.only_build) != self._asked[key]:
             self._fit_at[key] = now  # this answer is older than the request
             return
         if fit.runs_unit:  # somebody should stop the unit: see that soon

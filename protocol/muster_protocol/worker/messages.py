@@ -12,6 +12,7 @@ connections of its own, so that a flood of log lines cannot hold up a lease.
     data       the daemon sends a `DataStream`, the worker returns it, with `why_not` if it does not
                want this connection. Otherwise, one byte follows, with the socket's descriptor
     archives   the export or import of a volume (`archives`)
+    code       the daemon sends a `StoredCode`, which the worker has asked for with `CodeWanted`
 
 Daemon and worker may have different releases, because an upgrade does not restart the worker. So
 fields are only appended.
@@ -40,7 +41,7 @@ LINES_MAX: Final = 500
 class WorkerHello(msgspec.Struct, frozen=True, array_like=True):
     """The first frame."""
 
-    purpose: Literal["renewals", "logs", "agents", "data", "archives", "scope"]
+    purpose: Literal["renewals", "logs", "agents", "data", "archives", "scope", "code"]
     wants_scope: bool = False
     process: str = ""
 
@@ -55,6 +56,14 @@ class DataStream(msgspec.Struct, frozen=True, array_like=True):
     key: bytes = b""
     is_sender: bool = False
     why_not: str = ""
+
+
+class StoredCode(msgspec.Struct, frozen=True, array_like=True):
+    """A lock, or code. `content`: None if the store has none. `error`: why that is not known."""
+
+    digest: str
+    content: bytes | None = None
+    error: str = ""
 
 
 class LogsWanted(msgspec.Struct, frozen=True, array_like=True):
@@ -104,5 +113,6 @@ class LogLines(msgspec.Struct, frozen=True, array_like=True):
 
 HELLOS: Final[Decoder[WorkerHello]] = Decoder(WorkerHello)
 DATA_STREAMS: Final[Decoder[DataStream]] = Decoder(DataStream)
+STORED_CODE: Final[Decoder[StoredCode]] = Decoder(StoredCode)
 LOGS_WANTED: Final[Decoder[LogsWanted]] = Decoder(LogsWanted)
 LOG_LINES: Final[Decoder[LogLines]] = Decoder(LogLines)

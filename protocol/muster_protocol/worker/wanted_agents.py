@@ -34,6 +34,8 @@ class WantedAgents:
         its order has no task any more (`exchange.fitted`)."""
         self._ordered = {}
         for order in orders:
+            if isinstance(order, CheckProgram) and order.only_build:
+                continue
             self._orphaned.pop(order.name, None)
             if isinstance(order, StopInstance) or order.task.agent is None:
                 continue

@@ -94,23 +94,45 @@ def check_name(module: str) -> None:
         raise UsageError(f"{module}.py needs another name: Python would import something else")
 
 
-def packed(path: str, python: str, module: str = "", kind: str = "") -> tuple[AgentCode, bytes]:
-    """The code in this file or directory, and where its agent is. Errors: UsageError."""
-    import zipfile
-    from io import BytesIO
-
+def packed(
+    path: str, python: str, module: str = "", kind: str = "", *, files: dict[str, str] | None = None
+) -> tuple[AgentCode, bytes]:
+    """The code in this file or directory, and where its agent is. `files`: only these. Errors:
+    UsageError."""
     is_file = os.path.isfile(path)
     module = module or (name_of(path) if is_file else MAIN)
-    files = {os.path.basename(path): path} if is_file else _files_below(path)
+    files = files or _files_of(path)
     source = next((file for file in _sources(module) if file in files), None)
     if source == f"{module}.py":
         check_name(module)
-    keyed = source is not None and _is_keyed(_parsed(files[source]), module, kind)
+    keyed = source is not None and _is_keyed(parsed(files[source]), module, kind)
+    return AgentCode(module=module, kind=kind, python=python, keyed=keyed), zipped(path, files)
+
+
+def _files_of(path: str) -> dict[str, str]:
+    return {os.path.basename(path): path} if os.path.isfile(path) else _files_below(path)
+
+
+def project_files(path: str) -> dict[str, str]:
+    """The files to send with `--deps`, by their names in the archive. uv.lock is large, and the
+    hosts do not read it. A resolution may write *.egg-info. Errors: UsageError."""
+    files = _files_of(path).items()
+    return {name: file for name, file in files if name != "uv.lock" and ".egg-info/" not in name}
+
+
+def zipped(path: str, files: dict[str, str], *, with_modes: bool = False) -> bytes:
+    """A zip file that fits the store. `path`: for messages. `with_modes`: executable files stay so.
+    Errors: UsageError."""
+    import zipfile
+    from io import BytesIO
+
     buffer = BytesIO()
     with zipfile.ZipFile(buffer, "w") as archive:
         for name, file in sorted(files.items()):
             info = zipfile.ZipInfo(name, ZIP_DATE)
             info.compress_type = zipfile.ZIP_DEFLATED
+            if with_modes and os.access(file, os.X_OK):
+                info.external_attr = 0o755 << 16
             try:
                 with open(file, "rb") as handle, archive.open(info, "w") as member:
                     while block := handle.read(BLOCK_BYTES):
@@ -120,7 +142,7 @@ def packed(path: str, python: str, module: str = "", kind: str = "") -> tuple[Ag
                 raise UsageError(f"{file}: {error.strerror}") from error
     content = buffer.getvalue()
     _check_size(path, len(content), files)
-    return AgentCode(module=module, kind=kind, python=python, keyed=keyed), content
+    return content
 
 
 def _check_size(path: str, size: int, files: dict[str, str]) -> None:
@@ -129,8 +151,8 @@ def _check_size(path: str, size: int, files: dict[str, str]) -> None:
         largest = max(files, key=lambda name: os.path.getsize(files[name]))
         raise UsageError(
             f"{path}: its code has more than the {VALUE_BYTES_MAX} packed bytes that fit, and "
-            f"{largest} is its largest file: leave data out with .musterignore, or install large "
-            "packages on the hosts and name their interpreter with --python"
+            f"{largest} is its largest file: leave data out with .musterignore, and let --deps "
+            "install large packages from an index"
         )
 
 
@@ -140,7 +162,7 @@ def _sources(module: str) -> tuple[str, str]:
     return f"{path}.py", f"{path}/__init__.py"
 
 
-def _parsed(file: str) -> ast.Module:
+def parsed(file: str) -> ast.Module:
     """The syntax tree of a file. Errors: UsageError, so that nothing is stored which can never
     run."""
     import ast
@@ -152,6 +174,8 @@ def _parsed(file: str) -> ast.Module:
         return ast.parse(content)
     except SyntaxError as error:
         raise UsageError(f"{file}, line {error.lineno}: {error.msg}") from error
+    except OSError as error:
+        raise UsageError(f"{file}: {error.strerror}") from error
 
 
 def _is_keyed(tree: ast.Module, module: str, kind: str) -> bool:

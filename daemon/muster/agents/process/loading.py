@@ -41,7 +41,7 @@ def load(code: AgentCode) -> type[Agent]:
     try:
         module = importlib.import_module(code.module)
     except (Exception, SystemExit) as error:
-        raise CannotLoad(_reason(error)) from error
+        raise CannotLoad(_reason(error) + _advice(error, code)) from error
     agents = [
         value
         for value in vars(module).values()
@@ -85,6 +85,15 @@ def _reason(error: BaseException) -> str:
     what = str(error).lower() if isinstance(error, ModuleNotFoundError) else str(error)
     kind = "" if isinstance(error, ImportError | UsageError) else f"{type(error).__name__}: "
     return f"{kind}{what or 'it cannot be imported'}{location}"
+
+
+def _advice(error: BaseException, code: AgentCode) -> str:
+    """How a missing package gets to the hosts."""
+    if not isinstance(error, ModuleNotFoundError) or not code.digest or error.name == code.module:
+        return ""
+    if code.lock:
+        return ": add its package to the dependencies"
+    return ": muster run --deps installs packages on the hosts"
 
 
 def make_importable(directory: Path) -> None:

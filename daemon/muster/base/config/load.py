@@ -482,6 +482,7 @@ def _derive_worker(layers: _Layers, *, is_system: bool) -> None:
 def _check(config: Config, layers: _Layers) -> None:
     """Report impossible or unsafe combinations, each at the origin of one of its values."""
     _check_addresses(config, layers)
+    _check_indexes(config, layers)
     cluster = config.cluster
     components = config.agents
     if cluster.insecure and cluster.secret_file:
@@ -497,7 +498,7 @@ def _check(config: Config, layers: _Layers) -> None:
             "set bootstrap_expect = 0",
         )
     path_keys = ["node.state_dir", "control.socket", "cluster.secret_file"]
-    path_keys += ["api.certificate", "api.key"]
+    path_keys += ["api.certificate", "api.key", "worker.environments_dir"]
     path_keys += [
         key for key in ("worker.socket", "worker.state_dir") if is_set(layers.origins[key])
     ]
@@ -598,6 +599,15 @@ def _check_addresses(config: Config, layers: _Layers) -> None:
         layers.fault("http.bind", f"{http.bind!r} is not a loopback address", _HINTS["http.bind"])
     if http.enabled and http.port == node.port != 0:
         layers.fault("http.port", f"{http.port} is also the node's port", "choose another port")
+
+
+def _check_indexes(config: Config, layers: _Layers) -> None:
+    for url in config.worker.package_indexes:
+        if not url.startswith(("https://", "http://", "file:///")) or " " in url:
+            layers.fault("worker.package_indexes", "an entry is no https, http or file URL")
+        elif "@" in url.split("/")[2]:  # `muster config` shows the settings
+            hint = "put it into ~/.netrc of the programs' users"
+            layers.fault("worker.package_indexes", "a URL has a login", hint)
 
 
 def _check_reach(config: Config, layers: _Layers) -> None:

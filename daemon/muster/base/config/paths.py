@@ -18,6 +18,7 @@ RUNTIME_DIRECTORIES = "/run/user"
 """Where systemd-logind makes a directory for each user."""
 SYSTEM_WORKER_SOCKET = "/run/muster-worker/worker.sock"
 SYSTEM_WORKER_STATE = "/var/lib/muster-worker"
+SYSTEM_ENVIRONMENTS = f"{SYSTEM_WORKER_STATE}-environments"
 CREDENTIAL_NAME = "muster.secret"
 """The systemd credential that holds the cluster secret (`LoadCredential=` in the unit)."""
 

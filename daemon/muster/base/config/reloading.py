@@ -37,6 +37,8 @@ RELOADED_BY_WORKER: Final = (
     "worker.addresses",
     "worker.labels",
     "worker.gpus",
+    "worker.package_indexes",
+    "worker.wheel_dirs",
 )
 """Settings that only `muster-worker` uses, and applies when it is reloaded. The daemon says so
 once."""

@@ -340,6 +340,12 @@ class WorkerSection(Section, frozen=True, kw_only=True):
     """NAME=VALUE. A program can demand them. Each renewal carries them, hence the bound."""
     gpus: Annotated[tuple[str, ...], msgspec.Meta(max_length=64)] = ("auto",)
     """The UUIDs of the GPUs that `--gpus` may give out. "auto": all that nvidia-smi lists."""
+    package_indexes: Annotated[tuple[str, ...], msgspec.Meta(max_length=16)] = ()
+    """The URLs of the indexes for `--deps`. Empty: uv's default, or none with `wheel_dirs`."""
+    wheel_dirs: Annotated[tuple[FullPath, ...], msgspec.Meta(max_length=16)] = ()
+    """Directories with wheels for `--deps`."""
+    environments_dir: str = ""
+    """Where `--deps` installs packages. "": `state_dir` with "-environments" appended."""
     socket: str = ""
     """Where `musterd` reaches the worker. "": /run/muster-worker/worker.sock, in a directory that
     belongs to the worker's unit, because /run/muster disappears with `musterd`. With a

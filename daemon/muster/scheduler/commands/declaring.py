@@ -50,14 +50,10 @@ def declared(
     if args.cron and args.once:
         raise UsageError("a job runs now (once) or at its times (cron), not both")
     command = args.command[1:] if args.command[:1] == ["--"] else args.command
-    beside = [] if args.image else [os.path.join(directory, word) for word in command]
-    agent, code = packing.agent_of(beside, args.module, args.python, keyed=args.keyed)
-    if code and (warning := packing.private_files(beside[0])):
-        context.terminal.note(warning)
     local = LocalFiles(directory, context)
     members = getattr(args, "members", ())
     task = _group(args, local) if members else _task(args, local)
-    task = replace(task, command=() if code else tuple(command), agent=agent)
+    task, files = _with_code(replace(task, command=tuple(command)), args, context, directory)
     given = (args.data_every, args.data_replicas, args.max_loss, args.data_from)
     fields = zip(DataRules.__struct_fields__, given, strict=False)  # the last one is no option
     rules = {name: value for name, value in fields if value is not None}
@@ -84,8 +80,24 @@ def declared(
         **({"delay_s": args.random_delay} if args.random_delay else {}),
     )
     secrets = _secrets(args.secret, context, directory)
-    declared = {"name": name, "program": program, "secrets": secrets}
-    return {**declared, "code": code} if code else declared
+    return {"name": name, "program": program, "secrets": secrets, **files}
+
+
+def _with_code(
+    task: Task, args: argparse.Namespace, context: Context, directory: str
+) -> tuple[Task, dict[str, bytes]]:
+    """The task with its agent and dependencies, and the parameters that carry their files."""
+    if args.deps or args.project:
+        from muster.scheduler.commands.deps.bundle import bundled
+
+        return bundled(task, args, context, directory)
+    beside = [] if args.image else [os.path.join(directory, word) for word in task.command]
+    agent, code = packing.agent_of(beside, args.module, args.python, keyed=args.keyed)
+    if not code:
+        return replace(task, agent=agent), {}
+    if warning := packing.private_files(beside[0]):
+        context.terminal.note(warning)
+    return replace(task, command=(), agent=agent), {"code": code}
 
 
 def _group(args: argparse.Namespace, local: LocalFiles) -> Task:

@@ -20,6 +20,7 @@ from muster_protocol.programs.records import (
     ConfigFile,
     Container,
     DataRules,
+    Dependencies,
     Health,
     Program,
     Task,
@@ -78,9 +79,10 @@ def _of_task(old: Task, new: Task) -> Iterator[str]:
     no_container = Container(image="")
     no_agent = AgentCode(module="")
     yield from _of_fields(old.container or no_container, new.container or no_container)
-    yield from _of_fields(old.agent or no_agent, new.agent or no_agent)
+    yield from _of_fields(old.agent or no_agent, new.agent or no_agent, but=("lock",))
+    yield from _of_fields(old.deps or Dependencies(), new.deps or Dependencies())
     apart = ("container", "agent", "health", "environment", "secrets", "files", "members", "name")
-    yield from _of_fields(old, new, but=apart)
+    yield from _of_fields(old, new, but=(*apart, "deps"))
     yield from _of_health(old.health or Health(), new.health or Health())
     yield from _by_name("env", old.environment, new.environment, lambda _old, _new: "changed")
     secrets = dict.fromkeys(old.secrets), dict.fromkeys(new.secrets)
@@ -183,7 +185,7 @@ def _shown(field: str, value: Any) -> str:
         return ", ".join(f"{name}={each}" for name, each in value.items())
     if isinstance(value, tuple):
         return ", ".join(value)
-    return str(value[:12] if field == "digest" else value)
+    return str(value[:12] if field in ("digest", "lock", "project") else value)
 
 
 def _in_units(value: float, units: Sequence[tuple[int, str]], plain: str) -> str:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from muster.control.cli import render
+from muster_protocol.programs.loading import is_building
 from muster_protocol.programs.rollouts import UP_S
 from muster_protocol.scheduler.overview import SLOW_STOP_S
 from muster_protocol.scheduler.progress_notes import (
@@ -111,8 +112,9 @@ def _noted(name: str, instance: InstanceRow) -> Activity | None:
     timeout_s = PULL_TIMEOUT_S if step.kind == "pull" else WORK_TIMEOUT_S
     total = size if instance.missing_bytes else 0  # else the sender has not begun, or verifies
     done = max(0, total - instance.missing_bytes)
+    topic = re.sub(r"\d+ s", "", step.text) if is_building(step.text) else step.kind
     return Activity(
-        name=name, text=step.text, timeout_s=timeout_s, done=done, total=total, topic=step.kind
+        name=name, text=step.text, timeout_s=timeout_s, done=done, total=total, topic=topic
     )
 
 

@@ -35,6 +35,7 @@ muster run --name web -- python3 -m http.server 8000 --bind 127.0.0.1 --director
 muster run --unit postgresql@15-main.service --address 192.0.2.100/24
 muster run --name shop --image registry.example.org/shop:7 --port http=8080
 muster run counter.py                                       # a Python agent: docs/agents.md
+muster run --deps --project . -- uvicorn web:app            # with packages: docs/dependencies.md
 muster run --name wiki --data /srv/wiki -- /usr/local/bin/wiki  # with a volume: docs/data.md
 muster run --name backup --cron '0 3 * * *' -- /usr/local/bin/backup
 muster run --name import --once -- /usr/local/bin/import    # prints its output; its exit code
@@ -61,7 +62,7 @@ def _run_arguments(parser: Parser) -> None:
 def _run(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.job_streams import refuse_input
 
-    if packing.is_code(args.command[:1]) and not args.image:
+    if _names_agent(args):
         _take_late_options(args, context)
     name = args.name or args.unit.removesuffix(".service")
     name = name or ("" if args.image else _agent_name(args))
@@ -73,6 +74,17 @@ def _run(args: argparse.Namespace, context: Context) -> int:
     refuse_input(context)
     warn_of_zone(name, args, context)
     return _declare(args, context, fields)
+
+
+def _names_agent(args: argparse.Namespace) -> bool:
+    """Whether the first word is an agent's file or directory. A script has its own arguments."""
+    if args.image or args.project or not packing.is_code(args.command[:1]):
+        return False
+    if not args.deps:
+        return True
+    from muster.scheduler.commands.deps.bundle import is_script
+
+    return not is_script(args.command[0])
 
 
 def _take_late_options(args: argparse.Namespace, context: Context) -> None:
@@ -91,7 +103,13 @@ def _take_late_options(args: argparse.Namespace, context: Context) -> None:
 
 
 def _agent_name(args: argparse.Namespace) -> str:
-    """The name of an agent's file, directory or class."""
+    """The name of an agent's file, directory or class. With `--deps`, also of a script or a
+    project."""
+    first = next((word for word in args.command if word != "--"), "")
+    if args.deps and first.endswith(".py"):
+        return packing.name_of(first)
+    if args.project and not args.module:
+        return packing.name_of(args.project)
     if packing.is_code(args.command):
         return packing.name_of(args.command[0])
     return str(args.module).replace(":", ".").rpartition(".")[2].lower()

@@ -60,7 +60,7 @@ NEWER_KEYS: Final = frozenset(
     (
         *CONTAINER_KEYS,
         *("file", "env-file", "health-start-period", "healthy-within", "on-failure", "may"),
-        *("gpus", "target"),
+        *("gpus", "target", "deps", "project"),
     )
 ) - {"volume", "network"}
 """After the command, these options are the command's own, also without `--`: releases that did not
@@ -92,7 +92,12 @@ def _add_what(parser: Parser) -> None:
     _add(parser, "what to run", (
         ("--unit", "U", str, "", "an existing systemd service, instead of a command"),
         ("--module", "M:CLASS", str, "", "a Python agent, by its module and class"),
-        ("--python", "PATH", str, "", "the interpreter that runs a Python agent"),
+        ("--python", "PATH", str, "",
+         "the interpreter that runs a Python agent; with --deps, a version such as 3.12"),
+        ("--deps", "", bool, False,
+         ("send a Python agent or script, and let the hosts install the packages of its PEP 723 "
+         "header, uv.lock, pyproject.toml or requirements.txt")),
+        ("--project", "DIR", str, "", "with --deps: send this directory, and run COMMAND in it"),
         ("--keyed", "", bool, False,
          "the agent's class has `keyed = True`; needed if it is installed on the hosts"),
         ("-u --user", "U", str, "", "run the command as this user"),

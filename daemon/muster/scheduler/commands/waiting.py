@@ -18,6 +18,7 @@ from muster.scheduler.commands import repeats
 from muster.scheduler.commands.progress import Activity, Reporter, activities, activity_of
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import LocalError
+from muster_protocol.programs.loading import BUILD_FAILED, is_building
 from muster_protocol.scheduler.progress_notes import step_of
 
 if TYPE_CHECKING:
@@ -157,14 +158,38 @@ def until(
 def ask_hosts(context: Context, name: str) -> ExplainResult:
     """Ask all hosts about a program. If only one can run it, a note says so. Errors:
     NotDone if none can."""
-    result: ExplainResult = ask_patiently(context, "programs.explain", name=name)
+    result = _until_built(context, name)
     if step_of(result.note) is not None:  # a daemon of an earlier release takes that for a refusal
         return result
     if result.is_refused:
         raise NotDone(f"{name} waits: {result.note}", next_steps(result.program))
     if result.note:
         context.terminal.note(f"{name}: {result.note}")
+        return result
+    for choice in result.choices:
+        if choice.why_not.startswith(BUILD_FAILED):
+            context.terminal.note(f"{name}: {choice.name} cannot take over: {choice.why_not}")
     return result
+
+
+def _until_built(context: Context, name: str) -> ExplainResult:
+    """The hosts' answers, once none of them installs the program's packages any more. From then on,
+    a failover needs no index. The workers limit the time."""
+    reporter = Reporter(context)
+    try:
+        while True:
+            result: ExplainResult = ask_patiently(context, "programs.explain", name=name)
+            current = [
+                Activity(name=name, text=f"{each.name} is {each.why_not}", topic=each.name)
+                for each in sorted(result.choices, key=lambda choice: choice.name)
+                if is_building(each.why_not)
+            ]
+            if not current:
+                return result
+            reporter.show(current, now=now())
+            sleep(None)
+    finally:
+        reporter.clear()
 
 
 def until_ended(

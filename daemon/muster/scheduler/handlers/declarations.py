@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -22,6 +21,7 @@ from muster_protocol.control.rollouts import DeclarationRow, HistoryResult, Roll
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs import declare, history, rollouts
 from muster_protocol.programs.addresses import check_address
+from muster_protocol.programs.dependencies import stored_files, with_digests
 from muster_protocol.programs.records import (
     CLUSTER,
     CODE,
@@ -57,7 +57,7 @@ LOST_IN_A_DOWNGRADE: Final = {
     "has_stack_options": "these options of containers and groups need",
     "has_rollout_options": "--on-failure rollback and --healthy-within need",
     "has_access_options": "--may needs",
-    "has_model_options": "--gpus and --target need",
+    "has_model_options": "--deps, --gpus and --target need",
 }
 
 
@@ -89,8 +89,8 @@ class DeclarationHandlers(LeaderHandlers):
                 check_fallbacks(caller, after, await versions.fallbacks(after))
                 after = replace(after, number=versions.next_number)
                 declaration = await versions.declared(after, caller, result.changes)
-            if params.code and after.task.agent is not None and not params.dry_run:
-                await records.write_if_absent(CODE + after.task.agent.digest, params.code)
+            if not params.dry_run:
+                await _store_files(records, after, params)
             if after.task.may and not params.dry_run:
                 await versions.store_token()
             if params.dry_run or after == before:  # there is nothing to store
@@ -118,16 +118,13 @@ class DeclarationHandlers(LeaderHandlers):
         if self._node.config.cluster.on_failure == "rollback":
             with contextlib.suppress(Refused):  # with an older member, the setting cannot apply
                 await until_cluster_version(self._node, ROLLOUTS_SINCE)
-        wanted = declare.completed(
-            DECODERS[PROGRAMS].decode(record_bytes(params.program)),
+        wanted: Program = DECODERS[PROGRAMS].decode(record_bytes(params.program))
+        return declare.completed(
+            replace(wanted, task=with_digests(wanted.task, code=params.code, lock=params.lock)),
             name=name,
             files=tuple(sorted(params.secrets)),
             size=sum(map(len, params.secrets.values())),
         )
-        if params.code and wanted.task.agent is not None:
-            code = replace(wanted.task.agent, digest=hashlib.sha256(params.code).hexdigest())
-            wanted = replace(wanted, task=replace(wanted.task, agent=code))
-        return wanted
 
     def _with_failure_action(self, wanted: Program, before: Program | None) -> tuple[Program, str]:
         """With `on_failure` as it is stored, and a note if the cluster's default cannot apply.
@@ -308,6 +305,13 @@ class DeclarationHandlers(LeaderHandlers):
         program = await versions.read()
         if program is not None and versions.has_history:
             await versions.store(program, await versions.restored(program.number, caller))
+
+
+async def _store_files(records: StoredRecords, program: Program, params: p.PutParams) -> None:
+    """Store the code and the lock that came with a request."""
+    for digest, content in stored_files(program.task, code=params.code, lock=params.lock).items():
+        if content:
+            await records.write_if_absent(CODE + digest, content)
 
 
 def _target(versions: Versions, program: Program, params: RollbackParams) -> Program | None:

@@ -12,6 +12,7 @@ from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.access.table import ACCESS, TABLES, AccessTable
 from muster_protocol.errors import Refused
 from muster_protocol.programs import releases
+from muster_protocol.programs.dependencies import stored_files, with_digests
 from muster_protocol.programs.records import DECODERS, PROGRAMS
 
 if TYPE_CHECKING:
@@ -63,11 +64,12 @@ def check_fallbacks(caller: Caller, after: Program, fallbacks: list[Program]) ->
 def check_code(caller: Caller, before: Program | None, params: PutParams) -> None:
     """Errors: Refused if a limited `deploy` names stored code in place of sending it. That may be
     another program's."""
-    code = params.program.task.agent
-    if code is None or params.code or caller.rights.has_everywhere("deploy"):
+    if caller.rights.has_everywhere("deploy"):
         return
-    present = before.task.agent if before is not None else None
-    if code.digest not in ("", present.digest if present is not None else ""):
+    task = with_digests(params.program.task, code=params.code, lock=params.lock)
+    files = stored_files(task, code=params.code, lock=params.lock)
+    present = stored_files(before.task) if before is not None else {}
+    if any(not content and digest not in present for digest, content in files.items()):
         raise releases.beyond_release(caller.rights, "name code by its digest", who=caller.who)
 
 

@@ -19,6 +19,7 @@ from muster.store.handlers.stored_records import NEW, StoredRecords, as_error
 from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE
 from muster_protocol.errors import LocalError
 from muster_protocol.programs import history, rollouts
+from muster_protocol.programs.dependencies import stored_files
 from muster_protocol.programs.history import DECLARATIONS, Declaration, History, history_key
 from muster_protocol.programs.records import (
     DECODERS,
@@ -223,7 +224,7 @@ class Versions:
 
     async def delete_unused(self, before: list[Program]) -> None:
         """Delete the secret files and the code that only these versions needed."""
-        if not any(each.task.secrets or each.task.agent for each in before):
+        if not any(each.task.secrets or stored_files(each.task) for each in before):
             return
         after = await self.retained()
         for key in sorted(self._secret_keys(before) - self._secret_keys(after)):
@@ -246,5 +247,4 @@ def _changed_members(before: Task, after: Task) -> list[str]:
 
 
 def _digests(programs: list[Program]) -> set[str]:
-    agents = (program.task.agent for program in programs)
-    return {agent.digest for agent in agents if agent is not None and agent.digest}
+    return {digest for program in programs for digest in stored_files(program.task)}

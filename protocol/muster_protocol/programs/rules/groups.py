@@ -26,6 +26,7 @@ NOT_OF_A_MEMBER: Final = {
     "like_cron": "like-cron",
     "may": "may",
     "needs": "gpus",
+    "deps": "deps",
 }
 """Fields that would have no effect there, each with its option."""
 

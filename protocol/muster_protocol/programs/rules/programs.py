@@ -74,10 +74,29 @@ def why_never(program: Program, size: int) -> str:
         (program.retry and not task.once, "only a job can be repeated after its host died"),
         broken_if(_why_no_trial(program)),
         broken_if(_why_no_gpus(task) or why_no_targets(program)),
+        broken_if(_why_no_deps(task)),
         broken_if(why_member_only(task)),
         broken_if(_why_no_grants(task)),
         broken_if(_why_too_large(task, size)),
     ) or (why_no_group(program) if task.members else why_no_task(task))
+
+
+def _why_no_deps(task: Task) -> str:
+    if task.deps is None:
+        return ""
+    return first_broken(
+        (
+            task.unit or task.container or task.members or task.where,
+            "only a command or an agent has `deps`",
+        ),
+        (not task.deps.lock, "`deps` needs the `lock` that muster run --deps makes"),
+        (task.agent and task.agent.python, "`deps` has its own interpreter: leave out `python`"),
+        (task.agent and task.deps.project, "an agent has `code`, and no `project`"),
+        (
+            task.deps.project and task.directory,
+            "with `deps`, a command starts among its own files: leave out `directory`",
+        ),
+    )
 
 
 def _why_no_gpus(task: Task) -> str:

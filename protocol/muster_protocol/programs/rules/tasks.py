@@ -65,7 +65,7 @@ def why_no_task(task: Task) -> str:
         (not all(path.startswith("/") for path in paths), "a path must begin with /"),
         broken_if(why_no_volume(task)),
         (
-            is_relative and not task.directory,
+            is_relative and not (task.directory or (task.deps and task.deps.project)),
             f"{program}: give the whole path, because any host may run it",
         ),
         broken_if(why_no_container(task)),

@@ -27,9 +27,9 @@ AGENT = AgentCode(module="shop", digest="1")
 
 ALLOWED = {
     Program: {"on_failure", "healthy_within_s"},
-    Task: {"command", "environment", "files", "secrets"},
+    Task: {"command", "environment", "files", "secrets", "deps"},
     Container: set(),
-    AgentCode: {"module", "kind", "digest"},
+    AgentCode: {"module", "kind", "digest", "lock"},
 }
 SET_BY_THE_DAEMON = {
     *("task", "version", "is_wanted", "declared_wall", "asked_wall", "alike_since", "number"),

@@ -1,0 +1,120 @@
+"""Finds out what a program with `--deps` runs, and packs its code and its lock."""
+
+from __future__ import annotations
+
+import ast
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from muster.agents.commands import packing
+from muster.scheduler.commands.deps import requirements
+from muster.scheduler.commands.deps.resolving import resolve
+from muster_protocol.errors import UsageError
+from muster_protocol.programs.records import AgentCode, Dependencies, Task
+
+if TYPE_CHECKING:
+    import argparse
+
+    from muster.control.cli.context import Context
+
+AGENT_BASES: Final = ("muster.Agent", "muster.Variable", "muster.Queue")
+
+
+class _Source(msgspec.Struct, frozen=True):
+    """`path`: the file or directory that travels. `main`: the Python file that runs, if that is
+    known. `command`: empty for an agent. `module`: the agent's; "" for the usual one."""
+
+    path: Path
+    main: Path | None = None
+    command: tuple[str, ...] = ()
+    module: str = ""
+
+
+def bundled(
+    task: Task, args: argparse.Namespace, context: Context, directory: str
+) -> tuple[Task, dict[str, bytes]]:
+    """The task with its dependencies, and the parameters `code` and `lock` of `programs.put`.
+    `directory`: where paths begin. Errors: UsageError, LocalError."""
+    if not args.deps:
+        raise UsageError("--project sends a directory with its packages: add --deps")
+    if task.unit or task.container or task.members or task.where:
+        raise UsageError("only a command or an agent has `deps`")
+    source = _source(task.command, args, Path(directory))
+    if source.path.is_dir():
+        wanted = requirements.of_directory(source.path, source.main)
+    else:
+        wanted = requirements.of_script(source.path)
+    python = requirements.python_version(wanted, args.python)
+    agent, code = _packed(source, args)
+    if warning := packing.private_files(str(source.path)):
+        context.terminal.note(warning)
+    context.terminal.progress(f"resolving the packages of {wanted.file}")
+    try:
+        lock = resolve(wanted, python, context.environ)
+    finally:
+        context.terminal.progress("")
+    task = replace(task, command=source.command, agent=agent, deps=Dependencies())
+    return task, {"code": code, "lock": lock}
+
+
+def is_script(path: str) -> bool:
+    """Whether this is a Python file that defines no agent. Errors: UsageError."""
+    if not (path.endswith(".py") and os.path.isfile(path)):
+        return False
+    imported: dict[str, str] = {}
+    bases = []
+    for node in ast.walk(packing.parsed(path)):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            package = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            imported |= {each.asname or each.name: package + each.name for each in node.names}
+        elif isinstance(node, ast.ClassDef):
+            bases += [ast.unparse(base).partition("[")[0].partition(".") for base in node.bases]
+    names = (imported.get(first, first) + dot + rest for first, dot, rest in bases)
+    return not any(name in AGENT_BASES for name in names)
+
+
+def _source(command: tuple[str, ...], args: argparse.Namespace, directory: Path) -> _Source:
+    first = command[0] if command else ""
+    main = directory / args.project / first
+    path = directory / args.project if args.project else main
+    module = args.module.partition(":")[0].removesuffix(".py")
+    if args.project and not path.is_dir():
+        raise UsageError(f"--project {path}: there is no such directory")
+    if first.endswith(".py"):
+        if not main.is_file():
+            raise UsageError(f"{main}: there is no such file")
+        name = os.path.relpath(main, path) if args.project else main.name
+        if name.startswith("../"):
+            raise UsageError(f"{main} is not in --project {path}")
+        if not module and is_script(str(main)):
+            return _Source(path, main, ("python", name, *command[1:]))
+        module = module or name.removesuffix(".py").replace("/", ".")
+    elif args.project:
+        if bool(command) == bool(module):
+            raise UsageError("--project needs either a command, or an agent as --module")
+        return _Source(path, command=command, module=module)
+    elif first and path.is_dir():
+        main = path / f"{packing.MAIN}.py"
+        if not (module or main.is_file()):
+            raise UsageError(f"{packing.why_no_code([str(path)])}; a command needs --project")
+    else:
+        raise UsageError("--deps needs a Python file, an agent's directory, or --project DIR")
+    if len(command) > 1:
+        raise UsageError(f"an agent takes no arguments: {command[1]}")
+    return _Source(path, main, module=module)
+
+
+def _packed(source: _Source, args: argparse.Namespace) -> tuple[AgentCode | None, bytes]:
+    path = str(source.path)
+    files = packing.project_files(path)
+    if source.command:
+        if args.keyed:
+            raise UsageError("--keyed is for Python agents")
+        return None, packing.zipped(path, files, with_modes=True)
+    kind = args.module.partition(":")[2]
+    agent, code = packing.packed(path, "", source.module, kind, files=files)
+    return replace(agent, keyed=agent.keyed or args.keyed), code

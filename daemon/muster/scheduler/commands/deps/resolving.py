@@ -1,0 +1,148 @@
+"""Resolves requirements with uv into a lock (`muster_protocol.programs.dependencies`)."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import tempfile
+import urllib.parse
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from muster.agents.commands import packing
+from muster.base.uv import UvFailed, run_uv, sources_of_pip
+from muster.scheduler.commands.deps.requirements import Requirements
+from muster_protocol.errors import UsageError
+from muster_protocol.programs.dependencies import (
+    HASHED_FILE,
+    LOCAL_FOLDER,
+    MINIMUM_VERSIONS,
+    PYTHON_FILE,
+    RUNTIME_REQUIREMENTS,
+    UNHASHED_FILE,
+)
+
+DISTRIBUTION: Final = "musterd"
+"""No index is asked for it: the name may be somebody else's there. Each host adds its own."""
+
+_PIN: Final = re.compile(r"[\w.-]+==")
+_SOURCE: Final = re.compile(r"(?:-e |[\w.-]+ @ )?(?P<place>.+?)(?P<marker> ; .+?)?(?: --hash=\S+)*")
+_PLAIN_OUTPUT: Final = ("--no-header", "--no-annotate", "--output-file")
+
+
+def resolve(requirements: Requirements, python: str, environ: Mapping[str, str]) -> bytes:
+    """The lock. The same packages give the same bytes. Errors: UsageError, LocalError."""
+    with tempfile.TemporaryDirectory(prefix="muster-deps-") as temporary:
+        work = Path(temporary)
+        try:
+            entries = _compile(requirements, python, environ, work)
+        except UvFailed as error:
+            why = f"{requirements.file}: {error}"
+            for name, version in MINIMUM_VERSIONS.items():
+                if f"{name}>={version}" in str(error):
+                    why += f" (muster itself needs {name}>={version})"
+            raise UsageError(why) from error
+        if requirements.is_package:
+            entries.append(".")
+        return _lock(requirements, python, entries, work)
+
+
+def _compile(
+    requirements: Requirements, python: str, environ: Mapping[str, str], work: Path
+) -> list[str]:
+    """One entry for each package. Errors: UvFailed."""
+    directory = requirements.root or requirements.file.parent
+    sources = sources_of_pip(environ, directory)
+    environ = {**environ, **sources.variables}
+    output = work / "resolved.txt"
+    pins = []
+    if requirements.has_uv_lock:
+        # The resolution keeps the hashes that it finds in its output.
+        export = ("export", "--frozen", "--no-default-groups", "--no-emit-local")
+        run_uv(
+            *export,
+            "--prune",
+            DISTRIBUTION,
+            *_PLAIN_OUTPUT,
+            output,
+            directory=directory,
+            environ=environ,
+        )
+        pins = [entry.partition(" --hash=")[0] for entry in _entries(output) if _PIN.match(entry)]
+    command: tuple[str | Path, ...] = (
+        *("pip", "compile", requirements.file.absolute()),
+        _write(work / "runtime.in", [*RUNTIME_REQUIREMENTS]),
+        *("--constraints", _write(work / "pins.txt", pins)),
+        *("--excludes", _write(work / "excludes.txt", [DISTRIBUTION])),
+        *("--python", sys.executable, "--python-version", python, "--generate-hashes"),
+        *sources.options,
+        *_PLAIN_OUTPUT,
+        output,
+    )
+    try:
+        run_uv(*command, "--universal", directory=directory, environ=environ)
+    except UvFailed as error:
+        if "No solution found" not in str(error):
+            raise
+        # A directory of wheels usually lacks the packages that only Windows needs.
+        platform = () if sys.platform == "linux" else ("--python-platform", "linux")
+        run_uv(*command, *platform, directory=directory, environ=environ)
+    return _entries(output)
+
+
+def _entries(file: Path) -> list[str]:
+    """Without comments, and without options such as --index-url: each host has its own."""
+    lines = re.sub(r"\\\n\s*", "", file.read_text(encoding="utf-8")).splitlines()
+    return [line for line in map(str.strip, lines) if line and not line.startswith(("#", "--"))]
+
+
+def _lock(requirements: Requirements, python: str, entries: list[str], work: Path) -> bytes:
+    hashed = []
+    unhashed = []
+    files: dict[str, str] = {}
+    for entry in entries:
+        source = _SOURCE.fullmatch(entry)
+        assert source is not None
+        url = urllib.parse.urlsplit(source["place"])
+        if url.password:
+            why = f"the URL of {entry.split()[0]} has a password, which all hosts would store"
+            raise UsageError(f"{requirements.file}: {why}: put it into ~/.netrc")
+        if _PIN.match(entry) or url.scheme in ("http", "https"):
+            hashed.append(entry)
+        elif url.scheme not in ("", "file"):
+            unhashed.append(entry)
+        else:
+            place, local = _local_package(requirements, urllib.parse.unquote(url.path))
+            files |= local
+            unhashed.append(f"./{place}{source['marker'] or ''}")
+    for name, lines in {
+        PYTHON_FILE: [python],
+        HASHED_FILE: hashed,
+        UNHASHED_FILE: unhashed,
+    }.items():
+        files[name] = str(_write(work / name, lines))
+    return packing.zipped(f"the lock of {requirements.file}", files)
+
+
+def _local_package(requirements: Requirements, place: str) -> tuple[Path, dict[str, str]]:
+    """A path dependency's place in the lock, and its files. Errors: UsageError."""
+    root = requirements.root.resolve() if requirements.root is not None else None
+    if root is None or not (path := (root / place).resolve()).is_relative_to(root):
+        why = f"{requirements.file} needs {place}, which no host has"
+        raise UsageError(f"{why}: move it into the project's directory, or publish it on an index")
+    inside = LOCAL_FOLDER / path.relative_to(root)
+    if path.is_file():
+        return inside, {str(inside): str(path)}
+    files = packing.project_files(str(root))
+    return inside, {
+        os.path.join(LOCAL_FOLDER, name): file
+        for name, file in files.items()
+        if Path(file).is_relative_to(path)
+    }
+
+
+def _write(file: Path, lines: list[str]) -> Path:
+    file.write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
+    return file

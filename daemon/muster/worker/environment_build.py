@@ -1,0 +1,198 @@
+"""The worker's child that builds an environment. It runs as the program's user, because installing
+a package may run its code.
+
+Its argument is a descriptor with a `BuildOrder`. Each line of its output is the step that it is at.
+After a failure, the last line is the reason. What is complete already needs no index.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import hashlib
+import io
+import os
+import re
+import shutil
+import sys
+import zipfile
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+import muster_protocol
+from muster.base.uv import OWN_PYTHON, UvFailed, run_uv
+from muster.worker.environment_files import COMPLETE, FILES, VENV
+from muster_protocol.errors import LocalError
+from muster_protocol.programs.dependencies import (
+    HASHED_FILE,
+    MINIMUM_VERSIONS,
+    PYTHON_FILE,
+    UNHASHED_FILE,
+)
+
+UNPACKED_BYTES_MAX: Final = 20_000_000
+"""As for the code of an agent."""
+
+_MUSTER_PACKAGES: Final = (Path(__file__).parents[1], Path(muster_protocol.__file__).parent)
+
+
+class BuildOrder(msgspec.Struct, frozen=True, kw_only=True):
+    """Install `lock` in the directory `packages`, and unpack `code` in `project`. `options`: for
+    uv. After an upgrade, this comes from a worker of the earlier release."""
+
+    packages: str
+    lock: bytes
+    project: str = ""
+    code: bytes = b""
+    options: tuple[str, ...] = ()
+
+
+def main() -> int:
+    """Returns the exit code."""
+    with os.fdopen(int(sys.argv[1]), "rb") as file:
+        order = msgspec.msgpack.decode(file.read(), type=BuildOrder)
+    try:
+        build(order)
+    except (LocalError, OSError, zipfile.BadZipFile) as error:
+        _report(str(error))
+        return 1
+    return 0
+
+
+def _report(line: str) -> None:
+    sys.stdout.write(f"{line}\n")
+    sys.stdout.flush()
+
+
+def build(order: BuildOrder) -> None:
+    """Make what is missing. Errors: LocalError, OSError, BadZipFile."""
+    packages = Path(order.packages)
+    with (packages / "building").open("w") as guard:
+        fcntl.flock(guard, fcntl.LOCK_EX)  # other programs may have the same lock
+        if not ((packages / COMPLETE).exists() and (packages / VENV / "bin/python").exists()):
+            (packages / COMPLETE).unlink(missing_ok=True)
+            _install(packages, order)
+            _mark_complete(packages)
+        _add_muster(packages)
+    if order.project:
+        project = Path(order.project)
+        with (project / "building").open("w") as guard:
+            fcntl.flock(guard, fcntl.LOCK_EX)
+            if not (project / COMPLETE).exists():
+                _unpack(order.code, project / FILES)
+                _mark_complete(project)
+
+
+def _install(packages: Path, order: BuildOrder) -> None:
+    lock = packages / "lock"
+    venv = packages / VENV
+    _unpack(order.lock, lock)
+    _remove(venv)
+    version = (lock / PYTHON_FILE).read_text(encoding="utf-8").strip()
+    python = sys.executable if version == OWN_PYTHON else version
+    try:
+        run_uv(
+            "venv", "--no-project", f"--python={python}", venv, directory=lock, environ=os.environ
+        )
+    except UvFailed as error:
+        if "No interpreter found" not in str(error):
+            raise
+        why = f"the host has no Python {version}: install it, or use --python {OWN_PYTHON}"
+        raise LocalError(why) from error
+    install = ("pip", "install", f"--python={venv}", "--no-deps", "--no-sources", *order.options)
+    for file, options in ((HASHED_FILE, ["--require-hashes"]), (UNHASHED_FILE, [])):
+        if (lock / file).stat().st_size:
+            report = _Progress().report
+            run_uv(
+                *install, *options, "-r", file, directory=lock, environ=os.environ, on_line=report
+            )
+
+
+class _Progress:
+    """Follows uv's messages about large downloads and builds, of which several run at once."""
+
+    def __init__(self) -> None:
+        self._steps: dict[str, str] = {}
+
+    def report(self, line: str) -> None:
+        if began := re.match(r"(Downloading|Building) ([\w.-]+)", line):
+            self._steps[began[2]] = f"{began[1].lower()} {began[2]}"
+        elif ended := re.match(r"(Downloaded|Built) ([\w.-]+)", line):
+            self._steps.pop(ended[2], None)
+        _report(next(iter(self._steps.values()), ""))
+
+
+def _add_muster(packages: Path) -> None:
+    """Let the environment import a copy of this host's muster. muster's own site-packages would
+    bring libraries for another Python. Earlier copies stay, since programs may run with them."""
+    site = next((packages / VENV).glob("lib/*/site-packages"))
+    link = site / "muster.pth"
+    if unmet := _unmet_requirement(site):
+        if link.exists():
+            return
+        raise LocalError(f"this host's muster needs {unmet}: declare the program again")
+    copy = packages / f"muster-{_muster_digest()}"
+    if not (copy / COMPLETE).exists():
+        _remove(copy)
+        for package in _MUSTER_PACKAGES:
+            unfinished = shutil.ignore_patterns("*.pyc.*")  # another Python is writing these
+            shutil.copytree(package, copy / package.name, ignore=unfinished)
+        _mark_complete(copy)
+    staged = link.with_suffix(".new")
+    staged.write_text(f"{copy}\n", encoding="utf-8")
+    staged.replace(link)
+
+
+def _unmet_requirement(site: Path) -> str:
+    for name, minimum in MINIMUM_VERSIONS.items():
+        installed = (_numbers(path.name) for path in site.glob(f"{name}-*.dist-info"))
+        if max(installed, default=[]) < _numbers(minimum):
+            return f"{name}>={minimum}"
+    return ""
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)]
+
+
+def _muster_digest() -> str:
+    """Of the source files, because two builds may have the same version."""
+    digest = hashlib.sha256()
+    for package in _MUSTER_PACKAGES:
+        for file in sorted(package.rglob("*.py")):
+            digest.update(file.read_bytes())
+    return digest.hexdigest()[:16]
+
+
+def _unpack(content: bytes, directory: Path) -> None:
+    _remove(directory)
+    directory.mkdir()
+    with zipfile.ZipFile(io.BytesIO(content)) as archive:
+        if sum(member.file_size for member in archive.infolist()) > UNPACKED_BYTES_MAX:
+            raise LocalError(f"its files have more than {UNPACKED_BYTES_MAX} bytes")
+        for member in archive.infolist():
+            file = Path(archive.extract(member, directory))
+            if member.external_attr >> 16 & 0o100:
+                file.chmod(0o755)
+
+
+def _remove(directory: Path) -> None:
+    if directory.exists():
+        shutil.rmtree(directory)
+
+
+def _mark_complete(directory: Path) -> None:
+    """Sync first: after a power cut, the marker must not stand beside empty files."""
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(directory))
+    finally:
+        os.close(descriptor)
+    (directory / COMPLETE).touch()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
