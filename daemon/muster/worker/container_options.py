@@ -10,6 +10,7 @@ from fnmatch import fnmatchcase
 from typing import Final
 
 from muster.worker.cgroups import CPU_PERIOD_US, CPU_QUOTA_US_MIN
+from muster.worker.gpus import cdi_devices
 from muster.worker.instances import not_allowed
 from muster_protocol.programs.privileges import privileges
 from muster_protocol.programs.records import Container, Task
@@ -25,6 +26,7 @@ def run_arguments(task: Task) -> tuple[str, ...]:
     lists = {
         "publish": container.publish if container.has_own_ports else (),
         "volume": container.volumes,
+        "device": cdi_devices(task),
         "tmpfs": container.tmpfs,
         "cap-add": container.cap_add,
         "cap-drop": container.cap_drop,

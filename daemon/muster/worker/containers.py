@@ -25,6 +25,7 @@ from muster.worker.container_options import (
     stop_signal,
     why_not_allowed,
 )
+from muster.worker.gpus import why_no_cdi
 from muster.worker.host_command import (
     Accounts,
     Commands,
@@ -98,7 +99,10 @@ class Containers:
         if task.container is None:
             return await self.networks.why_not()
         why = why_not_allowed(task.container, section.images, section.privileges)
-        return why or self.podman.why_not() or await self._why_no_image(task.container.image)
+        why = why or self.podman.why_not()
+        if task.gpus and not why:
+            why = await trio.to_thread.run_sync(why_no_cdi, abandon_on_cancel=True)
+        return why or await self._why_no_image(task.container.image)
 
     async def _why_no_image(self, image: str) -> str:
         code, output = await self.podman.ask("image", "inspect", "--format", INSPECT, image)

@@ -22,7 +22,7 @@ from muster_protocol.control.bases import NoParams as NoParams
 from muster_protocol.control.bases import Params as Params
 from muster_protocol.control.bases import Result as Result
 from muster_protocol.control.health import HEALTH_METHODS
-from muster_protocol.control.programs import PROGRAM_METHODS
+from muster_protocol.control.programs import PROGRAM_METHODS, GpuRow
 from muster_protocol.control.queues import QUEUE_METHODS
 from muster_protocol.control.rollouts import ROLLOUT_METHODS
 from muster_protocol.control.shared import SHARED_METHODS
@@ -103,8 +103,8 @@ class EventsParams(Params, frozen=True, kw_only=True):
 class MemberRow(Result, frozen=True, kw_only=True):
     """One member as the answering node sees it. `state`: alive, suspect, failed, stopped, left.
     `role`: leader, voter, member (no seat) or "" if unknown. `why`, `next`: why it does not answer,
-    and what to do. `labels`, `memory_bytes`, `cores`: as in `HostRow`; `muster members --wide` adds
-    them."""
+    and what to do. `labels`, `memory_bytes`, `cores`, `gpus`, `gpus_in_use`: as in `HostRow`;
+    `muster members --wide` adds them."""
 
     id: str
     name: str
@@ -123,6 +123,8 @@ class MemberRow(Result, frozen=True, kw_only=True):
     labels: dict[str, str] = {}
     memory_bytes: int = 0
     cores: int = 0
+    gpus: list[GpuRow] = []
+    gpus_in_use: int = 0
 
 
 class MembersResult(Result, frozen=True, kw_only=True):

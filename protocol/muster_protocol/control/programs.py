@@ -449,6 +449,7 @@ class InstanceRow(Result, frozen=True, kw_only=True):
     While it waits for its image, `pulling` has the hosts that pull it. While its volume is copied
     for a move, `volume_bytes` is its size, and `missing_bytes` what is still to copy.
     `is_leaving`: the leader has decided that it ends on its host, which may not know that yet.
+    `gpus`: how many GPUs it holds.
     """
 
     copy: str
@@ -473,6 +474,7 @@ class InstanceRow(Result, frozen=True, kw_only=True):
     volume_bytes: int = 0
     missing_bytes: int = 0
     is_leaving: bool = False
+    gpus: int = 0
 
 
 class RolloutRow(Result, frozen=True, kw_only=True):
@@ -516,10 +518,18 @@ class ProgramRow(Result, frozen=True, kw_only=True):
     rollout: RolloutRow | None = None
 
 
+class GpuRow(Result, frozen=True, kw_only=True):
+    """One GPU of a host. `name`, `memory_bytes`: "" and 0 if nvidia-smi does not report them."""
+
+    uuid: str
+    name: str = ""
+    memory_bytes: int = 0
+
+
 class HostRow(Result, frozen=True, kw_only=True):
     """A host that can run programs. `copies`: how many instances it has. `memory_bytes`, `cores`:
     all that it has; 0 if it does not say. `homeless`: its programs for which no other host has
-    enough memory."""
+    enough of what `lacking` names: "memory" or "GPUs". `gpus`: all that it gives out."""
 
     name: str
     copies: int
@@ -528,6 +538,9 @@ class HostRow(Result, frozen=True, kw_only=True):
     memory_bytes: int = 0
     cores: int = 0
     homeless: list[str] = []
+    lacking: str = ""
+    gpus: list[GpuRow] = []
+    gpus_in_use: int = 0
 
 
 class ProgramsResult(Result, frozen=True, kw_only=True):

@@ -1,7 +1,7 @@
 """How much memory programs need, and how much each host has for them.
 
-Only memory decides whether a program fits a host. If it is scarce, the kernel ends programs. If
-processor time is scarce, they are only slower.
+Besides `gpus`, only memory decides whether a program fits a host. If it is scarce, the kernel ends
+programs. If processor time is scarce, they are only slower.
 
 **A program needs** the most that an instance of its present version has used in the last day.
 Before it has run, its limit counts (`muster run --memory`). Without either, nobody knows its need,
@@ -39,6 +39,8 @@ class Shortage(msgspec.Struct, frozen=True, array_like=True):
     needs_bytes: UInt
     nearest: NodeId
     missing_bytes: UInt
+    needs_gpus: UInt = 0
+    """If not 0, the programs lack GPUs instead of memory, and the first one needs so many."""
 
 
 class Memory(msgspec.Struct, frozen=True):

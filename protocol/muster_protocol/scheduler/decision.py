@@ -87,6 +87,8 @@ class Decision:
         """Why an instance does not run yet, or does not leave its host yet."""
         self.refused: dict[InstanceKey, None] = {}
         """The instances that all hosts have refused."""
+        self.awaiting_gpus: dict[InstanceKey, None] = {}
+        """The instances that a host would take if it had free GPUs."""
         self.unloadable: dict[InstanceKey, None] = {}
         """The refused agents that do not run because their checks fail. Calls need not wait."""
         self.duplicates: dict[InstanceKey, list[str]] = {}

@@ -7,6 +7,7 @@ import collections
 from muster_protocol.programs.exchange import InstanceState, Phase
 from muster_protocol.programs.records import Place, Program, StoredRecord
 from muster_protocol.programs.rollouts import Rollout
+from muster_protocol.scheduler.gpus import GpuUsage
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 
 
@@ -35,6 +36,8 @@ class HeldInstances:
         }
         self.turns = {node: n for n, node in enumerate(sorted(newest, key=newest.__getitem__), 1)}
         """The nodes in the order in which they got their newest instance: 1 waits longest."""
+        places = ((name, entry.record) for (name, _), entry in self.places.items())
+        self.gpus = GpuUsage(places, records)
 
 
 def may_stay(state: InstanceState, stored: StoredPrograms) -> bool:
@@ -53,7 +56,10 @@ def may_stay(state: InstanceState, stored: StoredPrograms) -> bool:
 
 def is_superseded(place: Place, program: Program, rollout: Rollout | None) -> bool:
     """Whether a service has got other code since this instance was assigned. If it has not started
-    yet, it never does: it would run the new code under the rules for the old."""
+    yet, it never does: it would run the new code under the rules for the old. Nor does a job that
+    needs another number of GPUs by now."""
+    if place.gpus != program.task.gpus:
+        return True
     if program.task.once or place.version == program.version:
         return False
     is_current = rollout is not None and rollout.version == program.version

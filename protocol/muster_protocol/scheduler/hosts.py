@@ -8,9 +8,19 @@ import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import datetime
 
-from muster_protocol.programs.exchange import VOLUMES_SINCE, Fit, HostData, HostFacts, HostLoad
+from msgspec.structs import replace
+
+from muster_protocol.programs.exchange import (
+    VOLUMES_SINCE,
+    Fit,
+    HostData,
+    HostFacts,
+    HostLoad,
+    Phase,
+)
 from muster_protocol.programs.records import Drain, Place, Program, StoredRecord
 from muster_protocol.scheduler.capacity import Memory, Shortage
+from muster_protocol.scheduler.gpus import GpuUsage
 from muster_protocol.scheduler.placement import (
     NO_WORKER,
     UNCHECKED,
@@ -61,6 +71,7 @@ class Hosts:
         turns: Mapping[str, int] = {},
         memory: Callable[[], Memory] = Memory,
         classes: Collection[str] = (),
+        gpus: GpuUsage | None = None,
     ) -> None:
         """`workers`: by session, only those that may get instances. `counts`: how many each node
         has. `places`: of the programs that are evaluated, with their names. `names`: of the nodes.
@@ -71,6 +82,7 @@ class Hosts:
         self._names = names
         self._get_memory = memory
         self._classes = classes
+        self._gpus = gpus or GpuUsage()
         self._by_node = {worker.node: (session, worker) for session, worker in workers.items()}
         self._loads = self.effective_loads({w.node: w.renew.load for w in workers.values()})
         self._counts = collections.Counter(counts)
@@ -131,9 +143,51 @@ class Hosts:
         need = self.need(name)
         return not need or self._free(node) >= need
 
-    def shortage(self, node: NodeId, held: Iterable[tuple[str, Program]]) -> Shortage | None:
-        """The programs that would find no host with enough memory if this host died. `held`: its
-        instances."""
+    def free_gpus(self, node: str) -> int:
+        """The GPUs that no stored place holds. Negative if the host has lost some."""
+        return self._installed_gpus(node) - self._gpus.used[node]
+
+    def gpus_beside_services(self, node: str) -> int:
+        """The GPUs that are free once the jobs on this host have ended."""
+        return self._installed_gpus(node) - self._gpus.by_services[node]
+
+    def _installed_gpus(self, node: str) -> int:
+        facts = self.facts(node)
+        return len(facts.gpus) if facts is not None else 0
+
+    def still_running(self, name: str, slot: str) -> str:
+        """A node whose worker reports that this instance runs; "" if there is none."""
+        for node, (_, worker) in self._by_node.items():
+            for state in worker.states.values():
+                if (state.name, state.slot) == (name, slot) and state.phase is not Phase.ENDED:
+                    return node
+        return ""
+
+    def shortage(self, node: NodeId, held: Collection[tuple[str, Program]]) -> Shortage | None:
+        """The programs that would find no host with enough GPUs, or else with enough memory, if
+        this host died. `held`: its instances."""
+        return self._gpu_shortage(node, held) or self._memory_shortage(node, held)
+
+    def _gpu_shortage(self, node: NodeId, held: Iterable[tuple[str, Program]]) -> Shortage | None:
+        taken: collections.Counter[str] = collections.Counter()
+        short: list[Shortage] = []
+        for name, program in sorted(held, key=lambda instance: -instance[1].task.gpus):
+            needed = program.task.gpus
+            if program.everywhere or program.task.once or not needed:
+                continue
+            successors = self._successors(node, name, program)
+            free = {each: self.gpus_beside_services(each) - taken[each] for each in successors}
+            successor = next((each for each in free if free[each] >= needed), None)
+            if successor is not None:
+                taken[successor] += needed
+            elif free:
+                short.append(Shortage((name,), 0, max(free, key=free.__getitem__), 0, needed))
+        names = tuple(each.programs[0] for each in short)
+        return replace(short[0], programs=names) if short else None
+
+    def _memory_shortage(
+        self, node: NodeId, held: Iterable[tuple[str, Program]]
+    ) -> Shortage | None:
         assigned = []
         short = []
         nearest = node
@@ -361,6 +415,7 @@ class Hosts:
             runs_unit=fit is not None and fit.runs_unit,
             is_drained=self.is_drained(node),
             has_capacity=has_one_less or self.has_capacity(node, name),
+            gpus=len(renew.facts.gpus),
         )
 
     def loads(self) -> dict[NodeId, HostLoad]:

@@ -106,6 +106,7 @@ def assigned(program: Program, place: Place, session: str, node: NodeId) -> Plac
         failures=0 if is_new else place.failures,
         has_given_up=False,
         boot="",
+        gpus=program.task.gpus,
     )
 
 

@@ -9,9 +9,10 @@ from collections.abc import Container, Mapping
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from muster_protocol.base.wire.framing import Decoder
-from muster_protocol.programs.exchange import HostData, InstanceState, Phase
+from muster_protocol.programs.exchange import Gpu, HostData, InstanceState, Phase
 from muster_protocol.programs.records import (
     Fence,
     NewestReplica,
@@ -20,6 +21,7 @@ from muster_protocol.programs.records import (
     ProgramName,
 )
 from muster_protocol.programs.rollouts import Failure
+from muster_protocol.scheduler import gpus
 from muster_protocol.scheduler.balance import Move
 from muster_protocol.scheduler.capacity import Shortage
 from muster_protocol.scheduler.placement import Choice
@@ -63,7 +65,7 @@ class InstanceView(msgspec.Struct, frozen=True, array_like=True):
 class HostView(msgspec.Struct, frozen=True, array_like=True):
     """One host with a worker. `boot`, `labels`, `memory_bytes`, `cores`: as in `HostFacts`.
     `shortage`: what would happen if it died or were drained; None if all programs find enough
-    memory."""
+    memory and GPUs."""
 
     node: NodeId
     instances: UInt
@@ -73,6 +75,7 @@ class HostView(msgspec.Struct, frozen=True, array_like=True):
     memory_bytes: UInt = 0
     cores: UInt = 0
     shortage: Shortage | None = None
+    gpus: tuple[Gpu, ...] = ()
 
 
 class DataView(msgspec.Struct, frozen=True, array_like=True):
@@ -155,6 +158,28 @@ def is_gated(overview: Overview, name: str) -> bool:
     """Whether a program's version is on trial, and its replicas keep the snapshot from before."""
     rollout = overview.rollouts.get(name)
     return rollout is not None and rollout.is_gated
+
+
+def gpus_in_use(overview: Overview) -> Mapping[str, int]:
+    """How many GPUs instances hold on each node."""
+    return gpus.GpuUsage((each.name, each.place) for each in overview.instances).used
+
+
+def choices_now(overview: Overview, name: str) -> list[Choice]:
+    """`Overview.choices` for this program, with a reason for each host without free GPUs."""
+    needed = overview.programs[name].task.gpus
+    if not needed:
+        return list(overview.choices)
+    used = gpus_in_use(overview)
+    free = {host.node: len(host.gpus) - used[host.node] for host in overview.hosts}
+    is_queued = any(each.name == name and gpus.is_queued(each.note) for each in overview.instances)
+
+    def why_not(node: NodeId) -> str:
+        if free[node] < needed:
+            return gpus.BUSY
+        return gpus.RESERVED if is_queued else ""
+
+    return [replace(each, why_not=each.why_not or why_not(each.node)) for each in overview.choices]
 
 
 def unfenced(overview: Overview) -> dict[NodeId, list[InstanceView]]:

@@ -32,6 +32,7 @@ import msgspec
 from muster_protocol.programs.exchange import PULLING, HostLoad
 from muster_protocol.programs.loading import BLOCKED, LOADING, STILL_HANGS, is_loading, is_pending
 from muster_protocol.programs.records import Place, Program
+from muster_protocol.scheduler.gpus import is_busy, why_too_few
 from muster_protocol.types import NodeId
 from muster_protocol.volumes.start_rules import CHOSEN
 
@@ -73,6 +74,8 @@ class CandidateHost(msgspec.Struct, frozen=True):
     runs_unit: bool = False
     is_drained: bool = False
     has_capacity: bool = True
+    gpus: int = 0
+    """All that it has, also those in use."""
 
 
 class Choice(msgspec.Struct, frozen=True):
@@ -163,7 +166,7 @@ def is_awaited(why_not: str) -> bool:
 
 def is_refusal(why_not: str) -> bool:
     """Whether a host cannot run a program, and that will not change by waiting."""
-    if why_not in ("", UNCHECKED, PULLING) or is_pending(why_not):
+    if why_not in ("", UNCHECKED, PULLING) or is_pending(why_not) or is_busy(why_not):
         return False
     return not (STILL_HANGS in why_not or DATA_FIRST in why_not or awaits_chosen_host(why_not))
 
@@ -180,7 +183,8 @@ def strays(candidates: Sequence[CandidateHost]) -> list[str]:
 
 
 def excluded(program: Program, host: CandidateHost) -> str:
-    """Why an operator does not want this program on this host; "" if there is no reason."""
+    """Why an operator does not want this program on this host, or has not equipped the host for it;
+    "" if there is no reason."""
     if host.is_drained:
         return "the host is drained"
     if program.on and host.name not in program.on:
@@ -188,7 +192,7 @@ def excluded(program: Program, host: CandidateHost) -> str:
     for label, wanted in program.labels.items():
         if host.labels.get(label) != wanted:
             return f"the host lacks the label {label}={wanted}"
-    return ""
+    return why_too_few(needed=program.task.gpus, installed=host.gpus) if program.task.needs else ""
 
 
 def refusal(program: Program, host: CandidateHost) -> str:

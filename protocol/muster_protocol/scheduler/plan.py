@@ -3,11 +3,12 @@
 `Plan` changes nothing itself, but fills a `Decision`. First it finds the instances that have ended,
 and those that have to leave their host. Then it assigns free instances to hosts.
 
-These steps are the same for all programs. What differs is in three places:
+These steps are the same for all programs. What differs is in four places:
 
     kind          each program has one: service, agent, keyed class, job, scheduled job, boot job
     constraints   it may have several: everywhere, systemd unit, address, volume
     fencing       belongs to a place, which may outlive its program
+    gpu_queue     the instances with GPUs compete, so they come last, and in its order
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ from muster_protocol.scheduler import instances, placement
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.constraints import constraints_of
 from muster_protocol.scheduler.decision import Decision
+from muster_protocol.scheduler.gpu_queue import GpuQueue
+from muster_protocol.scheduler.gpus import is_busy
 from muster_protocol.scheduler.kinds import kind_of
 from muster_protocol.scheduler.placement import CHECKING, Choice, is_awaited, is_refusal
 from muster_protocol.scheduler.stored import InstanceKey
@@ -52,25 +55,38 @@ class Plan:
             for name, program in programs.items()
             for slot in decision.slots(name, program)
         }
+        self._gpus = GpuQueue(decision, self._wanted)
 
     def make(self) -> None:
         """Fill the decision."""
-        decision = self._decision
         places = self._stored.places.items()  # in a failover, large programs go first
         for instance, entry in sorted(places, key=lambda item: -self._hosts.need(item[0][0])):
+            if instance in self._gpus.instances:
+                continue
             if entry.record.session:
                 self._reconcile_assigned(instance, entry)
             elif instance not in self._wanted:
                 self._reconcile_unwanted(instance, entry.record)
         for instance in self._wanted:
-            place = decision.place(instance)
-            kind = self._kinds[instance[0]]
-            if place.session or kind.correct_records(decision, instance, place):
-                continue
-            if decision.fencing.is_resolved(kind.program, place):
-                decision.write(instance, replace(place, unfenced=""))
+            if instance not in self._gpus.instances:
+                self._reconcile_free(instance)
+        for instance in self._gpus.instances:
+            if self._decision.place(instance).session:
+                self._reconcile_assigned(instance, self._stored.places[instance])
             else:
-                self._assign(instance, place)
+                self._reconcile_free(instance)
+
+    def _reconcile_free(self, instance: InstanceKey) -> None:
+        """Start an instance that should run, unless a worker holds it."""
+        decision = self._decision
+        place = decision.place(instance)
+        kind = self._kinds[instance[0]]
+        if place.session or kind.correct_records(decision, instance, place):
+            return
+        if decision.fencing.is_resolved(kind.program, place):
+            decision.write(instance, replace(place, unfenced=""))
+        else:
+            self._assign(instance, place)
 
     def _reconcile_unwanted(self, instance: InstanceKey, place: Place) -> None:
         """A free instance that should not run. Its place is deleted, unless its program is only
@@ -135,6 +151,11 @@ class Plan:
         self._hosts.drop(name, place.node)
         # Only an interrupted instance may start again at once, so that a move takes one commit.
         may_restart = instance in self._wanted and ended.was_interrupted and not after.unfenced
+        if may_restart and instance in self._gpus.instances:
+            may_restart = False  # its GPUs are free only once this end is stored
+            if not kind.why_not_now(after, decision.wall):
+                decision.check(name)
+                self._gpus.reserve(instance, self.choices(instance, after))
         if not (may_restart and self._assign(instance, after, *signals)):
             decision.write(instance, after, *signals)
 
@@ -246,6 +267,12 @@ class Plan:
 
     def find_host(self, instance: InstanceKey, place: Place) -> Choice | None:
         """The host for this instance. None if there is none yet; a note then has the reason."""
+        choice = self._search(instance, place)
+        if instance in self._gpus.instances:
+            self._gpus.reserve(instance, [choice] if choice else self.choices(instance, place))
+        return choice
+
+    def _search(self, instance: InstanceKey, place: Place) -> Choice | None:
         decision = self._decision
         name = instance[0]
         kind = self._kinds[name]
@@ -276,8 +303,7 @@ class Plan:
             kind.cache_wait(place, decision.notes[instance])
             return None
         if not fitting:
-            waits = decision.replicas.waits.get(name)
-            decision.notes[instance] = waits or placement.why_none(program, place, choices)
+            decision.notes[instance] = self._wait(instance, place, choices)
             if is_refused:
                 decision.refused[instance] = None
             return None
@@ -287,10 +313,20 @@ class Plan:
                 return choice
         return kind.pick_host(decision, instance, place, fitting)
 
+    def _wait(self, instance: InstanceKey, place: Place, choices: list[Choice]) -> str:
+        """Let an instance wait that none of these hosts takes now. Returns its note."""
+        name = instance[0]
+        program = self._kinds[name].program
+        if any(is_busy(choice.why_not) for choice in choices):
+            queued = self._gpus.enqueue(instance, choices)
+            return placement.under_way(program, place, choices) or queued
+        for_volume = self._decision.replicas.waits.get(name)
+        return for_volume or placement.why_none(program, place, choices)
+
     def _favours_no_host(self, instance: InstanceKey, place: Place) -> bool:
         """Whether the score alone decides among the hosts that can run this instance."""
         kind = self._kinds[instance[0]]
-        if kind.program.prefer or kind.spreads_evenly:
+        if kind.program.prefer or kind.spreads_evenly or instance in self._gpus.instances:
             return False
         if instance in self._stored.moves or place.node in self._hosts:
             return False
@@ -307,4 +343,6 @@ class Plan:
         )
         for constraint in self._constraints[name]:
             choices = constraint.restrict(instance, place, choices)
+        if instance in self._gpus.instances:
+            choices = self._gpus.restrict(instance, choices)
         return choices

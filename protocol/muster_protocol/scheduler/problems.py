@@ -3,7 +3,8 @@ most severe.
 
 Nothing that users asked for stands still unreported. So each instance that should run and does not
 is a problem, also if other instances run. For `WAITING_S`, it raises no alert: the only host that
-can run it may be starting again.
+can run it may be starting again. A job that waits for the GPUs of other jobs is no problem, until
+its schedule misses a run.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from muster_protocol.programs.exchange import HostData, Phase
 from muster_protocol.programs.loading import is_loading
 from muster_protocol.programs.records import DataRules, Fence, Origin, Program
 from muster_protocol.programs.schedule import NEXT_WAITS, NOT_DUE, TOO_LONG, next_run, run_due
+from muster_protocol.scheduler.gpus import is_blocked, is_queued
 from muster_protocol.scheduler.instances import (
     CLOCK_SKEW_S,
     FAILURES_MAX,
@@ -209,6 +211,9 @@ def _of_runs(
         next_step = f"muster logs {name}; to end this run: muster stop {name} && muster start"
         yield _problem(instance, severity, text, next_step, run.planned)
     elif not instance.epoch and _should_run(program, instance, wall):
+        is_behind_jobs = is_queued(instance.note) and not is_blocked(instance.note)
+        if program.task.once and is_behind_jobs and not (run and run.missed):
+            return
         ended = place.ended.wall if place.ended is not None else 0.0
         since = max(program.declared_wall, ended)
         if run is not None:  # its first run that has not started
@@ -221,7 +226,8 @@ def _of_runs(
         severity = Severity.WARNING if runs_elsewhere else Severity.ERROR
         if 0 <= wall - since < waiting_s and not instance.note.endswith(KEEPS_SNAPSHOT):
             severity = Severity.INFO
-        if instance.is_refused or is_loading(instance.note) or severity is not Severity.INFO:
+        has_reason = is_loading(instance.note) or is_behind_jobs or is_blocked(instance.note)
+        if instance.is_refused or has_reason or severity is not Severity.INFO:
             yield _problem(instance, severity, text, "muster explain", since)
 
 

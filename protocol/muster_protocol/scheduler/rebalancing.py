@@ -22,7 +22,8 @@ and names no preferred hosts. An agent needs no permission, because its state mo
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Mapping
+from collections import Counter
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Final
 
 from muster_protocol.programs.exchange import HostLoad
@@ -139,9 +140,23 @@ class Rebalancing:
                     if node != place.node
                     and (name, slot, node) not in but
                     and hosts.may_get(node, name, program.record)
+                    and (not place.gpus or hosts.free_gpus(node) >= place.gpus)
                 ]
                 movable.append(Movable(name, slot, NodeId(place.node), tuple(others)))
-        return levels.plan(movable, {node: hosts.name(node) for node in nodes}, hosts.memory)
+        moves = levels.plan(movable, {node: hosts.name(node) for node in nodes}, hosts.memory)
+        return tuple(_within_free_gpus(moves, stored, hosts))
+
+
+def _within_free_gpus(
+    moves: Iterable[Move], stored: StoredPrograms, hosts: Hosts
+) -> Iterator[Move]:
+    """Leave out the moves for which earlier ones have taken the free GPUs."""
+    taken: Counter[str] = Counter()
+    for move in moves:
+        needed = stored.places[move.name, move.slot].record.gpus
+        if not needed or taken[move.to] + needed <= hosts.free_gpus(move.to):
+            taken[move.to] += needed
+            yield move
 
 
 def _was_cancelled(entry: StoredRecord[Place] | None, to: NodeId) -> bool:

@@ -7,6 +7,7 @@ from typing import Final
 from muster_protocol.programs.exchange import InstanceState, Phase
 from muster_protocol.programs.records import Place, Program
 from muster_protocol.scheduler.decision import Decision, HostSearch
+from muster_protocol.scheduler.gpus import is_busy
 from muster_protocol.scheduler.instances import STABLE_S
 from muster_protocol.scheduler.placement import is_refusal
 from muster_protocol.scheduler.stored import InstanceKey
@@ -52,7 +53,7 @@ def is_its_turn(
         other = name, slot
         if slot == own_slot or _is_available(decision, other, program):
             continue
-        if not _has_no_host(decision, search, other):
+        if not _has_no_host(decision, search, other, program):
             which = decision.hosts.name(slot) if program.everywhere else f"instance {slot}"
             decision.notes[instance] = KEEPS_EARLIER.format(which)
             return False
@@ -82,8 +83,18 @@ def min_healthy_s(program: Program, place: Place) -> float:
     return 0.0 if program.task.health or program.task.agent else MIN_HEALTHY_S
 
 
-def _has_no_host(decision: Decision, search: HostSearch, instance: InstanceKey) -> bool:
+def has_failures(program: Program, place: Place) -> bool:
+    """Whether an instance has failed with the newest version."""
+    return place.version == program.version and place.failures > 0
+
+
+def _has_no_host(
+    decision: Decision, search: HostSearch, instance: InstanceKey, program: Program
+) -> bool:
     place = decision.place(instance)
-    if place.session:
+    if place.session or instance in decision.written:
         return False  # it has one, and is only starting or stopping
-    return all(is_refusal(choice.why_not) for choice in search.choices(instance, place))
+    # A version that has failed, and has lost its GPUs since, must not replace further instances.
+    is_untried = not has_failures(program, place)
+    whys = (choice.why_not for choice in search.choices(instance, place))
+    return all(is_refusal(why) or (is_untried and is_busy(why)) for why in whys)

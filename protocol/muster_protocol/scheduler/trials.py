@@ -39,7 +39,7 @@ from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.overview import RolloutView
 from muster_protocol.scheduler.placement import Choice, explained, is_refusal
-from muster_protocol.scheduler.rollout import min_healthy_s
+from muster_protocol.scheduler.rollout import has_failures, min_healthy_s
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.store.commands import Condition, Delete, Put, Transaction
 from muster_protocol.types import NodeId
@@ -188,13 +188,14 @@ class _Trial:
 
     def has_passed(self) -> bool:
         """Whether all instances are healthy, besides those for which no host is left."""
-        decision = self.decision
-        placed = [
-            instance
-            for instance in self.instances
-            if decision.place(instance).session or instance not in decision.refused
-        ]
+        placed = [instance for instance in self.instances if not self._has_no_host(instance)]
         return bool(placed) and all(map(self._is_healthy, placed))
+
+    def _has_no_host(self, instance: InstanceKey) -> bool:
+        decision = self.decision
+        place = decision.place(instance)
+        is_queued = instance in decision.awaiting_gpus and not has_failures(self.program, place)
+        return not place.session and (is_queued or instance in decision.refused)
 
     def passed(self) -> Rollout:
         """The rollout of a version that has become the good one."""

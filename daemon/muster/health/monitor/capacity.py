@@ -8,6 +8,7 @@ from muster.membership.member_problems import AWAY
 from muster_protocol.health.problems import Problem
 from muster_protocol.health.signs import format_value
 from muster_protocol.scheduler.capacity import Shortage
+from muster_protocol.scheduler.gpus import format_gpus
 from muster_protocol.types import Severity
 
 if TYPE_CHECKING:
@@ -49,9 +50,12 @@ class CapacityProblems:
     def _problem(self, host: str, shortage: Shortage, nearest: str) -> Problem:
         first, *others = shortage.programs
         what = f"{first} finds no host with {format_value(shortage.needs_bytes, 'bytes')}"
-        if others:
-            what += f", and {len(others)} more of its programs find no capacity"
         missing = format_value(shortage.missing_bytes, "bytes")
         fix = f"give {nearest} {missing} more memory, or let programs use less: muster performance"
+        if shortage.needs_gpus:
+            what = f"{first} finds no host with {format_gpus(shortage.needs_gpus)} to spare"
+            fix = f"give {nearest} more GPUs, or stop a service that has some: muster ps"
+        if others:
+            what += f", and {len(others)} more of its programs find no capacity"
         wall = self._node.clock.wall()
         return Problem(f"fit:{host}", "", Severity.WARNING, f"if {host} fails, {what}", fix, wall)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 STATES = ("alive", "suspect", "failed", "stopped", "left")
 MEMBERS_EXAMPLES = """
 muster members
-muster members --wide                      # also the labels, cores and memory of each host
+muster members --wide                      # also the labels, cores, memory and GPUs of each host
 muster members --state failed --state suspect
 muster members -q --state failed | xargs -rn1 muster forget
 """
@@ -37,7 +37,7 @@ def _members_arguments(parser: Parser) -> None:
     parser.add_argument(
         "--wide",
         action="store_true",
-        help="add the labels, cores and memory of hosts with a worker",
+        help="add the labels, cores, memory and GPUs of hosts with a worker",
     )
     parser.add_argument("--watch", action="store_true", help="refresh every 2 s")
 
@@ -61,7 +61,7 @@ def _ask(args: argparse.Namespace, context: Context) -> Any:
     rows = [row for row in result.members if row.state in (args.state or STATES)]
     if args.wide:
         hosts = {host.name: host for host in context.ask("programs.list").hosts}
-        facts = "labels", "memory_bytes", "cores"
+        facts = "labels", "memory_bytes", "cores", "gpus", "gpus_in_use"
         rows = [
             replace(row, **{fact: getattr(hosts[row.name], fact) for fact in facts})
             if row.name in hosts
@@ -163,6 +163,8 @@ def _members_view(result: MembersResult) -> list[Block]:
     is_wide = any(row.cores or row.memory_bytes for row in result.members)
     headings = ["", "NAME", "ID", "ADDRESS", "STATE", "FOR", "ROLE", "SEEN", "BUILD"]
     headings += ["CORES", "MEMORY", "LABELS"] if is_wide else []
+    has_gpus = any(row.gpus for row in result.members)
+    headings += ["GPUS"] if has_gpus else []
     rows = [
         [
             "*" if row.is_me else "",
@@ -175,6 +177,7 @@ def _members_view(result: MembersResult) -> list[Block]:
             "-" if row.is_me else age(row.seen_age_s),
             row.build,
             *(_host(row) if is_wide else []),
+            *([_gpus(row)] if has_gpus else []),
             *([row.why] if whys else []),
         ]
         for row in result.members
@@ -190,6 +193,21 @@ def _host(row: MemberRow) -> list[str]:
     labels = " ".join(f"{name}={value}" for name, value in sorted(row.labels.items()))
     memory = format_value(row.memory_bytes, "bytes") if row.memory_bytes else "-"
     return [str(row.cores or "-"), memory, labels or "-"]
+
+
+def _gpus(row: MemberRow) -> str:
+    """Such as `1 of 2 free: NVIDIA L4 (22 GiB)`."""
+    from muster_protocol.health.signs import format_value
+
+    if not row.gpus:
+        return "-"
+    models = dict.fromkeys(
+        f"{gpu.name} ({format_value(gpu.memory_bytes, 'bytes')})" if gpu.memory_bytes else gpu.name
+        for gpu in row.gpus
+        if gpu.name
+    )
+    free = f"{max(0, len(row.gpus) - row.gpus_in_use)} of {len(row.gpus)} free"
+    return f"{free}: {', '.join(models)}" if models else free
 
 
 def _ids_view(result: MembersResult) -> list[Block]:

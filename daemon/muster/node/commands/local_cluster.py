@@ -11,6 +11,7 @@ import contextlib
 import ctypes
 import os
 import pwd
+import shutil
 import signal
 import subprocess
 import sys
@@ -194,6 +195,8 @@ class LocalNode:
                 "data_below": str(self.directory / "data"),
             },
         }
+        if number > 1 and shutil.which("nvidia-smi"):
+            ours["worker"]["gpus"] = []  # or each node would give out the same GPUs
         for section, keys in settings.items():
             ours[section] = {**ours.get(section, {}), **keys} if keys else {}
         return _toml({section: keys for section, keys in ours.items() if keys})

@@ -262,7 +262,9 @@ def _drain(args: argparse.Namespace, context: Context) -> int:
     rows = {row.name: row for row in listed.hosts}
     if host in rows and rows[host].homeless:
         names = ", ".join(rows[host].homeless)
-        context.terminal.note(f"no other host has enough memory for {names}")
+        context.terminal.note(
+            f"no other host has enough {rows[host].lacking or 'memory'} for {names}"
+        )
         may_ask = context.may_prompt and not args.yes  # scripts go on, as they always did
         if may_ask and not context.is_confirmed(f"Drain {host} all the same?"):
             return Exit.FAILED

@@ -12,6 +12,7 @@ from muster_protocol.control.programs import (
     ChoiceRow,
     EndedRow,
     ExplainResult,
+    GpuRow,
     HostRow,
     InstanceRow,
     ProgramRow,
@@ -25,7 +26,14 @@ from muster_protocol.programs.loading import is_loading
 from muster_protocol.programs.records import InstanceEnd, Place, Program
 from muster_protocol.programs.schedule import NEXT_WAITS, NOT_DUE, TOO_LONG, next_run, why_never
 from muster_protocol.scheduler.instances import is_over, may_move
-from muster_protocol.scheduler.overview import DataView, InstanceView, Overview
+from muster_protocol.scheduler.overview import (
+    DataView,
+    HostView,
+    InstanceView,
+    Overview,
+    choices_now,
+    gpus_in_use,
+)
 from muster_protocol.scheduler.placement import DATA_FIRST, NO_WORKER, Choice, is_refusal, reasons
 from muster_protocol.scheduler.progress_notes import UNRESPONSIVE, awaits_health, is_awaiting_health
 from muster_protocol.types import NodeId
@@ -78,6 +86,7 @@ class ProgramRows:
         for instance in overview.instances:
             self._instances[instance.name].append(instance)
         self._leaving = frozenset(overview.leaving)
+        self._gpus_in_use = gpus_in_use(overview)
         self._names = node.names()
         self._members = {member.id: member for member in node.members()}
         self._wall = node.clock.wall()
@@ -94,22 +103,30 @@ class ProgramRows:
             is_store_full=self._overview.is_store_full,
             programs=[self.program(name, key) for name in sorted(names) if only in ("", name)],
             hosts=[
-                HostRow(
-                    name=self._name(host.node),
-                    copies=host.instances,
-                    is_drained=host.is_drained,
-                    labels=host.labels,
-                    memory_bytes=host.memory_bytes,
-                    cores=host.cores,
-                    homeless=list(host.shortage.programs) if host.shortage is not None else [],
-                )
+                self._host_row(host)
                 for host in sorted(self._overview.hosts, key=lambda host: self._name(host.node))
             ],
         )
 
+    def _host_row(self, host: HostView) -> HostRow:
+        row = HostRow(
+            name=self._name(host.node),
+            copies=host.instances,
+            is_drained=host.is_drained,
+            labels=host.labels,
+            memory_bytes=host.memory_bytes,
+            cores=host.cores,
+            gpus=[GpuRow(**asdict(gpu)) for gpu in host.gpus],
+            gpus_in_use=self._gpus_in_use[host.node],
+        )
+        if host.shortage is None:
+            return row
+        lacking = "GPUs" if host.shortage.needs_gpus else "memory"
+        return replace(row, homeless=list(host.shortage.programs), lacking=lacking)
+
     def explained(self, name: str) -> ExplainResult:
         """One program, and the evaluation of all hosts."""
-        choices = self._choices()
+        choices = self._choices(name)
         program = self._overview.programs[name]
         instances = [
             instance
@@ -140,9 +157,9 @@ class ProgramRows:
             is_refused=is_known and not fitting,
         )
 
-    def _choices(self) -> list[Choice]:
+    def _choices(self, program: str) -> list[Choice]:
         """The leader's evaluations, and all members that it has not evaluated."""
-        evaluated = [choice for choice in self._overview.choices if choice.node]
+        evaluated = [choice for choice in choices_now(self._overview, program) if choice.node]
         members = {member.name: member.state for member in self._members.values()}
         absent = {name for name, state in members.items() if state is not MemberState.LEFT}
         absent |= {choice.name for choice in self._overview.choices if not choice.node}
@@ -262,6 +279,7 @@ class ProgramRows:
             note=note,
             is_refused=view.is_refused,
             is_leaving=view.epoch in self._leaving,
+            gpus=place.gpus if view.epoch else 0,
             pulling=list(self._overview.pulling.get(view.name, ())) if note == PULLING else [],
             **(self._copied(view.name) if DATA_FIRST in note else {}),
             **(_metrics(view.state) if view.state is not None and view.epoch else {}),

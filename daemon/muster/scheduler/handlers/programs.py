@@ -63,7 +63,15 @@ from muster_protocol.programs.records import (
     secret_key,
 )
 from muster_protocol.scheduler.balance import Move
-from muster_protocol.scheduler.overview import HostView, InstanceView, Overview, is_gated, unfenced
+from muster_protocol.scheduler.gpus import is_busy
+from muster_protocol.scheduler.overview import (
+    HostView,
+    InstanceView,
+    Overview,
+    choices_now,
+    is_gated,
+    unfenced,
+)
 from muster_protocol.scheduler.placement import NO_REPLICA, NO_WORKER, is_refusal
 from muster_protocol.scheduler.replicas import ON_TRIAL
 from muster_protocol.scheduler.stored import no_program
@@ -243,12 +251,14 @@ class ProgramHandlers(LeaderHandlers):
             raise UsageError(f"which instance of {name}? It has {', '.join(instances) or 'none'}")
         if not params.to:
             params = replace(params, to=self._best_host(overview, instances[slot]))
-        choice = next((c for c in overview.choices if params.to in (c.name, c.node)), None)
+        choices = choices_now(overview, name)
+        choice = next((c for c in choices if params.to in (c.name, c.node)), None)
         if choice is None:  # the leader knows no worker on that host
             self._check_member(params.to)
             raise Refused("conflict", f"{params.to} cannot run {name}: {NO_WORKER}")
         is_there = instances[slot].epoch and instances[slot].place.node == choice.node
-        if is_refusal(choice.why_not) and choice.why_not != NO_REPLICA and not is_there:
+        is_refused = is_refusal(choice.why_not) and choice.why_not != NO_REPLICA
+        if (is_refused or is_busy(choice.why_not)) and not is_there:
             raise Refused("conflict", f"{choice.name} cannot run {name}: {choice.why_not}")
         self._audit.command(caller, "move", {"program": name, "to": choice.name})
         await StoredRecords(self._node).write(f"{MOVES}{name}/{slot}", record_bytes(choice.name))
@@ -275,7 +285,8 @@ class ProgramHandlers(LeaderHandlers):
         """The host to which this instance should move. Errors: Refused if there is none."""
         history = self._node.move_history()
         slow = history.state.slow if history is not None else ()
-        eligible = [c for c in overview.choices if not is_refusal(c.why_not)]
+        choices = choices_now(overview, instance.name)
+        eligible = [c for c in choices if not (is_refusal(c.why_not) or is_busy(c.why_not))]
         others = [c for c in eligible if c.node != instance.place.node]
         if not others:
             raise Refused("conflict", f"no other host can run {instance.name} now")

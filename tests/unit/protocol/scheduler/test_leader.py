@@ -13,9 +13,11 @@ from msgspec.structs import replace
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.programs.declare import changed, held
 from muster_protocol.programs.exchange import (
+    VOLUMES_SINCE,
     CheckProgram,
     DataOrder,
     Fit,
+    Gpu,
     HostData,
     HostFacts,
     HostLoad,
@@ -77,6 +79,7 @@ class Host:
         self.is_up = True
         self.cannot: dict[str, str] = {}
         self.memory = 0
+        self.gpus: tuple[Gpu, ...] = ()
         self.data: dict[str, HostData] = {}
         """The directories of programs on its disk."""
         self.takes_s = 0.0
@@ -132,7 +135,13 @@ class Host:
             number=self._number,
             session=self.session,
             is_new=self._is_new,
-            facts=HostFacts(str(self.boots), {"name": self.name}, self.memory, booted=self.booted),
+            facts=HostFacts(
+                str(self.boots),
+                {"name": self.name},
+                self.memory,
+                booted=self.booted,
+                gpus=self.gpus,
+            ),
             load=HostLoad(
                 1.0 - ord(self.name) / 1000, 1 - used / self.memory if self.memory else None
             ),
@@ -140,6 +149,7 @@ class Host:
             fits=fits,
             is_leaving=self._is_leaving,
             data=None if self.is_old else tuple(self.data.values()),
+            version=VOLUMES_SINCE if self.gpus else 0,
         )
 
     def take_pictures(self, hosts: Mapping[NodeId, Host], at: float) -> None:
@@ -261,6 +271,8 @@ class Cluster:
             host.leave()
         elif what == "has":
             host.memory = int(more)
+        elif what == "gpus":
+            host.gpus = tuple(Gpu(f"GPU-{number}") for number in range(int(more)))
         elif what == "takes":
             host.takes_s = self._at + float(more)
         elif what == "loads":
@@ -314,7 +326,8 @@ class Cluster:
             self._apply(Put(UNDO + name, record_bytes(before.record)))
         code = AgentCode(module=module, keyed="keyed" in more)
         fields = dict(each for text in more if text != "keyed" for each in _settings(text))
-        self._put(name, Program(task=Task(agent=code), version=version, **fields))
+        task = Task(agent=code, needs=fields.pop("needs", {}))
+        self._put(name, Program(task=task, version=version, **fields))
 
     def _importers(self, name: str) -> list[str]:
         hosts = self._by_name.values()
@@ -395,6 +408,8 @@ class Cluster:
         short = next(each.shortage for each in view.hosts if names[each.node] == host)
         if short is None:
             return ["all find room"]
+        if short.needs_gpus:
+            return [f"no GPUs for {', '.join(short.programs)}"]
         more = f"{names[short.nearest]} needs {short.missing_bytes} more"
         return [f"{', '.join(short.programs)} find no {short.needs_bytes}: {more}"]
 
@@ -499,6 +514,8 @@ def _settings(text: str) -> list[tuple[str, object]]:
     name, _, value = text.partition("=")
     if name == "memory":
         return [("memory_bytes_max", int(value))]
+    if name == "gpus":
+        return [("needs", {"gpu": int(value)} if int(value) else {})]
     if name == "data":
         return [("data", f"/srv/{value}")]
     if name in ("on", "prefer"):

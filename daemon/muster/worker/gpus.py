@@ -1,0 +1,180 @@
+"""Finds the GPUs of this host, and gives each to one instance at a time.
+
+The leader assigns no more instances than there are GPUs, but it does not know every process: one
+that may overlap outlives its session. So an instance waits here until no process of a device's last
+holder is left. Nothing is stored, because a worker starts only after the processes of the last one
+have ended.
+
+Devices are named by their UUIDs. CUDA and nvidia-smi may number them differently.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shutil
+import subprocess
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+import trio
+from msgspec.structs import replace
+
+from muster.base.logs import Logger
+from muster.base.world import Clock
+from muster.worker.instances import STOPPED_EARLY, CannotStart, OrderedInstance
+from muster_protocol.errors import LocalError
+from muster_protocol.programs.exchange import Gpu
+from muster_protocol.programs.records import GPUS_MAX, Task
+from muster_protocol.scheduler.gpus import why_too_few
+
+VISIBLE_DEVICES: Final = "CUDA_VISIBLE_DEVICES"
+AUTO: Final = "auto"
+
+NVIDIA_SMI: Final = "nvidia-smi"
+QUERY: Final = ("--query-gpu=uuid,name,memory.total", "--format=csv,noheader,nounits")
+QUERY_TIMEOUT_S: Final = 20.0
+"""Without persistence mode, the driver initializes each GPU for the query, which takes seconds."""
+
+ROW: Final = re.compile(r"^(GPU-[0-9A-Fa-f-]+), *(.*), *([^,\n]*?) *$", re.MULTILINE)
+"""The memory is in MiB, or a text such as `[N/A]`. Warnings come in lines of their own."""
+
+POLL_INTERVAL_S: Final = 0.1
+"""How often an instance that waits for a device checks again."""
+
+CDI_KIND: Final = "nvidia.com/gpu"
+CDI_DIRECTORIES: Final = (Path("/etc/cdi"), Path("/var/run/cdi"))
+"""Where Podman reads specifications of the Container Device Interface."""
+
+CDI_DEVICE: Final = re.compile(r"""\bname"?: *["']?(GPU|MIG)-""")
+NO_CDI: Final = (
+    "Podman knows no GPU by its UUID: nvidia-ctk cdi generate --device-name-strategy=uuid "
+    "--output=/etc/cdi/nvidia.yaml"
+)
+
+
+class Gpus:
+    """The GPUs that this host gives out."""
+
+    def __init__(self, environ: Mapping[str, str], *, clock: Clock, logger: Logger) -> None:
+        """`environ`: the worker's own."""
+        self.devices: tuple[Gpu, ...] = ()
+        self._environ = environ
+        self._clock = clock
+        self._logger = logger
+        self._listed: dict[str, Gpu] = {}
+        """The last answer of nvidia-smi, by UUID."""
+        self._held: set[str] = set()
+
+    async def discover(self, setting: Sequence[str]) -> None:
+        """Find the devices for this value of `[worker] gpus`. If nvidia-smi fails, its last answer
+        stays: it fails after each upgrade of the driver, while programs run on."""
+        try:
+            self._listed = await self._query() if setting else {}
+        except LocalError as error:
+            self._logger.error("gpus.not-listed", why=str(error))
+        named = [uuid for uuid in setting if uuid != AUTO]
+        for uuid in named:
+            if self._listed and uuid.startswith("GPU-") and uuid not in self._listed:
+                self._logger.warning("gpus.unknown", why=f"{NVIDIA_SMI} does not list {uuid}")
+        uuids = dict.fromkeys([*(self._listed if AUTO in setting else ()), *named])
+        self.devices = tuple(self._listed.get(uuid, Gpu(uuid)) for uuid in uuids)[:GPUS_MAX]
+
+    async def _query(self) -> dict[str, Gpu]:
+        """Errors: LocalError."""
+        program = shutil.which(NVIDIA_SMI, path=self._environ.get("PATH"))
+        if program is None:
+            return {}
+        # Not even SIGKILL ends a process that hangs in the driver, so its thread is abandoned.
+        with self._clock.move_on_after(QUERY_TIMEOUT_S):
+            return await trio.to_thread.run_sync(
+                _list_devices, program, self._environ, abandon_on_cancel=True
+            )
+        raise LocalError(f"{NVIDIA_SMI} did not end within {QUERY_TIMEOUT_S:g} s")
+
+    @contextlib.asynccontextmanager
+    async def held_by(
+        self, instance: OrderedInstance, note: Callable[[str], object]
+    ) -> AsyncIterator[None]:
+        """Give an instance its devices. Leave this block only when none of its processes is left.
+        `note` gets lines for its log. Errors: CannotStart.
+
+        The devices go into the environment of the instance's task. So its health command sees them,
+        too, and an agent shares no process with its check or with another instance.
+        """
+        uuids = await self._until_free(instance, note)
+        if uuids:
+            task = instance.run.task
+            environment = {**task.environment, VISIBLE_DEVICES: ",".join(uuids)}
+            instance.run = replace(instance.run, task=replace(task, environment=environment))
+            note(f"gets {', '.join(uuids)}")
+        self._held.update(uuids)
+        try:
+            yield
+        finally:
+            self._held.difference_update(uuids)
+
+    async def _until_free(
+        self, instance: OrderedInstance, note: Callable[[str], object]
+    ) -> list[str]:
+        needed = instance.run.task.gpus
+        if len(self._free()) < needed <= len(self.devices):
+            note("waits for a GPU that another process still holds")
+        while len(self._free()) < needed:
+            if why := why_too_few(needed=needed, installed=len(self.devices)):
+                raise CannotStart(why)
+            await self._clock.sleep(POLL_INTERVAL_S)
+            if instance.stopping.is_set():
+                raise CannotStart(STOPPED_EARLY)
+        return self._free()[:needed]
+
+    def _free(self) -> list[str]:
+        return [gpu.uuid for gpu in self.devices if gpu.uuid not in self._held]
+
+
+def _list_devices(program: str, environ: Mapping[str, str]) -> dict[str, Gpu]:
+    """Ask nvidia-smi. Blocks. Errors: LocalError."""
+    try:
+        ended = subprocess.run(  # noqa: S603 (our own argv)
+            [program, *QUERY],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            env=environ,
+            errors="replace",
+            timeout=QUERY_TIMEOUT_S,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise LocalError(f"cannot run {NVIDIA_SMI}: {error}") from error
+    rows = ROW.findall(ended.stdout)
+    if ended.returncode or not rows:
+        reason = ROW.sub("", ended.stdout).strip().partition("\n")[0] or "it gave no reason"
+        what = f"ended with exit code {ended.returncode}" if ended.returncode else "lists no GPU"
+        raise LocalError(f"{NVIDIA_SMI} {what}: {reason}")
+    return {
+        uuid: Gpu(uuid, name, int(mib) * 2**20 if mib.isdecimal() else 0)
+        for uuid, name, mib in rows
+    }
+
+
+def cdi_devices(task: Task) -> list[str]:
+    """The devices that `Gpus.held_by` has given to a task, as `podman run --device` takes them."""
+    uuids = task.environment[VISIBLE_DEVICES].split(",") if task.gpus else []
+    return [f"{CDI_KIND}={uuid}" for uuid in uuids]
+
+
+def why_no_cdi(directories: Sequence[Path] = CDI_DIRECTORIES) -> str:
+    """Why Podman cannot give GPUs to a container; "" if it can. Blocks."""
+    why = NO_CDI
+    for directory in directories:
+        for path in (*directory.glob("*.yaml"), *directory.glob("*.json")):
+            try:
+                text = path.read_text(errors="replace")
+            except OSError as error:
+                why = f"cannot read {path}: {error.strerror}"
+                continue
+            if CDI_KIND in text and CDI_DEVICE.search(text):
+                return ""
+    return why
