@@ -27,10 +27,14 @@ class HostMetrics:
         """The renewal as it goes to the leader."""
         topology = self._node.topology()
         nearness = None if topology is None else topology.nearness
-        states = tuple(map(self._complete, renew.states))
+        newest = {state.name: state for state in renew.states}
+        states = tuple(
+            self._complete(state, has_histogram=state is newest[state.name])
+            for state in renew.states
+        )
         return replace(renew, load=replace(renew.load, nearness=nearness), states=states)
 
-    def _complete(self, state: InstanceState) -> InstanceState:
+    def _complete(self, state: InstanceState, *, has_histogram: bool) -> InstanceState:
         instance = (state.name, state.slot)
         epoch, has_failed = self._newest.get(instance, (0, False))
         if state.epoch >= epoch:
@@ -42,4 +46,6 @@ class HostMetrics:
             self._newest[instance] = state.epoch, has_failed
         calls = self._node.recent_calls().get(state.name)
         metrics = calls.figures(self._node.clock.now()) if calls is not None else None
+        if metrics is not None and not has_histogram:  # all shards of a class have the same
+            metrics = replace(metrics, histogram={})
         return replace(state, restarts=self._restarts[state.name], calls=metrics)

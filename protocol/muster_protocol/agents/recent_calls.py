@@ -1,7 +1,7 @@
 """How the calls of one agent went in the last ten minutes, in bounded memory.
 
-The times are counted in histogram buckets that grow by 10 %, so a median is at most 5 % off. An
-agent's calls take similar times, and fill some ten buckets. Counts expire after ten minutes, two
+The times are counted in histogram buckets that grow by up to 10 %, so a median is at most 5 % off.
+An agent's calls take similar times, and fill some ten buckets. Counts expire after ten minutes, two
 minutes at a time.
 """
 
@@ -14,8 +14,8 @@ from itertools import accumulate
 from typing import Final
 
 from muster_protocol.programs.exchange import CallStats
+from muster_protocol.programs.targets import BUCKET_BOUNDS_S, bucket_of
 
-LOG_BUCKET_RATIO: Final = math.log(1.1)
 SPAN_S: Final = 120.0
 SPANS: Final = 5
 
@@ -45,7 +45,7 @@ class RecentCalls:
         expires = now // SPAN_S + SPANS
         if not self._spans or self._spans[-1][0] != expires:
             self._spans.append((expires, Counter()))
-        call = round(math.log(max(seconds, 1e-6)) / LOG_BUCKET_RATIO), has_failed
+        call = bucket_of(seconds), has_failed
         self._counts[call] += 1
         self._spans[-1][1][call] += 1
 
@@ -68,7 +68,8 @@ def _figures(counts: Counts) -> CallStats:
 
     def quantile_s(fraction: float) -> float:
         bucket, _ = keys[bisect_left(ranks, fraction * total)]
-        return math.exp(bucket * LOG_BUCKET_RATIO)
+        return math.sqrt(BUCKET_BOUNDS_S[max(0, bucket - 1)] * BUCKET_BOUNDS_S[bucket])
 
     errors = sum(count for (_, has_failed), count in counts.items() if has_failed)
-    return CallStats(total, errors, quantile_s(0.5), quantile_s(0.99))
+    histogram = {bucket: counts[bucket, False] + counts[bucket, True] for bucket, _ in keys}
+    return CallStats(total, errors, quantile_s(0.5), quantile_s(0.99), histogram)

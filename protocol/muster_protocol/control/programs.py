@@ -502,6 +502,17 @@ class RolloutRow(Result, frozen=True, kw_only=True):
     note: str = ""
 
 
+class TargetRow(Result, frozen=True, kw_only=True):
+    """A target of an agent, and the `calls` of all its instances in the last ten minutes. `misses`:
+    those that were too slow, or have failed. `summary`: the same as a text."""
+
+    target: str
+    calls: int
+    misses: int
+    is_met: bool
+    summary: str
+
+
 class ProgramRow(Result, frozen=True, kw_only=True):
     """`copies`: the instances. `state`: that of the instance that needs attention most. `program`:
     None if it was removed and still has instances. `next_wall`: its next run, if it has a schedule.
@@ -516,6 +527,7 @@ class ProgramRow(Result, frozen=True, kw_only=True):
     program: Program | None = None
     next_wall: float | None = None
     rollout: RolloutRow | None = None
+    targets: list[TargetRow] = []
 
 
 class GpuRow(Result, frozen=True, kw_only=True):

@@ -26,7 +26,7 @@ from muster_protocol.programs.records import Program, Task
 HIDDEN: Final = "(hidden)"
 OUTSIDE: Final = "a problem outside your grants"
 
-PROGRAM_PROBLEMS: Final = ("program", "data", "rollout", "moved")
+PROGRAM_PROBLEMS: Final = ("program", "data", "rollout", "moved", "target")
 """The keys of these problems name a program after their colon."""
 
 HOST_PROBLEMS: Final = (

@@ -104,7 +104,7 @@ def problem_key(key: str, node: str) -> str:
 def program_of(key: str) -> str:
     """The program that a problem with this key is about; "" if it is about something else."""
     kind, _, name = key.partition(":")
-    return name if kind in ("program", "moved", "rollout", "data") else ""
+    return name if kind in ("program", "moved", "rollout", "data", "target") else ""
 
 
 def silence_of(problem: Problem, silences: Mapping[str, Silence], *, wall: float) -> Silence | None:
@@ -186,6 +186,7 @@ GOOD_NEWS: Final[Mapping[str, str]] = {
     "stopped": "{node} is back",
     "program": "{what} works again",
     "data": "all is well with the data of {what} again",
+    "target": "{what} no longer misses its targets",
     "quorum": "the cluster has its quorum again",
     "worker": "{node} runs programs again",
     "check": "the check {what} of {node} is fine again",

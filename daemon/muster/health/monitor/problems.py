@@ -24,6 +24,7 @@ from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.health.problem_list import merged
 from muster_protocol.health.problems import Problem
 from muster_protocol.programs.records import DECODERS, DRAINS
+from muster_protocol.scheduler.missed_targets import missed_targets
 from muster_protocol.scheduler.overview import Overview, OverviewRequest
 from muster_protocol.scheduler.problems import problems_of_programs
 from muster_protocol.scheduler.stored import items
@@ -83,6 +84,7 @@ class SlowProblems:
                 )
                 self._programs = (
                     *of_programs,
+                    *missed_targets(overview, self._known(), wall=clock.wall()),
                     *self._capacity.read(overview),
                     *self._drained(overview),
                 )
@@ -90,6 +92,13 @@ class SlowProblems:
         elif now - self._led_at > HANDOVER_S:
             self._programs = ()  # the next leader reports them by now
         return (*self._programs, *self._bottlenecks.read())
+
+    def _known(self) -> dict[str, Problem]:
+        """The problems so far, by key. A new leader goes on from those of its predecessor."""
+        health = self._node.health_monitor()
+        if health is None or self._node.clock.now() - self._led_at <= HANDOVER_S:
+            return {each.key: each for each in self._programs}
+        return {each.key: each for each in health.published.values()}
 
     def _drained(self, overview: Overview) -> Iterator[Problem]:
         """The hosts that get no programs: who wants that, and how it ends."""

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
     from muster_protocol.control.health import PerformanceResult
-    from muster_protocol.control.programs import ProgramsResult
+    from muster_protocol.control.programs import ProgramsResult, TargetRow
 
 EXAMPLES = """
 muster performance
@@ -67,7 +67,24 @@ def _figures(result: ProgramsResult | PerformanceResult, most: int | None = None
     rows = [[name, instance.node, *figures([instance])] for name, instance in instances[:most]]
     table = Table(["NAME", "HOST", *map(str.upper, FIGURES)], rows)
     above: list[Block] = [""] if most else []
-    return [*above, table] if rows else []
+    return [*above, table, *_targets(result, only_missed=bool(most))] if rows else []
+
+
+def _targets(result: ProgramsResult | PerformanceResult, *, only_missed: bool) -> list[Block]:
+    """The targets of the agents, after an empty line."""
+    rows = [
+        [row.name, each.target, _verdict(each), each.summary]
+        for row in result.programs
+        for each in row.targets
+        if not (only_missed and each.is_met)
+    ]
+    return ["", Table(["NAME", "TARGET", "STATE", "LAST 10 MINUTES"], rows)] if rows else []
+
+
+def _verdict(target: TargetRow) -> str:
+    if not target.calls:
+        return "-"
+    return Styled("met", "good") if target.is_met else Styled("missed", "warn")
 
 
 def _performance_view(result: PerformanceResult) -> list[Block]:

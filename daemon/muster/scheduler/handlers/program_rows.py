@@ -18,6 +18,7 @@ from muster_protocol.control.programs import (
     ProgramRow,
     ProgramsResult,
     RolloutRow,
+    TargetRow,
 )
 from muster_protocol.errors import Refused
 from muster_protocol.programs.agent_names import SHARDS, shard_of
@@ -26,6 +27,7 @@ from muster_protocol.programs.loading import is_loading
 from muster_protocol.programs.records import InstanceEnd, Place, Program
 from muster_protocol.programs.schedule import NEXT_WAITS, NOT_DUE, TOO_LONG, next_run, why_never
 from muster_protocol.scheduler.instances import is_over, may_move
+from muster_protocol.scheduler.missed_targets import scores_of
 from muster_protocol.scheduler.overview import (
     DataView,
     HostView,
@@ -208,7 +210,20 @@ class ProgramRows:
             program=program,
             next_wall=next_wall,
             rollout=self._rollout(name),
+            targets=self._targets(name, program) if program and program.targets else [],
         )
+
+    def _targets(self, name: str, program: Program) -> list[TargetRow]:
+        return [
+            TargetRow(
+                target=each.target,
+                calls=each.calls,
+                misses=each.misses,
+                is_met=each.is_met,
+                summary=each.summary,
+            )
+            for each in scores_of(program, self._instances.get(name, ()))
+        ]
 
     def _rollout(self, name: str) -> RolloutRow | None:
         view = self._overview.rollouts.get(name)
