@@ -27,6 +27,7 @@ from muster.base.systemd import Notifier
 from muster.base.world import BootClock, Clock
 from muster.version import __version__
 from muster.worker.cgroups import Cgroups, own_cgroup
+from muster.worker.gpus import Gpus
 from muster.worker.host_command import Accounts
 from muster.worker.lease import Lease
 from muster.worker.leftovers import remove_containers
@@ -128,11 +129,14 @@ async def _open(config: Config, clock: Clock, logger: Logger, notifier: Notifier
         await cgroups.clear(clock)
         await trio.to_thread.run_sync(remove_containers)
     guard_starts(config.worker.units)
+    gpus = Gpus(os.environ, clock=clock, logger=logger)
+    await gpus.discover(config.worker.gpus)
     return Worker(
         config,
         sessions=sessions,
         replaces=replaces,
         cgroups=cgroups,
+        gpus=gpus,
         clock=clock,
         logger=logger,
         environ=os.environ,
@@ -162,7 +166,9 @@ async def _reload(worker: Worker, arguments: argparse.Namespace, logger: Logger)
         async with worker.reloading:
             section = _load_config(arguments).worker
             await trio.to_thread.run_sync(guard_starts, section.units)
-            worker.apply_settings(section, await trio.to_thread.run_sync(Accounts, section.users))
+            accounts = await trio.to_thread.run_sync(Accounts, section.users)
+            await worker.gpus.discover(section.gpus)
+            worker.apply_settings(section, accounts)
     except (LocalError, OSError) as error:
         logger.error("worker.not-reloaded", why=str(error))
     else:

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from muster.base.config.paths import SYSTEM_ENVIRONMENTS, SYSTEM_SOCKET, tokens_socket
 from muster.base.world import Clock
 from muster.worker.environment_files import FILES, VENV, EnvironmentPaths, paths_of
+from muster.worker.gpus import VISIBLE_DEVICES
 from muster.worker.instances import CannotStart, not_allowed
 from muster_protocol.programs import crontab
 from muster_protocol.programs.exchange import CheckProgram, RunInstance
@@ -204,6 +205,8 @@ class Commands:
             "LOGNAME": account.name,
             "SHELL": account.shell,
             **(crontab.DEFAULTS if task.like_cron else {}),
+            # A check sees no GPU. `Gpus.held_by` names those of an instance.
+            **({VISIBLE_DEVICES: ""} if task.gpus else {}),
             **task.environment,
             "MUSTER_PROGRAM": name,
             "MUSTER_NODE": self.node,

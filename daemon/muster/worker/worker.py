@@ -39,6 +39,7 @@ from muster.worker.config_files import ConfigFiles
 from muster.worker.container_options import container_name
 from muster.worker.containers import Containers
 from muster.worker.environments import Environments
+from muster.worker.gpus import Gpus
 from muster.worker.group import Group, Member
 from muster.worker.group_setup import GroupSetup
 from muster.worker.held_addresses import HeldAddresses
@@ -112,6 +113,7 @@ class Worker:
         sessions: SessionFile,
         replaces: tuple[str, ...],
         cgroups: Cgroups | None,
+        gpus: Gpus,
         clock: Clock,
         logger: Logger,
         environ: Mapping[str, str],
@@ -127,6 +129,7 @@ class Worker:
         self.logger = logger
         self._runtime = runtime
         self.lease = lease
+        self.gpus = gpus
         self._instances: dict[int, OrderedInstance] = {}
         """By the epoch of their start."""
         self._starting = trio.Lock()
@@ -149,7 +152,7 @@ class Worker:
         )
         self._open_python(section, environ)
         self._open_containers(environ, cgroups)
-        machine = _machine(section, replaces, now=clock.now())
+        machine = _machine(section, replaces, gpus, now=clock.now())
         self.driver = Driver(machine, name="worker", clock=clock, perform=self._perform)
         self.volumes = Volumes(
             section, clock=clock, report=self.driver.complete, request_stream=self._request_stream
@@ -259,7 +262,7 @@ class Worker:
         self._admission.section = section
         self.volumes.section = section
         self._environments.apply_settings(section)
-        self.driver.complete(WorkerReloaded(section.labels_by_name))
+        self.driver.complete(WorkerReloaded(section.labels_by_name, self.gpus.devices))
 
     async def _measure(self) -> None:
         """Report from time to time how much the host and its instances use."""
@@ -363,7 +366,8 @@ class Worker:
                 self._held_addresses.of(instance, self._admission.section.addresses),
                 self._environments.in_use(instance.run.name, instance.run.task),
             ):
-                return await self._run(instance, log)
+                async with self.gpus.held_by(instance, log.note):
+                    return await self._run(instance, log)
         except CannotStart as error:
             return ExitStatus(NOT_STARTED, str(error))
 
@@ -560,7 +564,9 @@ def _container_name(instance: OrderedInstance) -> str:
     return container_name(instance.run.name, instance.run.slot, *member)
 
 
-def _machine(section: WorkerSection, replaces: tuple[str, ...], *, now: float) -> WorkerMachine:
+def _machine(
+    section: WorkerSection, replaces: tuple[str, ...], gpus: Gpus, *, now: float
+) -> WorkerMachine:
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     return WorkerMachine(
         facts=HostFacts(
@@ -569,6 +575,7 @@ def _machine(section: WorkerSection, replaces: tuple[str, ...], *, now: float) -
             memory_bytes=if_available(lambda: psutil.virtual_memory().total) or 0,
             cores=psutil.cpu_count() or 0,
             booted=psutil.boot_time(),
+            gpus=gpus.devices,
         ),
         fresh_id=lambda: SystemEntropy().token_bytes(16).hex(),
         replaces=replaces,

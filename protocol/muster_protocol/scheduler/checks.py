@@ -78,6 +78,7 @@ class Checks:
             worker.renew.load,
             worker.renew.facts.labels,
             is_drained=is_drained(worker, stored.drains),
+            gpus=len(worker.renew.facts.gpus),
         )
 
         def may_check(name: str) -> bool:

@@ -458,6 +458,7 @@ class Director:
                     memory_bytes=worker.renew.facts.memory_bytes,
                     cores=worker.renew.facts.cores,
                     shortage=self._shortages.get(worker.node),
+                    gpus=worker.renew.facts.gpus,
                 )
                 for worker in self._open_workers(stored).values()
             ),
@@ -546,6 +547,7 @@ class Director:
             turns=self._held_in(stored).turns,
             memory=lambda: self._memory.now(stored.programs, stored.places),
             classes=self._held_in(stored).classes,
+            gpus=self._held_in(stored).gpus,
         )
 
     def _states(self, stored: StoredPrograms) -> Mapping[tuple[str, int], InstanceState]:

@@ -17,6 +17,7 @@ from muster_protocol.health.signs import format_value
 from muster_protocol.programs.exchange import PULLING, InstanceState, Phase
 from muster_protocol.programs.loading import BLOCKED, STILL_HANGS, is_loading
 from muster_protocol.programs.records import Program
+from muster_protocol.scheduler.gpus import is_queued
 from muster_protocol.scheduler.placement import (
     CHECKING,
     DATA_FIRST,
@@ -41,7 +42,7 @@ _NO_REPLICA_YET: Final = re.compile(rf"it cannot move to \S+: {NO_REPLICA}")
 class Step(msgspec.Struct, frozen=True):
     """What the cluster does for an instance. `kind`: "check" while it waits for hosts to answer."""
 
-    kind: Literal["check", "pull", "copy", "import"]
+    kind: Literal["check", "pull", "copy", "import", "queue"]
     text: str
 
 
@@ -61,6 +62,8 @@ def step_of(note: str, *, pulling: Sequence[str] = (), size_bytes: int = 0) -> S
         return Step("check", f"{CHECKING}: {SLOW_CHECK} a host")
     if DATA_FIRST in note or _NO_REPLICA_YET.fullmatch(note):
         return Step("copy", _copying(note, size_bytes))
+    if is_queued(note):
+        return Step("queue", note)
     if awaits_chosen_host(note):
         return Step("check", note)
     return None

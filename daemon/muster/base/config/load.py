@@ -74,6 +74,7 @@ _HINTS: Final[Mapping[str, str]] = {
     "worker.images": 'a list of images, such as ["registry.example.org/*"]',
     "worker.data": 'a list of absolute paths, such as ["/srv/wiki"]',
     "worker.addresses": 'a list of addresses with prefix lengths, such as ["192.0.2.100/24"]',
+    "worker.gpus": '["auto"], or at most 64 whole UUIDs as `nvidia-smi -L` prints them',
     "worker.labels": 'at most 16 labels, such as ["disk=ssd"]',
     "fencing.command": 'a list: the program and its arguments, such as ["/usr/local/sbin/off"]',
     "alerts.command": 'a list: the program and its arguments, such as ["/usr/local/bin/alert"]',

@@ -42,6 +42,9 @@ CertificateName = Annotated[
 ]
 FullPath = Annotated[str, msgspec.Meta(pattern=r"^/[^\0]*\Z")]
 UnitName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9:_.\\@-]{1,247}\.(service|mount)\Z")]
+GpuId = Annotated[
+    str, msgspec.Meta(pattern=r"^(auto|(GPU|MIG)-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12})\Z")
+]
 Label = Annotated[
     str, msgspec.Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._/-]{0,62}=[A-Za-z0-9._/-]{0,63}\Z")
 ]
@@ -338,7 +341,7 @@ class WorkerSection(Section, frozen=True, kw_only=True):
     """Addresses that programs may bring to this host, with their prefix lengths."""
     labels: Annotated[tuple[Label, ...], msgspec.Meta(max_length=16)] = ()
     """NAME=VALUE. A program can demand them. Each renewal carries them, hence the bound."""
-    gpus: Annotated[tuple[str, ...], msgspec.Meta(max_length=64)] = ("auto",)
+    gpus: Annotated[tuple[GpuId, ...], msgspec.Meta(max_length=64)] = ("auto",)
     """The UUIDs of the GPUs that `--gpus` may give out. "auto": all that nvidia-smi lists."""
     package_indexes: Annotated[tuple[str, ...], msgspec.Meta(max_length=16)] = ()
     """The URLs of the indexes for `--deps`. Empty: uv's default, or none with `wheel_dirs`."""

@@ -6,6 +6,7 @@ piece of news is one line on standard error.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
@@ -107,6 +108,8 @@ def _noted(name: str, instance: InstanceRow) -> Activity | None:
     step = step_of(instance.note, pulling=instance.pulling, size_bytes=size)
     if step is None:
         return None
+    if step.kind == "queue":  # the jobs before it may run for days
+        return Activity(name=name, text=step.text, timeout_s=math.inf)
     if step.kind == "check":
         return Activity(name=name, text=step.text)
     timeout_s = PULL_TIMEOUT_S if step.kind == "pull" else WORK_TIMEOUT_S
