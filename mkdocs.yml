@@ -46,6 +46,7 @@ nav:
       - Services: docs/programs.md
       - Deployments: docs/deployments.md
       - Placement: docs/placement.md
+      - GPUs: docs/gpus.md
       - Jobs: docs/jobs.md
       - Containers: docs/containers.md
       - Groups: docs/groups.md
@@ -63,6 +64,9 @@ nav:
       - Deployment: docs/agents/deployment.md
       - Failures: docs/agents/failures.md
       - Testing agents: docs/agents/testing.md
+      - Serve a model: docs/models.md
+      - Python dependencies: docs/dependencies.md
+      - Arguments and answers: docs/values.md
       - Queues: docs/queues.md
       - Client library: docs/library.md
       - Locks and elections: docs/locks.md

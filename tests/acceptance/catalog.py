@@ -20,7 +20,8 @@ CANNOT_RUN: Final = 77
 
 class Acceptance(NamedTuple):
     """`short`: the options of the short form; the full form has none. `packages`: Debian's.
-    `is_by_name`: it runs only if it is named, because `make test-all` has its short form."""
+    `is_by_name`: it runs only if it is named, because `make test-all` has its short form, or
+    because it downloads much."""
 
     short: str = ""
     needs_root: bool = False
@@ -32,6 +33,7 @@ TESTS: Final = {
     "noise": Acceptance(),
     "compose": Acceptance("--seeds 100", is_by_name=True),
     "api": Acceptance("--examples 10", packages=("npm", "curl", "jq"), is_by_name=True),
+    "embeddings": Acceptance(is_by_name=True),
     "orders": Acceptance("--orders 30 --kills 3"),
     "jobs": Acceptance("--jobs 1500 --faults 2"),
     "shared": Acceptance("--minutes 0.25 --idle 0", True, ("iproute2", "libfaketime")),

@@ -68,10 +68,6 @@ one: a move takes a fraction of a second, the death of a host ten seconds."""
 
 DIAL_TIMEOUT_S: Final = 2.0
 
-DIAL_GRACE_S: Final = 0.05
-"""How long a call waits for a new connection before it tries another instance. Otherwise the first
-burst of a node would stay on its own host."""
-
 CANCEL_SINCE_MINOR: Final = 3
 """Nodes that speak this minor version know `CallOver`."""
 
@@ -104,6 +100,8 @@ class AgentCaller(Agent):
         self._peer_epochs: dict[str, int] = {}
         """The epoch of the newest connection of each node that calls agents here."""
         self._dialling: set[NodeId] = set()
+        self._unreached: set[NodeId] = set()
+        """The nodes whose last dial has failed."""
         self.writer: StateWriter
         self._timer = DeadlineTimer(self._clock, self._expire)
         self.call_seconds = Histogram()
@@ -208,7 +206,7 @@ class AgentCaller(Agent):
                     if outcome is not None:
                         self.call_seconds.observe(self._clock.now() - begun_at)
                         return outcome
-                elif target is not None and not self._awaits_dial(target, begun_at):
+                elif target is not None and not self._awaits_dial(target.node):
                     attempts.missed(target.agent)
                     self.finder.note_unready(target)
                 await self._clock.sleep(backoff_s)
@@ -228,8 +226,10 @@ class AgentCaller(Agent):
         attempts = CallAttempts(question, revision=self._store.current().revision())
         return await self._retry(attempts, deadline, self._clock.now())
 
-    def _awaits_dial(self, target: Target, begun_at: float) -> bool:
-        return target.node != self._me and self._clock.now() < begun_at + DIAL_GRACE_S
+    def _awaits_dial(self, node: NodeId) -> bool:
+        """Whether a call waits for a new connection, in place of trying another instance. Otherwise
+        the first burst of a node would stay on its own host."""
+        return node in self._dialling and node not in self._unreached
 
     def _timeout_error(self, agent: str, node: NodeId, *, is_reached: bool) -> Refused:
         """The timeout of a call to an agent that has a host."""
@@ -294,6 +294,10 @@ class AgentCaller(Agent):
             pass  # the streams count refusals
         finally:
             self._dialling.remove(node)
+            if node in self._peer_lines:
+                self._unreached.discard(node)
+            else:
+                self._unreached.add(node)
 
     async def _receive_replies(self, node: NodeId, line: Line, connection: PeerConnection) -> None:
         try:

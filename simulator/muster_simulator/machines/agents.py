@@ -168,6 +168,7 @@ class AgentCluster(ProgramCluster):
         saves = SaveSessions(lambda: f"{self.rng.getrandbits(128):032x}")
         store = lambda: SimpleNamespace(applied=self.registry)  # noqa: E731
         node: Any = SimpleNamespace(me=host.node, names=lambda: self.names, store=store)
+        node.clock = SimpleNamespace(now=lambda: self.heap.now)
         self._daemons[host.node] = Daemon(host, saves, AgentFinder(node, StoreClient(node)))
         for process in list(self._processes.values()):
             if process.host is host:
