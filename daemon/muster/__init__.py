@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from muster.client.aio import AsyncClient, connect
     from muster.client.blocking import Client
     from muster.client.errors import (
+        AnswerLost,
         ChangesForgotten,
         Conflict,
         Forbidden,
@@ -86,6 +87,7 @@ _PLACES = {
     "connect": "muster.client.aio",
     "AsyncClient": "muster.client.aio",
     "Client": "muster.client.blocking",
+    "AnswerLost": "muster.client.errors",
     "Conflict": "muster.client.errors",
     "Forbidden": "muster.client.errors",
     "NotFound": "muster.client.errors",
@@ -139,6 +141,7 @@ __all__ = [
     "Action",
     "ActionContext",
     "Agent",
+    "AnswerLost",
     "AsyncClient",
     "Backoff",
     "ChangesForgotten",

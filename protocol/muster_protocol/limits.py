@@ -27,8 +27,15 @@ CONTROL_FRAME_BYTES_MAX: Final = 1024 * 1024
 listing."""
 
 CALL_BYTES_MAX: Final = CONTROL_FRAME_BYTES_MAX - 4 * 1024
-"""The parameters of a call to an agent, and its reply. The rest of the frame is for the
-other fields of the message."""
+"""The parameters of a call to an agent, and its reply, in one frame. The rest of the frame is for
+the other fields of the message."""
+
+LARGE_CALL_BYTES_MAX: Final = 64 * 1024 * 1024 + 4 * 1024
+"""The same in chunks: an array of 64 MiB, with its name and shape. Both ends hold a few copies in
+memory, and the agent's process does nothing else while it decodes one."""
+
+CHUNK_BYTES: Final = CALL_BYTES_MAX - 1024
+"""One of these chunks. The rest of its call is for its id and offset."""
 
 DEPTH_MAX: Final = 200
 """Lists and maps inside each other, in any value of a user. That is twice MongoDB's limit. Readers

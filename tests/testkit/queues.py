@@ -108,7 +108,7 @@ class Consumer(muster.Client):
     def call(self, _method: str, /, *, action: str, params: Any, **_: Any) -> Any:
         from muster_protocol.control.programs import CallResult  # as above
 
-        refusal, value = self.host.call(action, params)
+        refusal, value = self.host.call(action, as_sent(params))
         self.on_answer(action)
         if refusal:
             return CallResult(refusal=refusal, why=value)

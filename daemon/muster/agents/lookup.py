@@ -197,7 +197,9 @@ class AgentFinder:
         def rank(each: Target) -> tuple[int, ...]:
             load = each.load
             misses = call.misses.get(each.agent, 0)
-            return misses, now < load.unready_until, load.calls, each.node != me, load.chosen_at
+            is_other = each.agent != call.prefer
+            is_unready = now < load.unready_until
+            return misses, is_other, is_unready, load.calls, each.node != me, load.chosen_at
 
         chosen = min(instances, key=rank)
         chosen.load.chosen_at = next(self._choices)

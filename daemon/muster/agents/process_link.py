@@ -20,7 +20,7 @@ from muster.base.notices import RateLimitedNotices
 from muster.runtime.bus import Attachment
 from muster.runtime.lines import Line
 from muster.runtime.turns import TurnSender
-from muster_protocol.agents import link
+from muster_protocol.agents import chunks, link
 from muster_protocol.agents.process_rights import ProcessRights
 from muster_protocol.agents.recent_calls import RecentCalls
 from muster_protocol.agents.state import (
@@ -104,7 +104,7 @@ class _MeasuredLine(Line):
         begun_at = self._clock.now()
 
         def ended(ending: link.Ending) -> None:
-            if not isinstance(ending, link.NotHere):
+            if not (isinstance(ending, link.NotHere) or call.action in chunks.ACTIONS):
                 program, _ = instance_of(call.agent)
                 now = self._clock.now()
                 calls = self._recent.get(program)

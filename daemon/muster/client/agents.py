@@ -11,14 +11,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, overload
 
+import msgspec
+
+from muster.client import calls
 from muster.client.errors import BadRequest, Failed, RequestError, Unknown
+from muster.client.large_calls import ChunkedCall, Outcome, Step, arguments
 from muster_protocol import errors
-from muster_protocol.agents import values
 from muster_protocol.agents.link import CALL_S, CALL_S_MAX
 from muster_protocol.agents.method_calls import Async, AsyncCalls, Called, P, Plain, R
+from muster_protocol.limits import CALL_BYTES_MAX
 
 if TYPE_CHECKING:
-    from muster_protocol.control.programs import CallResult, InstanceAnswer
+    from muster_protocol.control.programs import CallResult
 
 MARGIN_S = 2.0
 """How much longer the client waits than the daemon. The daemon's answer gives the reason, which the
@@ -49,8 +53,10 @@ class _OneAgent:
     def _request(
         self, action: str, params: dict[str, Any], timeout_s: float | None
     ) -> dict[str, Any]:
-        wait_s = self._timeout_s if timeout_s is None else timeout_s
-        return request(self._name, action, params, wait_s)
+        return request(self._name, action, params, self._wait_s(timeout_s))
+
+    def _wait_s(self, timeout_s: float | None) -> float:
+        return self._timeout_s if timeout_s is None else timeout_s
 
 
 class AgentOf(_OneAgent):
@@ -79,8 +85,9 @@ class AgentOf(_OneAgent):
         did not get the call in time; OutcomeUnknown if it may have, and may still carry it out.
         """
         called = Called(action, args, params)
-        fields = self._request(called.name, called.params, timeout_s)
-        return called.typed(answer(self._client.call("programs.call", **fields)))
+        wait_s = self._wait_s(timeout_s)
+        outcome = call_blocking(self._client, self._name, called.name, called.params, wait_s)
+        return called.typed(answer(outcome))
 
     def call_all(
         self, action: Any, /, *args: Any, timeout_s: float | None = None, **params: Any
@@ -103,8 +110,11 @@ class AsyncAgentOf(_OneAgent, AsyncCalls):
     async def _call(
         self, action: str, params: dict[str, Any], *, timeout_s: float | None = None
     ) -> Any:
-        fields = self._request(action, params, timeout_s)
-        return answer(await self._client._change("programs.call", **fields))
+        def send(step: Step) -> Any:
+            return self._client._change("programs.call", **_fields(step, self._wait_s(timeout_s)))
+
+        payload = arguments(self._name, action, params)
+        return answer(await ChunkedCall(self._name, action, payload).run_async(send))
 
     async def call_all(
         self, action: Any, /, *args: Any, timeout_s: float | None = None, **params: Any
@@ -120,21 +130,45 @@ class AsyncAgentOf(_OneAgent, AsyncCalls):
         return answers(await self._client._change("programs.call", to_all=True, **fields))
 
 
+def call_blocking(
+    client: Any, name: str, action: str, params: dict[str, Any], timeout_s: float, **options: bool
+) -> Outcome:
+    """Call one agent with a `Client`. `options`: more parameters of each request. Errors: those of
+    `ChunkedCall.run`."""
+
+    def send(step: Step) -> Any:
+        fields = _fields(step, timeout_s) | options
+        if not step.session:
+            return client.call("programs.call", **fields)
+        wait_s = fields.pop("timeout_s")  # `call` would not repeat it while it is deferred
+        return client._call_agent(calls.parameters("programs.call", None, fields), wait_s)
+
+    return ChunkedCall(name, action, arguments(name, action, params)).run(send)
+
+
 def request(name: str, action: str, params: dict[str, Any], timeout_s: float) -> dict[str, Any]:
-    """The parameters of `Client.call` for a call of an agent. Errors: BadRequest."""
+    """The parameters of `Client.call` for a call without chunks. Errors: UsageError."""
+    return _fields(Step(name, action, arguments(name, action, params, CALL_BYTES_MAX)), timeout_s)
+
+
+def _fields(step: Step, timeout_s: float) -> dict[str, Any]:
     if not (isinstance(timeout_s, int | float) and 0 < timeout_s <= CALL_S_MAX):
         rule = f"timeout_s is a number of seconds above 0, and at most {CALL_S_MAX:g}"
         raise BadRequest(f"{rule}, but not {timeout_s!r}")
-    return {
+    fields = {
         "timeout_s": timeout_s + MARGIN_S,
-        "name": name,
-        "action": action,
-        "params": values.plain(params, f"the call of {name} {action}"),
+        "name": step.agent,
+        "action": step.action,
+        "params": msgspec.Raw(step.params),
         "within_s": timeout_s,
+        "prefer": step.prefer,
     }
+    if step.session:
+        fields.update(session=step.session, request=1, since=step.since)
+    return fields
 
 
-def answer(result: CallResult) -> Any:
+def answer(result: Outcome) -> Any:
     """The value of a result. Errors: RequestError if the call did not succeed."""
     if (error := _error(result)) is not None:
         raise error
@@ -146,7 +180,7 @@ def answers(result: CallResult) -> dict[str, Any]:
     return {reply.copy: _error(reply) or reply.value for reply in result.answers}
 
 
-def _error(result: CallResult | InstanceAnswer) -> RequestError | None:
+def _error(result: Outcome) -> RequestError | None:
     if not result.refusal:
         return None
     if result.refusal == "usage":

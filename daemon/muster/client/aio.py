@@ -257,7 +257,7 @@ class AsyncClient(AsyncCluster):
                     "within_s": within_s,
                     "may_defer": may_defer,
                 }
-                params = AgentCallParams(session=session, request=request, **overridden)
+                params = AgentCallParams(**{"session": session, "request": request, **overridden})
                 timeout_s = within_s + MARGIN_S
                 result: CallResult = await self._call(state, "programs.call", params, timeout_s)
                 return result

@@ -122,6 +122,9 @@ class BaseClient:
         wait_s = calls.RETRY_MIN_S
         while True:
             lane, session, request = self._lanes.take(params.name)
+            if params.session is not None:  # a large call keeps its id
+                session = params.session
+                request = params.request
             try:
                 numbered = msgspec.structs.replace(
                     params, session=session, request=request, may_defer=lane > 0

@@ -33,6 +33,7 @@ from typing import Any, Final, Protocol, TypeVar
 from muster.client.backends.base import Backend, Waiter
 from muster.client.calls import Progress, no_answer, not_begun
 from muster.client.errors import Conflict, NotFound
+from muster_protocol.agents import chunks
 from muster_protocol.agents.link import PING
 from muster_protocol.errors import MusterError
 
@@ -44,6 +45,15 @@ WAITS: Final = frozenset({"take", "result"})
 WAITS_MAX: Final = 1_000
 """The same for a widened window, and for the actions of a job queue that wait by design. It leaves
 some of the agent's capacity to other actions."""
+
+CHUNKS_MAX: Final = 4
+"""The same for the chunks of large calls. More would fill the connections that all calls share."""
+
+_WINDOWS: Final = {
+    **dict.fromkeys(WAITS, WAITS_MAX),
+    chunks.UPLOAD: CHUNKS_MAX,
+    chunks.DOWNLOAD: CHUNKS_MAX,
+}
 
 STALL_S: Final = 0.25
 STALL_ANSWERS: Final = 16
@@ -65,6 +75,9 @@ PROBE_S: Final = 0.05
 
 class Answer(Protocol):
     """A `CallResult` or a `CallOutcome`."""
+
+    @property
+    def value(self) -> Any: ...
 
     @property
     def refusal(self) -> str: ...
@@ -100,9 +113,7 @@ class Bursts:
         Errors: those of `send`; TimedOut if the call has not begun.
         """
         program, has_key, _ = agent.partition("/")
-        agent_window = self._window(
-            (agent, action), WAITS_MAX if action in WAITS else AGENT_CALLS_MAX
-        )
+        agent_window = self._window((agent, action), _WINDOWS.get(action, AGENT_CALLS_MAX))
         class_window = self._window((f"{program}/", action), CLASS_CALLS_MAX) if has_key else None
         ticket = _Ticket(next(self._numbers), agent, self._backend.now(), timeout_s)
         try:
@@ -190,7 +201,9 @@ class Bursts:
 
 
 def _is_progress(answer: Answer) -> bool:
-    return answer.progress is None and answer.refusal != "unknown-outcome"
+    if answer.refusal == "unknown-outcome":
+        return chunks.is_large_reply(answer.refusal, answer.value)
+    return answer.progress is None
 
 
 class _Ticket:
@@ -305,7 +318,8 @@ class _Window:
 
     def watch(self) -> None:
         """Check for a stall, as long as calls are queued."""
-        if not self._is_watching and self.users and self._queue and self._calls_max < WAITS_MAX:
+        may_widen = CHUNKS_MAX < self._calls_max < WAITS_MAX
+        if not self._is_watching and self.users and self._queue and may_widen:
             self._is_watching = True
             self._replies = 0
             self._backend.call_later(STALL_S, self._check_stall)

@@ -184,6 +184,14 @@ class OutcomeUnknown(RequestError, errors.OutcomeUnknown):
         self.since = since
 
 
+class AnswerLost(OutcomeUnknown):
+    """The action was done, but its large reply could not be fetched. Such a reply is only in the
+    memory of the agent's process, so it is lost with its host.
+
+    Do not repeat the call unless it is idempotent. The library itself repeats a `read_only` action.
+    """
+
+
 Unknown = OutcomeUnknown
 """The name for imports. A traceback shows the one under which programs catch it."""
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import os
 import traceback
 from collections.abc import AsyncIterator, Sequence
 from types import SimpleNamespace
@@ -26,6 +25,7 @@ from muster.client.agents import answer
 from muster.client.backends.for_trio import TrioBackend
 from muster.client.bursts import Bursts
 from muster.client.errors import error_of
+from muster.client.large_calls import ChunkedCall, Step, arguments
 from muster.client.typed.cluster import AsyncCluster
 from muster.client.typed.queue import AsyncQueue
 from muster.control.requests import failure_of
@@ -35,11 +35,10 @@ from muster.runtime.lines import Frames
 from muster.runtime.resources import loaded, resources_of, with_values
 from muster.testing.harness import TESTER, Scenario, VirtualClock
 from muster.testing.lone_node import NODE, LoneNode, MemoryStore
-from muster_protocol.agents import link, values
+from muster_protocol.agents import link
 from muster_protocol.agents.method_calls import AsyncCalls
 from muster_protocol.agents.process_control import StartAgent
 from muster_protocol.agents.state import SAVED_STATES
-from muster_protocol.control.programs import CallResult
 from muster_protocol.effects import Emit
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError, first_of
 from muster_protocol.programs import records
@@ -258,8 +257,8 @@ class Cluster(Scenario):
                 self._state(kind, name)
         self._classes |= new
         self._is_stopping = True
-        for run in self._agents.runs.values():
-            run.stop()
+        for epoch in self._agents.runs:
+            self._agents.stop(epoch)
         await self._has_ended.wait()
         await self.settle()
 
@@ -305,18 +304,19 @@ class Cluster(Scenario):
 
     async def call(self, call: link.AgentCall, *, timeout_s: float = link.CALL_S) -> Any:
         """Deliver a raw call. Tests use `cluster.agent(...).call` instead."""
+        return answer(await self._outcome(call, timeout_s))
 
+    async def _outcome(self, call: link.AgentCall, timeout_s: float) -> link.CallOutcome:
         async def send(action: str, within_s: float, *, may_defer: bool) -> link.CallOutcome:
             sent = link.as_try(call, action, within_s, may_defer=may_defer)
             return await self._caller.call(sent, deadline=self.clock.now() + within_s)
 
         try:
-            outcome = await self._bursts.call(call.agent, call.action, timeout_s, send)
+            return await self._bursts.call(call.agent, call.action, timeout_s, send)
         except (Refused, OutcomeUnknown, UsageError) as error:
             raise error_of(failure_of(0, error)) from None
         finally:
             await self.settle()
-        return answer(CallResult(value=outcome.value, refusal=outcome.refusal, why=outcome.why))
 
 
 class AgentOf(AsyncCalls):
@@ -329,9 +329,11 @@ class AgentOf(AsyncCalls):
     async def _call(
         self, action: str, params: dict[str, Any], *, timeout_s: float = link.CALL_S
     ) -> Any:
-        payload = values.encoded(params, f"the call of {self._name} {action}", around=1)
-        call = link.AgentCall(0, self._name, action, payload, os.urandom(16).hex(), 1)
-        return await self._cluster.call(call, timeout_s=timeout_s)
+        async def send(step: Step) -> link.CallOutcome:
+            return await self._cluster._outcome(step.as_call(), timeout_s)  # noqa: SLF001 (its handle)
+
+        payload = arguments(self._name, action, params)
+        return answer(await ChunkedCall(self._name, action, payload).run_async(send))
 
 
 def _by_name(agents: Sequence[type[Agent]]) -> dict[str, type[Agent]]:

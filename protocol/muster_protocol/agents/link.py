@@ -36,6 +36,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from muster_protocol.agents import chunks
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
 from muster_protocol.programs.agent_names import AgentName, CalledName
@@ -103,7 +104,8 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     to this one, and wait for it. `is_question`: if it has not come before, answer with `NEW`, and
     do nothing. `if_repeatable`: such a question is a call after all, if its action has `retries`
     and changes no state. An earlier release drops this field, and answers `NEW`. `defer_after_s`:
-    the agent defers the call if it has waited there for longer; 0 for never."""
+    the agent defers the call if it has waited there for longer; 0 for never. `prefer`: the full
+    name of the instance that has the call's chunks (`agents.chunks`)."""
 
     number: UInt
     agent: CalledName
@@ -118,6 +120,7 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     is_question: bool = False
     if_repeatable: bool = False
     defer_after_s: Seconds = 0.0
+    prefer: str = ""
 
 
 def defer_after_s(within_s: float, *, may_defer: bool) -> float:
@@ -369,7 +372,12 @@ _HEADS: Final[Decoder[_Head]] = Decoder(_Head)
 
 def has_failed(ending: Ending) -> bool:
     """The agent has answered with an error, or not at all."""
-    return not isinstance(ending, CallAnswer) or bool(_HEADS.decode(ending.outcome).refusal)
+    if not isinstance(ending, CallAnswer):
+        return True
+    refusal = _HEADS.decode(ending.outcome).refusal
+    if refusal in ("", chunks.MISSING):
+        return False
+    return not chunks.is_large_reply(refusal, OUTCOMES.decode(ending.outcome).value)
 
 
 LOST_MAX: Final = 2
@@ -382,6 +390,7 @@ class CallAttempts:
         """`revision`: one that the store has reached before the first attempt."""
         self.agent = call.agent
         """As users call it."""
+        self.prefer = call.prefer
         self.instance = ""
         """The full name of the instance that may have done this."""
         self.node = ""
@@ -414,7 +423,8 @@ class CallAttempts:
             outcome = OUTCOMES.decode(ending.outcome)
             is_in_doubt = self._sent.since is not None and outcome.is_forgotten
             return None if is_in_doubt else outcome
-        if isinstance(ending, NotHere):  # nothing has happened, as if this was never sent
+        if isinstance(ending, NotHere) or self._sent.action in chunks.ACTIONS:
+            # Nothing has happened to the agent, as if this was never sent.
             self._call = self._sent
             self.missed(self._sent.agent)
             return None

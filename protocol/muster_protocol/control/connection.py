@@ -28,7 +28,8 @@ from muster_protocol.types import UInt
 PROTOCOL_MAJOR = 1
 PROTOCOL_MINOR = 3
 """Since 1, `kv.get` and `kv.list` take `seen`; `hosts.drain` and `safe-to-stop` take `vote`.
-Since 2, `programs.call` takes `may_defer`. Since 3, the hello takes a token."""
+Since 2, `programs.call` takes `may_defer`. Since 3, the hello takes a token, and
+`programs.call` takes `prefer`."""
 
 TOKENS_SINCE_MINOR: Final = 3
 

@@ -186,7 +186,7 @@ class AgentCallParams(ChangeParams, frozen=True, kw_only=True):
     (`programs.agent_names`). `is_text`: the values are command-line arguments. `within_s`: how
     long the call waits while the agent does not run. `to_all`: all instances do it. `may_defer`:
     the caller sends the call again if the agent defers it, so it may do that behind slow
-    actions."""
+    actions. `prefer`: the instance that has the chunks of a large call."""
 
     name: CalledName
     action: str
@@ -195,6 +195,7 @@ class AgentCallParams(ChangeParams, frozen=True, kw_only=True):
     within_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = CALL_S
     to_all: bool = False
     may_defer: bool = False
+    prefer: Annotated[str, msgspec.Meta(max_length=512)] = ""
 
 
 class AgentsParams(Params, frozen=True, kw_only=True):

@@ -61,13 +61,19 @@ def _call_agent(
 ) -> int:
     """Call the agent `args.name`, and print its answer, or those of all instances. `options`: more
     parameters of the request."""
-    from muster.client.agents import request
+    from muster.client.agents import call_blocking, request
     from muster.client.errors import Unknown
     from muster_protocol.agents.link import CALL_S
+    from muster_protocol.control.programs import CallResult
 
-    fields = request(args.name, action, params, args.timeout or CALL_S)
+    wait_s = args.timeout or CALL_S
     try:
-        result = context.client.call("programs.call", **fields, **options)
+        if options.get("to_all"):
+            fields = request(args.name, action, params, wait_s)
+            result = context.client.call("programs.call", **fields, **options)
+        else:
+            outcome = call_blocking(context.client, args.name, action, params, wait_s, **options)
+            result = CallResult(value=outcome.value, refusal=outcome.refusal, why=outcome.why)
     except Unknown as error:
         name = shlex.quote(args.name)
         error.hint = f"muster state show {name}; muster logs {args.name.partition('/')[0]}"

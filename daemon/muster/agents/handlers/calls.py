@@ -58,6 +58,7 @@ class AgentHandlers(Handlers[AgentHandlerContext]):
                 request=params.request or 1,
                 since=params.since,
                 is_text=params.is_text,
+                prefer=params.prefer,
                 defer_after_s=link.defer_after_s(params.within_s, may_defer=params.may_defer),
             )
             deadline = now + params.within_s

@@ -75,7 +75,7 @@ class Admission:
         if outcome is not None:
             caller(CallAnswer(0, encode(outcome)))
             return None
-        request = self._calls.open(id_, caller, call.above)
+        request = self._calls.open(id_, caller, call)
         is_retry = call.since is not None
         has_answer = isinstance(recorded, SavedAnswer) and recorded.result is not None
         if is_retry and not has_answer and self._join_step(call_id(call), call.action, request):

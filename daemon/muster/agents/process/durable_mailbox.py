@@ -40,6 +40,7 @@ from muster.agents.process.admission import Admission, call_id
 from muster.agents.process.encoded_state import EncodedState
 from muster.agents.process.event_runner import ActionEnded, EventRunner
 from muster.agents.process.in_flight import InFlightActions
+from muster.agents.process.large_values import LargeValues, is_large
 from muster.agents.process.open_calls import OpenCalls, Respond, SendAnswer
 from muster.agents.process.plans import ChangeTimers, Plans
 from muster.agents.process.schedules import Schedules
@@ -60,7 +61,6 @@ from muster_protocol.agents.entries import ENTRIES_BYTES_MAX, ENTRIES_MAX, SaveB
 from muster_protocol.agents.gate import Gate, Output, Save
 from muster_protocol.agents.linger import Linger, LingerEnds
 from muster_protocol.agents.link import (
-    PARAMS,
     AgentCall,
     CallAnswer,
     CallOutcome,
@@ -121,11 +121,13 @@ class DurableMailbox:
         *,
         blank: bytes | None = None,
         wall: Callable[[], float],
+        large: LargeValues | None = None,
     ) -> None:
         """`timers`: the saved ones. `blank`: the initial state of each agent of this class; None if
         this one has it now. The agent must have its saved state already."""
         self.agent = agent
         self._gate = gate
+        self._large = large or LargeValues()
         self._wall = wall
         self._entries = agent.own_entries.encoded
         self._state = EncodedState(agent)
@@ -403,7 +405,9 @@ class DurableMailbox:
 
     def _run_call(self, call: AgentCall, request: int, now: float) -> tuple[Effect, ...]:
         try:
-            params: Any = PARAMS.decode(call.params)
+            params: Any = self._large.arguments(call, self.agent, now)
+            if isinstance(params, CallOutcome):
+                return self._gated((SendAnswer(request, encode(params)),))
             if call.is_text:
                 declared = self.agent.action(call.action)
                 params = declared.validate(params, allow_unknown=False, is_text=True)
@@ -457,6 +461,9 @@ class DurableMailbox:
         """An answer, with the call under which the gate records it."""
         if isinstance(answer, Fail):
             outcome = _failure(answer.error)
+        elif is_large(answer.value):
+            agent, action = self._calls.target_of(answer.request)
+            outcome = encode(self._large.reply(agent, self.agent.action(action), answer.value))
         else:
             outcome = encode(CallOutcome(answer.value))
         send = SendAnswer(answer.request, outcome)

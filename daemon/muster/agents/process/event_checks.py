@@ -16,7 +16,7 @@ from muster_protocol.agents.state import STATE_BYTES_MAX
 from muster_protocol.base.wire.framing import CannotEncode, encode
 from muster_protocol.effects import Effect, Emit, Notify
 from muster_protocol.errors import LocalError, OutcomeUnknown, Refused, UsageError
-from muster_protocol.limits import CALL_BYTES_MAX
+from muster_protocol.limits import LARGE_CALL_BYTES_MAX
 from muster_protocol.signals import signal as signals
 from muster_protocol.types import Severity
 
@@ -36,11 +36,7 @@ def checked(effect: Effect) -> Caused:
         raise UsageError("an agent's state is saved by itself, without Persist")
     bare = effect.effect
     if isinstance(bare, Reply):
-        value = values.encoded(bare.value, "the answer")
-        if len(value) > CALL_BYTES_MAX:
-            why = f"the answer would have {len(value)} bytes, and {CALL_BYTES_MAX} fit"
-            raise Refused("too-large", why)
-        return Caused(Reply(bare.request, msgspec.Raw(value), bare.is_kept), effect.cause)
+        return Caused(encoded_reply(bare), effect.cause)
     if isinstance(bare, Emit):
         if is_reserved_signal(bare.type):
             raise UsageError(f"{bare.type}: only muster itself sends signals of this name")
@@ -55,6 +51,15 @@ def checked(effect: Effect) -> Caused:
             )
         )
     return effect
+
+
+def encoded_reply(reply: Reply) -> Reply:
+    """Errors: CannotEncode, Refused."""
+    value = values.encoded(reply.value, "the answer")
+    if len(value) > LARGE_CALL_BYTES_MAX:
+        why = f"the answer would have {len(value)} bytes, and {LARGE_CALL_BYTES_MAX} fit"
+        raise Refused("too-large", why)
+    return Reply(reply.request, msgspec.Raw(value), reply.is_kept)
 
 
 def in_action(error: Exception, action: str) -> Exception:

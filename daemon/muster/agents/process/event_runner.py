@@ -26,6 +26,7 @@ from muster.agents.process.event_checks import (
     EXPECTED_ERRORS,
     after_error,
     after_success,
+    encoded_reply,
     traceback_notice,
 )
 from muster.agents.process.in_flight import InFlightActions
@@ -284,5 +285,8 @@ def _answer(event: ActionEnded) -> tuple[Effect, ...]:
     if event.request is None:
         return ()
     if isinstance(event, ActionSucceeded):
-        return (Reply(event.request, event.result),)
+        try:
+            return (encoded_reply(Reply(event.request, event.result)),)
+        except Exception as invalid:  # noqa: BLE001 (the user's result may be anything)
+            return after_success(event, invalid)
     return (Fail(event.request, event.error),)

@@ -30,6 +30,7 @@ from muster.agents.process.durable_mailbox import (
     Respond,
     SendAnswer,
 )
+from muster.agents.process.large_values import LargeValues
 from muster.agents.process.others import AgentClient, SendCall, StateHandover
 from muster.base.world import Clock, SystemEntropy, TrioClock
 from muster.runtime.actions import Action, ActionContext, Outcome
@@ -120,6 +121,7 @@ class Ports(msgspec.Struct):
     steps: InlineSteps = msgspec.field(default_factory=lambda: InlineSteps(TrioClock()))
     number_of: Callable[[Respond], int] = lambda _: 0
     waited_s: Callable[[Respond], float] = lambda _: 0.0
+    large: LargeValues = msgspec.field(default_factory=LargeValues)
 
 
 class TakenOver(LocalError):
@@ -249,7 +251,9 @@ class AgentRun:
         saved = taken_over(opened, self.start, agent, wall=wall())
         agent.own_entries.encoded.loaded(is_new=opened.value is None)
         gate = self._make_gate(saved, opened)
-        mailbox = DurableMailbox(agent, gate, saved.timers, blank=blank, wall=wall)
+        mailbox = DurableMailbox(
+            agent, gate, saved.timers, blank=blank, wall=wall, large=self._ports.large
+        )
         self._mailbox = mailbox
         mailbox.ended_in = self._ended_in(saved)
         mailbox.note = self._ports.note

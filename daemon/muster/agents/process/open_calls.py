@@ -33,8 +33,10 @@ class SendAnswer(Effect, msgspec.Struct, frozen=True):
 class _OpenCall(msgspec.Struct):
     id: CallId
     callers: list[Respond]
+    agent: str
+    action: str
     above: tuple[bytes, ...]
-    """As in `AgentCall`."""
+    """These three as in `AgentCall`."""
     is_abandoned: bool = False
     """The caller waits no longer."""
     is_done: bool = False
@@ -66,16 +68,21 @@ class OpenCalls:
         self._calls[request].is_abandoned = False
         return True
 
-    def open(self, id_: CallId, caller: Respond, above: tuple[bytes, ...]) -> int:
+    def open(self, id_: CallId, caller: Respond, call: AgentCall) -> int:
         """Add a call that is not open. Returns the number of its request."""
         self.opened += 1
-        self._calls[self.opened] = _OpenCall(id_, [caller], above)
+        self._calls[self.opened] = _OpenCall(id_, [caller], call.agent, call.action, call.above)
         self._requests[id_.session, id_.request] = self.opened
         return self.opened
 
     def id_of(self, request: int) -> CallId:
         """The call of an open request."""
         return self._calls[request].id
+
+    def target_of(self, request: int) -> tuple[str, str]:
+        """The agent's full name and the action of an open request."""
+        call = self._calls[request]
+        return call.agent, call.action
 
     def above(self, request: int | None) -> tuple[bytes, ...]:
         """The calls between agents that wait for this request (`AgentCall.above`)."""

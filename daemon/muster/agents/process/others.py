@@ -32,9 +32,9 @@ from muster.client import calls
 from muster.client.backends.for_trio import TrioBackend
 from muster.client.bursts import Bursts
 from muster.client.errors import TimedOut
+from muster.client.large_calls import ChunkedCall, Step, arguments
 from muster.runtime.actions import OtherAgent, OtherAgents
 from muster.runtime.asyncio_actions import in_trio
-from muster_protocol.agents import values
 from muster_protocol.agents.link import (
     CALL_S,
     SHARED,
@@ -53,7 +53,7 @@ from muster_protocol.agents.state import Apart, SavedState
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control.methods import METHODS
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
-from muster_protocol.limits import CALL_BYTES_MAX
+from muster_protocol.limits import CALL_BYTES_MAX, LARGE_CALL_BYTES_MAX
 from muster_protocol.programs.agent_names import instance_of, with_key
 
 if TYPE_CHECKING:
@@ -108,21 +108,22 @@ class AgentClient(OtherAgents):
         return await in_trio(self._call, name, action, params)
 
     async def _call(self, name: str, action: str, params: dict[str, Any]) -> Any:
-        payload = values.encoded(params, f"the call of {name} {action}", around=1)
+        bytes_max = CALL_BYTES_MAX if name == SHARED else LARGE_CALL_BYTES_MAX
+        payload = arguments(name, action, params, bytes_max)
         whole = encode((name, action, msgspec.Raw(payload)))
         digest = hashlib.blake2b(whole, digest_size=8).digest()
         self._call_counts[digest] += 1
-        if len(payload) > CALL_BYTES_MAX:
-            why = f"its parameters have {len(payload)} bytes, and {CALL_BYTES_MAX} fit"
-            raise UsageError(f"cannot call {name}: {why}")
         if self._above.count(digest) >= CIRCLES_MAX:
             raise Refused("circle", f"{name} {action} waits for itself: agents call in a circle")
         id_ = encode((self._id, digest, self._call_counts[digest]))
         session = hashlib.blake2b(id_, digest_size=16).hexdigest()
-        call = AgentCall(0, name, action, payload, session, 1, above=(*self._above, digest))
-        send = functools.partial(self._send, call)
+
+        async def send(step: Step) -> CallOutcome:
+            attempt = functools.partial(self._send, step.as_call((*self._above, digest)))
+            return await self._bursts.call(step.agent, step.action, AGENT_CALL_TIMEOUT_S, attempt)
+
         try:
-            outcome = await self._bursts.call(name, action, AGENT_CALL_TIMEOUT_S, send)
+            outcome = await ChunkedCall(name, action, payload, session).run_async(send)
         except TimedOut as error:
             raise Refused("timed-out", str(error)) from None
         if outcome.refusal == "usage":

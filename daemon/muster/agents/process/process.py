@@ -101,8 +101,8 @@ class Process:
             self._nursery.start_soon(self._run_agent, message)
         elif message.epoch in self._starting:
             self._starting[message.epoch].cancel()
-        elif (run := self._agents.runs.get(message.epoch)) is not None:
-            run.stop()
+        elif message.epoch in self._agents.runs:
+            self._agents.stop(message.epoch)
 
     async def _send(self, message: control.FromProcess) -> None:
         async with self._to_worker:

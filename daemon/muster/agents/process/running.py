@@ -10,7 +10,8 @@ import trio
 from msgspec.structs import replace
 
 from muster.agents.process.durable_mailbox import Respond
-from muster.agents.process.lifecycle import AgentRun, Ports
+from muster.agents.process.large_values import LargeValues
+from muster.agents.process.lifecycle import AgentRun, Ports, actions_grace_s
 from muster.agents.process.shard import ShardRun
 from muster.base.net.frames import FrameStream
 from muster.base.world import Clock
@@ -19,7 +20,7 @@ from muster.runtime.inline import InlineSteps
 from muster.runtime.lines import Line
 from muster.runtime.looplag import Turns
 from muster.runtime.turns import InlineSender
-from muster_protocol.agents import link
+from muster_protocol.agents import chunks, link
 from muster_protocol.agents.process_control import StartAgent
 from muster_protocol.errors import RemoteError
 from muster_protocol.limits import FRAME_BYTES_MAX
@@ -62,8 +63,10 @@ class RunningAgents:
             self.send, self._call, clock, steps=InlineSteps(clock), number_of=self._number_of
         )
         self.ports.waited_s = self._waited_s
+        self.ports.large = LargeValues(clock)
         self.runs: dict[int, AgentRun | ShardRun] = {}
         """By epoch."""
+        self._stopped_at: dict[int, float] = {}
         self.turns = Turns(clock)
         """An instrument that measures how busy this process is."""
         self._by_name: dict[str, AgentRun | ShardRun] = {}
@@ -98,10 +101,20 @@ class RunningAgents:
         self._by_name[start.agent] = run
         try:
             await run.run(on_running=lambda: on_running(run.problem))
+            if (stopped_at := self._stopped_at.get(start.epoch)) is not None:
+                with self.ports.clock.move_on_at(stopped_at + actions_grace_s(start)):
+                    await self.ports.large.wait_until_fetched(start.agent)
         finally:
+            self._stopped_at.pop(start.epoch, None)
             del self.runs[start.epoch]
             if self._by_name[start.agent] is run:
                 del self._by_name[start.agent]
+
+    def stop(self, epoch: int) -> None:
+        """End one of `runs` gracefully. Callers may fetch its large replies for as long as its
+        actions may run."""
+        self._stopped_at.setdefault(epoch, self.ports.clock.now())
+        self.runs[epoch].stop()
 
     def problems(self) -> dict[int, str]:
         """The problem of each agent and shard, by epoch; "" if it has none."""
@@ -147,6 +160,7 @@ class RunningAgents:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(sender.run)
+                nursery.start_soon(self.ports.large.expiry.run)
                 self._connection = connection
                 self._answered_calls = set()
                 self._has_daemon.set()
@@ -173,6 +187,9 @@ class RunningAgents:
             run = self._by_name.get(holder_of(message.agent))
             if run is None:
                 caller(link.NotHere(0))
+            elif message.action in chunks.ACTIONS:
+                is_late = message.action == chunks.RESERVE and run.start.epoch in self._stopped_at
+                caller(link.NotHere(0) if is_late else self.ports.large.serve(message))
             else:
                 run.receive_call(message, caller)
         elif isinstance(message, link.CallOver):

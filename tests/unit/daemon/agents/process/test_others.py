@@ -65,8 +65,8 @@ async def test_parameters_that_no_message_can_carry_are_refused() -> None:
     async def ask(call: AgentCall) -> CallAnswer:
         raise AssertionError("it is sent")
 
-    with pytest.raises(UsageError, match="its parameters have 5000"):
-        await AgentClient(ask, "id").call("jobs", "Add", {"text": "x" * 5_000_000})
+    with pytest.raises(UsageError, match="its parameters have 7000"):
+        await AgentClient(ask, "id").call("jobs", "Add", {"text": "x" * 70_000_000})
 
 
 async def test_agents_that_call_in_a_circle_are_stopped_soon() -> None:
