@@ -13,7 +13,7 @@ from support.drivers.serving import Turn
 Results = Mapping[str, Mapping[str, Sequence[Turn]]]
 """The turns of all rounds, by cell and side. Today's code is the side "muster"."""
 
-Figure = Literal["rate", "latency_ms", "cpu_us"]
+Figure = Literal["rate", "latency_ms", "cpu_us", "p99_ms"]
 
 
 class Headline(msgspec.Struct, frozen=True):
@@ -42,18 +42,25 @@ def ratio(ours: Sequence[Turn], theirs: Sequence[Turn], figure: Figure) -> str:
     return f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
 
 
-def cell_table(sides: Mapping[str, Sequence[Turn]], *, has_roles: bool) -> str:
+def cell_table(
+    sides: Mapping[str, Sequence[Turn]], *, has_roles: bool, has_p99: bool = False
+) -> str:
     """The medians of each side in one cell, and muster's figures divided by them."""
     head = ["side", "per second", "latency, ms", "CPU, µs"]
     head += ["muster ÷ side: rate", "latency", "CPU"]
+    if has_p99:
+        head.append("p99, ms")
     figures: tuple[Figure, ...] = ("rate", "latency_ms", "cpu_us")
     rows = []
     for side, turns in sides.items():
         rate, latency_ms, cpu_us = (
             statistics.median(getattr(turn, figure) for turn in turns) for figure in figures
         )
-        row = [side, f"{rate:,.0f}", f"{latency_ms:.2f}" if latency_ms else "", f"{cpu_us:,.0f}"]
+        per_second = f"{rate:,.0f}" if rate >= 10 else f"{rate:.2g}"
+        row = [side, per_second, f"{latency_ms:.2f}" if latency_ms else "", f"{cpu_us:,.0f}"]
         row += ["" if side == "muster" else ratio(sides["muster"], turns, each) for each in figures]
+        if has_p99:
+            row.append(f"{statistics.median(turn.p99_ms for turn in turns):.2f}")
         rows.append([*row, _roles(turns)] if has_roles else row)
     return table([*head, "CPU by role, µs"] if has_roles else head, rows)
 

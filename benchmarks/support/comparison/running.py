@@ -46,6 +46,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     peers: Mapping[str, Side]
     title: Callable[[str], str]
     headlines: Sequence[Headline]
+    has_p99: bool = False
 
 
 def add_options(
@@ -133,7 +134,7 @@ def _compare(
     print(table(head, rows, text_columns=len(head)))
     for cell, turns in results.items():
         print(f"**{cell}**: {comparison.title(cell)}\n")
-        print(cell_table(turns, has_roles=arguments.roles))
+        print(cell_table(turns, has_roles=arguments.roles, has_p99=comparison.has_p99))
     print(headline_table(comparison.headlines, results), end="")
 
 

@@ -51,6 +51,7 @@ class Turn(msgspec.Struct, frozen=True):
     rate: float
     latency_ms: float
     cpu_us_by_role: dict[str, float]
+    p99_ms: float = 0.0
 
     @property
     def cpu_us(self) -> float:
@@ -119,9 +120,11 @@ def measure(workload: Workload, seconds: float, pids: Sequence[int]) -> Turn:
     own_s = time.process_time() - own_s
     used = {role: now - before.get(role, 0.0) for role, now in cpu_s_by_role(pids).items()}
     workload.check(done)
+    latencies_s = sorted(done.latencies_s or [0.0])
     return Turn(
         rate=done.count / took_s,
-        latency_ms=1e3 * statistics.median(done.latencies_s or [0.0]),
+        latency_ms=1e3 * statistics.median(latencies_s),
+        p99_ms=1e3 * latencies_s[len(latencies_s) * 99 // 100],
         cpu_us_by_role={
             role: 1e6 * each_s / done.count for role, each_s in {**used, "caller": own_s}.items()
         },
