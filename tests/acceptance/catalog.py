@@ -36,6 +36,7 @@ TESTS: Final = {
     "embeddings": Acceptance(is_by_name=True),
     "orders": Acceptance("--orders 30 --kills 3"),
     "jobs": Acceptance("--jobs 1500 --faults 2"),
+    "gpus": Acceptance("--faults 2"),
     "shared": Acceptance("--minutes 0.25 --idle 0", True, ("iproute2", "libfaketime")),
     "data": Acceptance(
         "--runs 1 --mib 2 --only moves,killed,power",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 import os
@@ -29,6 +30,7 @@ from muster_protocol.programs.exchange import (
 )
 from muster_protocol.programs.records import Container, Health, Task
 from testkit.control_groups import delegated, remove
+from testkit.gpus import FIRST, SECOND
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough, pytest.mark.root]
 
@@ -316,3 +318,34 @@ def test_a_host_says_why_it_cannot_run_an_image(worker: Worker) -> None:
     why = wait_for(lambda: why_not(missing).removeprefix(PULLING), WAIT_TIMEOUT_S, "the pull fails")
     assert why.startswith(f"cannot pull {missing}: ")
     assert "refused" in why
+
+
+def test_a_container_gets_only_its_own_gpu(podman: Podman, tmp_path: Path, group: Path) -> None:
+    """The devices are /dev/null under other names. Only the worker sees their specification."""
+    devices = [
+        {
+            "name": uuid,
+            "containerEdits": {
+                "deviceNodes": [{"path": f"/dev/nvidia{number}", "hostPath": "/dev/null"}]
+            },
+        }
+        for number, uuid in enumerate((FIRST, SECOND))
+    ]
+    spec = {"cdiVersion": "0.5.0", "kind": "nvidia.com/gpu", "devices": devices}
+    (tmp_path / "etc/cdi").mkdir(parents=True)
+    (tmp_path / "etc/cdi/nvidia.json").write_text(json.dumps(spec))
+    scratch = tmp_path / "scratch"  # Podman writes a lock file below /etc
+    scratch.mkdir()
+    layers = f"lowerdir={tmp_path}/etc:/etc,upperdir={scratch}/upper,workdir={scratch}/work"
+    overlay = f"""
+        mount -t tmpfs none {scratch}
+        mkdir {scratch}/upper {scratch}/work
+        mount -t overlay -o {layers} none /etc"""
+    with contextlib.closing(Worker(tmp_path, group)) as worker:
+        with worker.config.open("a") as file:
+            file.write(f'images = ["*"]\ngpus = ["{SECOND}", "{FIRST}"]\n')
+        worker.start("unshare", "--mount", "sh", "-ec", overlay + VERSION_2, "sh")
+        leader = worker.lead()
+        leader.order(run(7, "echo $CUDA_VISIBLE_DEVICES /dev/nvidia*", needs={"gpu": 1}))
+        leader.state(7, Phase.ENDED)
+        assert f"{SECOND} /dev/nvidia1" in worker.output("shop")

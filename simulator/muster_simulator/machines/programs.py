@@ -99,6 +99,7 @@ class WorkerHost:
     """Until then, its old instances may run beside new ones: it was paused, which no clock
     shows."""
     serial: int = 0
+    gpus: tuple[exchange.Gpu, ...] = ()
 
     def boot(self, now: float) -> float:
         return now * self.rate + self.boot_offset
@@ -129,12 +130,18 @@ class WorkerHosts(abc.ABC):
         assert not host.processes
         now = host.boot(self.heap.now)
         host.machine = WorkerMachine(
-            facts=exchange.HostFacts(boot=str(host.boots), booted=host.booted),
+            facts=exchange.HostFacts(boot=str(host.boots), booted=host.booted, gpus=host.gpus),
             fresh_id=lambda: f"{self.rng.getrandbits(128):032x}",
             replaces=host.sessions,
             now=now,
         )
         self._deliver(host, host.machine, DeadlineReached())
+
+    def install_gpus(self, host: WorkerHost, count: int) -> None:
+        """Give a host so many GPUs, and reload its worker."""
+        host.gpus = tuple(exchange.Gpu(f"GPU-{n}", "simulated", 2**34) for n in range(count))
+        if host.machine is not None:
+            self._deliver(host, host.machine, exchange.WorkerReloaded({}, host.gpus))
 
     def kill_worker(self, host: WorkerHost, off_s: float = 0.0) -> None:
         """SIGKILL. systemd ends all processes with it, and starts it again. `off_s`: how long the
