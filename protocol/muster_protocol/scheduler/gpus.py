@@ -21,6 +21,7 @@ RESERVED: Final = "its free GPUs are reserved for programs that come first"
 SERVICES_HOLD: Final = "services hold the GPUs"
 
 _QUEUED: Final = re.compile(r"waiting for (a free GPU|\d+ free GPUs)")
+_TOO_FEW: Final = re.compile(r"the host has (no|only \d+) GPU")
 
 
 class GpuUsage:
@@ -81,3 +82,8 @@ def is_queued(note: str) -> bool:
 def is_blocked(note: str) -> bool:
     """Whether this is a `blocked_note`."""
     return note.endswith(SERVICES_HOLD)
+
+
+def needs_more_gpus(note: str) -> bool:
+    """Whether a note says that hosts have too few GPUs, however long the instance waits."""
+    return is_blocked(note) or _TOO_FEW.search(note) is not None

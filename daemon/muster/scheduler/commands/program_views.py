@@ -169,12 +169,12 @@ def _short(text: str, length: int) -> str:
 
 
 def _note(row: ProgramRow, instance: InstanceRow) -> str:
-    """Why an instance does not run, its GPUs, its next run, and how it ended last."""
+    """The GPUs of an instance, why it does not run, its next run, and how it ended last."""
     notes = [_reworded(instance)]
     if instance.gpus:
         from muster_protocol.scheduler.gpus import format_gpus
 
-        notes.append(f"has {format_gpus(instance.gpus)}")
+        notes.insert(0, f"has {format_gpus(instance.gpus)}")
     if row.next_wall is not None:
         notes.append(f"next run {moment(row.next_wall)}")
     elif row.program is not None and row.program.is_paused:

@@ -89,6 +89,7 @@ def test_commands_know_which_gpus_are_in_use(
     assert "web stays on h0" in drained
 
 
+@pytest.mark.thorough
 def test_an_instance_that_ran_on_without_a_quorum_keeps_its_gpu(
     at: Muster, cluster: ProgramsDaemon
 ) -> None:
