@@ -220,7 +220,8 @@ def test_the_runner_runs_all_and_fails_unless_all_passed(
     assert runner.main() == failed
     *rows, last = capsys.readouterr().out.splitlines()
     assert [line for line in rows if line.startswith("data") and line.endswith(row)]
-    assert last == f"{10 - failed} of 10 passed"
+    total = sum(not test.is_by_name for test in runner.TESTS.values())
+    assert last == f"{total - failed} of {total} passed"
 
 
 @pytest.mark.parametrize("words", [["nothing"], ["data", "no"], ["", "", "--runs"]])
