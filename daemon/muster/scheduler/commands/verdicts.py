@@ -24,6 +24,7 @@ from muster.scheduler.commands.progress import (
 )
 from muster.scheduler.commands.waiting import NotDone, Progress, Stall
 from muster_protocol.programs.rollouts import UP_S
+from muster_protocol.scheduler.gpus import needs_more_gpus
 from muster_protocol.scheduler.progress_notes import UNRESPONSIVE
 
 if TYPE_CHECKING:
@@ -136,7 +137,12 @@ class Start:
             unhealthy(row, instance) for instance in row.copies if _has_problem(row, instance)
         ]
         is_coming = any(_is_coming(row, instance) for instance in row.copies)
-        if current or is_coming or rollout.good:  # the leader may still roll it back
+        lacks_gpus = all(
+            needs_more_gpus(each.note) and not (each.node and _is_new(row, each))
+            for each in row.copies
+        )
+        may_get_verdict = is_coming or rollout.good  # the leader may still roll it back
+        if current or (may_get_verdict and not lacks_gpus):
             current = [_count(row, is_new=rollout.is_new), *current]
         if self._stall.is_too_long(current, now=waiting.now()):
             raise waiting.stalled(current) or waiting.waits(self.name, [row])

@@ -106,3 +106,15 @@ def test_an_instance_that_ran_on_without_a_quorum_keeps_its_gpu(
     cluster.run(8.0)
     assert "h0" in at("where", "web").out
     assert host.processes == before
+
+
+@pytest.mark.parametrize(("count", "why"), [(1, "other services hold"), (2, "has only 1 GPU")])
+def test_run_says_soon_that_a_new_version_cannot_get_its_gpus(
+    at: Muster, count: int, why: str
+) -> None:
+    serve(at, "other", "--gpus=1", "--on=h0")
+    serve(at, "web", "--on=h0")
+    outcome = at("run", "--name=web", "--replace", f"--gpus={count}", "--on=h0", "--", "serve")
+    assert outcome.code == 1
+    assert "web runs on as before" in outcome.stderr
+    assert why in outcome.stderr
