@@ -62,6 +62,10 @@ class ObedientCluster(ProgramCluster):
 
     def __init__(self) -> None:
         self.lines: dict[NodeId, list[tuple[str, LogLine]]] = {}
+        self.deps_checks: set[tuple[str, str]] = set()
+        """The hosts that have checked a program with `deps`, each with "build" or "full"."""
+        self.deps_answers: dict[tuple[str, str], str] = {}
+        """Their answers, where they are not ready."""
         sure = {"drift": 0.0, "worst_delay_s": 0.02, "lost": 0.0, "late": 0.0}
         super().__init__(random.Random(1), hosts=3, **sure)
         self.elect()
@@ -96,7 +100,14 @@ class ObedientCluster(ProgramCluster):
 
     def _do(self, host: WorkerHost, machine: WorkerMachine, effect: Effect) -> None:
         argv = effect.check.task.command if isinstance(effect, TryFit) else ()
-        if argv == ("missing",) or (argv[:1] == ("only",) and argv[1] != self.names[host.node]):
+        if isinstance(effect, TryFit) and effect.check.task.deps is not None:
+            check = effect.check
+            key = self.names[host.node], "build" if check.only_build else "full"
+            self.deps_checks.add(key)
+            why = self.deps_answers.get(key, "")
+            checked = Fit(check.name, check.version, why, False, check.asked, check.only_build)
+            self.heap.at(0.5, self._deliver, host, machine, checked)
+        elif argv == ("missing",) or (argv[:1] == ("only",) and argv[1] != self.names[host.node]):
             why = f"there is no program `{argv[0]}`"
             check = effect.check
             checked = Fit(check.name, check.version, why, asked=check.asked)

@@ -97,9 +97,9 @@ def _install(packages: Path, order: BuildOrder) -> None:
             "venv", "--no-project", f"--python={python}", venv, directory=lock, environ=os.environ
         )
     except UvFailed as error:
-        if "No interpreter found" not in str(error):
+        if version == OWN_PYTHON or "interpreter" not in str(error):
             raise
-        why = f"the host has no Python {version}: install it, or use --python {OWN_PYTHON}"
+        why = f"the host has no working Python {version}: install it, or use --python {OWN_PYTHON}"
         raise LocalError(why) from error
     install = ("pip", "install", f"--python={venv}", "--no-deps", "--no-sources", *order.options)
     for file, options in ((HASHED_FILE, ["--require-hashes"]), (UNHASHED_FILE, [])):
@@ -185,13 +185,17 @@ def _remove(directory: Path) -> None:
 
 def _mark_complete(directory: Path) -> None:
     """Sync first: after a power cut, the marker must not stand beside empty files."""
+    _sync(directory)
+    (directory / COMPLETE).touch()
+
+
+def _sync(directory: Path) -> None:
     descriptor = os.open(directory, os.O_RDONLY)
     try:
         if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(directory))
     finally:
         os.close(descriptor)
-    (directory / COMPLETE).touch()
 
 
 if __name__ == "__main__":

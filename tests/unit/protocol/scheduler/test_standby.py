@@ -7,6 +7,12 @@ from muster_protocol.worker.wanted_agents import ORPHANED_S, WantedAgents
 AGENT = Task(agent=AgentCode(module="model"))
 
 
+def test_a_host_that_only_builds_keeps_no_trial_process() -> None:
+    wanted = WantedAgents()
+    wanted.follow([CheckProgram("a", 1, AGENT, only_build=True)])
+    assert wanted.versions(0.0) == {}
+
+
 def test_an_import_outlives_a_session_until_the_leader_names_its_program() -> None:
     """A starved host would otherwise begin it again and again."""
     wanted = WantedAgents()

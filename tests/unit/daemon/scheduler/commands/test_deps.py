@@ -1,0 +1,195 @@
+"""`muster run --deps` finds what to send, and resolves it with the real uv."""
+
+from __future__ import annotations
+
+import io
+import random
+import shlex
+import sys
+import tomllib
+import zipfile
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+from packaging.specifiers import SpecifierSet
+
+from muster.agents.process.loading import CannotLoad, load
+from muster.base.uv import OWN_PYTHON, PackageSources, run_uv, sources_of_pip
+from muster.scheduler.commands.declaring import declared, from_table
+from muster.scheduler.commands.deps.bundle import is_script
+from muster.scheduler.commands.deps.requirements import Requirements, allows, python_version
+from muster_protocol.programs.dependencies import MINIMUM_VERSIONS
+from muster_protocol.programs.records import AgentCode
+from testkit.commandline import muster
+from testkit.wheels import only_wheels, write_empty_runtime, write_wheel
+
+HEADER = '# /// script\n# dependencies = ["colour==1"]\n# ///\n'
+AGENT = "import muster\nclass Paint(muster.Agent): ...\n"
+PROJECT = '[project]\nname = "app"\nversion = "1"\ndependencies = ["colour", "musterd"]\n'
+
+
+@pytest.fixture(scope="module")
+def environ(tmp_path_factory):
+    wheels = tmp_path_factory.mktemp("deps") / "wheels"
+    write_empty_runtime(wheels)
+    write_wheel(wheels, "colour", "1")
+    write_wheel(wheels, "colour", "2")
+    write_wheel(wheels, "musterd", "9", ["colour"])
+    write_wheel(wheels, "portable", "1", ["absent; sys_platform == 'win32'"])
+    return only_wheels(wheels)
+
+
+@pytest.fixture(autouse=True)
+def app(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("app").mkdir()
+    Path("app/agent.py").write_text(HEADER + AGENT)
+    Path("app/train.py").write_text(HEADER)
+    Path("app/plain.py").write_text("")
+    return Path("app")
+
+
+def declare(environ, **table):
+    context = SimpleNamespace(environ=environ, terminal=Mock())
+    return declared("app", from_table({"deps": True, **table}), context)
+
+
+def files(content):
+    with zipfile.ZipFile(io.BytesIO(content)) as archive:
+        return {name: archive.read(name) for name in archive.namelist()}
+
+
+def pins(fields):
+    lines = files(fields["lock"])["requirements.txt"].decode().splitlines()
+    assert all("--hash=sha256:" in line for line in lines)
+    return [line.split()[0] for line in lines if not line.startswith(("anyio", *MINIMUM_VERSIONS))]
+
+
+@pytest.mark.parametrize(
+    ("table", "command", "module", "file_count"),
+    [
+        ({"command": "app"}, (), "agent", 3),
+        ({"command": "app/agent.py"}, (), "agent", 1),
+        ({"command": "app/train.py -n 3"}, ("python", "train.py", "-n", "3"), None, 1),
+        ({"command": "train.py", "project": "app"}, ("python", "train.py"), None, 3),
+        ({"command": "agent.py", "project": "app"}, (), "agent", 3),
+    ],
+)
+def test_a_file_runs_as_an_agent_or_as_a_script(environ, table, command, module, file_count):
+    fields = declare(environ, **table)
+    task = fields["program"].task
+    assert task.command == command
+    assert (task.agent and task.agent.module) == module
+    assert len(files(fields["code"])) == file_count
+    assert pins(fields) == ["colour==1"]
+
+
+def test_a_project_keeps_the_versions_of_its_uv_lock_and_never_gets_musterd(environ, app):
+    (app / "pyproject.toml").write_text(PROJECT)
+    assert pins(declare(environ, command="app")) == ["colour==2"]
+    run_uv(
+        "lock",
+        f"--python={sys.executable}",
+        "--upgrade-package=colour==1",
+        directory=app,
+        environ=environ,
+    )
+    fields = declare(environ, command="app")
+    assert pins(fields) == ["colour==1"]
+    assert "uv.lock" not in files(fields["code"])
+    assert declare(environ, command="app") == fields
+
+
+def test_a_wheel_in_the_project_travels_and_packages_of_windows_may_be_missing(environ, app):
+    wheel = write_wheel(app / "vendor", "own", "1", ["portable"])
+    (app / "requirements.txt").write_text(f"./vendor/{wheel.name}\n")
+    fields = declare(environ, project="app", command="serve")
+    lock = files(fields["lock"])
+    assert lock[lock["sources.txt"].decode().strip().removeprefix("./")] == wheel.read_bytes()
+    assert pins(fields) == ["portable==1"]
+
+
+@pytest.mark.parametrize(
+    ("options", "required", "message"),
+    [
+        ("--project app -- serve", "", "add --deps"),
+        ("--deps -- serve", "", "--deps needs a Python file"),
+        ("--deps --image web", "", "only a command or an agent"),
+        ("--deps --project app", "", "either a command, or an agent"),
+        ("--deps --project nowhere -- serve", "", "no such directory"),
+        ("--deps --project . -- serve", "", "has no requirements.txt"),
+        ("--deps app/plain.py", "", "no `# /// script` header"),
+        ("--deps --keyed app/train.py", "", "--keyed is for Python agents"),
+        ("--deps --python 3.10 app", "", "from 3.11 on"),
+        ("--deps app", "absent", "absent was not found"),
+        ("--deps app", "trio==0.25", "muster itself needs trio>="),
+        ("--deps app", "../far-1-py3-none-any.whl", "which no host has"),
+    ],
+)
+def test_a_mistake_gets_one_line(environ, app, options, required, message):
+    write_wheel(Path(), "far", "1")
+    (app / "requirements.txt").write_text(required)
+    argv = ("--socket", "no.sock", "run", "--name", "app", *shlex.split(options))
+    outcome = muster(*argv, environ=environ)
+    assert outcome.code == 2
+    (line,) = outcome.stderr.splitlines()
+    assert message in line
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("import muster as m\nclass A(m.Queue[int]): ...", False),
+        ("from muster import Agent as Base\nclass A(Base): ...", False),
+        ("from other import Agent\nimport muster\nclass A(Agent): ...", True),
+    ],
+)
+def test_only_a_subclass_of_musters_agents_makes_a_file_an_agent(source, expected):
+    Path("file.py").write_text(source)
+    assert is_script("file.py") is expected
+
+
+def test_requires_python_is_read_as_the_packaging_library_reads_it():
+    rng = random.Random(1)
+
+    def clause():
+        operator = rng.choice(["==", "!=", "<", "<=", ">", ">=", "~="])
+        ends = ["", ".0", ".4", *([".*"] if operator in ("==", "!=") else [])]
+        return f"{operator}3.{rng.randint(11, 13)}{rng.choice(ends)}"
+
+    for _ in range(300):
+        text = ", ".join(clause() for _ in range(rng.randrange(4)))
+        expected = any(f"3.12.{patch}" in SpecifierSet(text) for patch in range(7))
+        assert allows(text, "3.12") == expected, text
+
+
+def test_the_version_of_python_is_the_chosen_the_pinned_our_own_or_the_oldest(app):
+    assert python_version(Requirements(file=app, root=app), "") == OWN_PYTHON
+    newer = Requirements(file=app, root=app, requires_python=">=3.30")
+    assert python_version(newer, "") == "3.30"
+    (app / ".python-version").write_text("3.31.2\n")
+    assert python_version(newer, "") == "3.31"
+    assert python_version(newer, "3.32") == "3.32"
+
+
+def test_the_index_of_pip_counts_unless_uv_has_its_own(tmp_path):
+    Path("pip.conf").write_text("[global]\nindex_url = file:///mirror\n")
+    environ = {"HOME": str(tmp_path), "PIP_CONFIG_FILE": "pip.conf"}
+    assert sources_of_pip(environ).variables["UV_DEFAULT_INDEX"] == "file:///mirror"
+    Path("uv.toml").write_text('[[index]]\nurl = "file:///other"\n')
+    assert sources_of_pip(environ, tmp_path) == PackageSources()
+
+
+def test_a_failed_import_names_the_option(monkeypatch, app):
+    (app / "needy.py").write_text("import colour")
+    monkeypatch.syspath_prepend(app.absolute())
+    with pytest.raises(CannotLoad, match=r"no module named 'colour' .* --deps"):
+        load(AgentCode(module="needy", digest="sent"))
+
+
+def test_a_lock_has_the_bounds_of_musters_own_requirements(pytestconfig):
+    project = tomllib.loads((pytestconfig.rootpath / "pyproject.toml").read_text())["project"]
+    for name, version in MINIMUM_VERSIONS.items():
+        assert f"{name}>={version}" in project["dependencies"]

@@ -1,0 +1,114 @@
+"""The leader lets hosts build ahead of time, and the store keeps locks as long as needed."""
+
+from __future__ import annotations
+
+import random
+from types import SimpleNamespace
+
+import pytest
+
+from muster.scheduler.handlers.deploy_rights import check_code
+from muster_protocol.access.rights import rights_of
+from muster_protocol.control.programs import PutParams
+from muster_protocol.errors import Refused, UsageError
+from muster_protocol.programs.dependencies import stored_files, with_digests
+from muster_protocol.programs.loading import BUILD_FAILED, building, lacks_spare
+from muster_protocol.programs.records import CODE, AgentCode, Dependencies, Program, Task
+from muster_protocol.scheduler.stored import items
+from testkit.program_cluster import ProgramsDaemon
+
+AGENT = Task(agent=AgentCode(module="model"), deps=Dependencies())
+SERVICE = Task(command=("serve",), deps=Dependencies())
+
+
+async def put(daemon, task, *, name="app", lock=b"lock", code=b"code", **options):
+    program = Program(task=task, **options)
+    await daemon.ask("programs.put", name=name, program=program, lock=lock, code=code, replace=True)
+
+
+async def instance_after(daemon, wait_s):
+    daemon.run(wait_s)
+    return (await daemon.ask("programs.list")).programs[0].copies[0]
+
+
+@pytest.mark.parametrize("task", [AGENT, SERVICE], ids=["agent", "service"])
+async def test_eligible_hosts_go_on_building_until_the_program_stops(task):
+    daemon = ProgramsDaemon()
+    checks = daemon.cluster.deps_checks
+    await put(daemon, task, on=("h0", "h1"))
+    daemon.run(10.0)
+    assert {host for host, _ in checks} == {"h0", "h1"}
+    checks.clear()
+    daemon.run(15.0)
+    assert checks == {("h0", "build"), ("h1", "build")}
+    await daemon.ask("programs.stop", name="app")
+    daemon.run(2.0)
+    checks.clear()
+    daemon.run(15.0)
+    assert not checks
+
+
+async def test_a_host_with_the_packages_still_imports_an_agent_before_it_takes_over():
+    daemon = ProgramsDaemon()
+    await put(daemon, AGENT, on=("h0", "h1"), prefer=("h0",))
+    daemon.run(15.0)
+    daemon.cluster.deps_answers["h1", "full"] = "its model is missing"
+    await put(daemon, AGENT, on=("h1",))
+    assert (await instance_after(daemon, 10.0)).node == "h0"
+
+
+async def test_a_note_says_when_no_spare_host_has_the_packages():
+    daemon = ProgramsDaemon()
+    answers = daemon.cluster.deps_answers
+    answers["h1", "build"] = BUILD_FAILED
+    await put(daemon, SERVICE, prefer=("h0",))
+    assert (await instance_after(daemon, 11.0)).note == ""
+    answers["h2", "build"] = building(3)
+    note = (await instance_after(daemon, 11.0)).note
+    assert "h2: installing packages" in note
+    assert not lacks_spare(note)
+    answers["h2", "build"] = BUILD_FAILED
+    assert lacks_spare((await instance_after(daemon, 11.0)).note)
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_the_store_has_exactly_the_files_of_the_retained_versions(seed):
+    rng = random.Random(seed)
+    daemon = ProgramsDaemon()
+    histories = {}
+    for _ in range(60):
+        name, task = rng.choice([("agent", AGENT), ("web", SERVICE)])
+        if name in histories and rng.random() < 0.1:
+            await daemon.ask("programs.remove", name=name)
+            del histories[name]
+        else:
+            lock = b"lock %d" % rng.randrange(9)
+            await put(daemon, task, name=name, lock=lock, code=b"code %d" % rng.randrange(9))
+            histories[name] = (await daemon.ask("programs.history", name=name)).declarations
+        tasks = [row.program.task for rows in histories.values() for row in rows]
+        needed = {CODE + digest for task in tasks for digest in stored_files(task)}
+        assert {item.key for item in items(daemon.cluster.registry.read, CODE)} == needed
+
+
+@pytest.mark.parametrize(
+    ("task", "lock", "message"),
+    [
+        (SERVICE, b"", "needs the `lock`"),
+        (Task(command=("serve",)), b"lock", "is for a task with `deps`"),
+        (Task(unit="web", deps=Dependencies()), b"lock", "only a command or an agent"),
+        (Task(command=("a",), directory="/srv", deps=Dependencies()), b"lock", "`directory`"),
+    ],
+)
+async def test_dependencies_that_cannot_work_are_refused(task, lock, message):
+    with pytest.raises(UsageError, match=message):
+        await put(ProgramsDaemon(), task, lock=lock)
+
+
+@pytest.mark.parametrize("sent", ["code", "lock"])
+def test_a_limited_deploy_sends_each_file_that_its_program_does_not_have(sent):
+    caller = SimpleNamespace(rights=rights_of(["deploy:app"]), who="ci")
+    before = Program(task=with_digests(SERVICE, code=b"1", lock=b"2"))
+    other = Program(task=with_digests(SERVICE, code=b"3", lock=b"4"))
+    check_code(caller, before, PutParams(name="app", program=before, **{sent: b"new"}))
+    with pytest.raises(Refused, match="by its digest"):
+        check_code(caller, before, PutParams(name="app", program=other, **{sent: b"new"}))

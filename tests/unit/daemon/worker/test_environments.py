@@ -1,0 +1,151 @@
+"""A host builds environments, retries failed builds, and deletes what nobody needs."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import shutil
+import subprocess
+import time
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+import trio
+
+from muster.base.config.schema import WorkerSection
+from muster.base.uv import OWN_PYTHON
+from muster.base.world import TrioClock
+from muster.scheduler.commands.deps.requirements import Requirements
+from muster.scheduler.commands.deps.resolving import resolve
+from muster.worker import environment_build, environments
+from muster.worker.environment_build import BuildOrder, build
+from muster.worker.environments import Environments, host_sources
+from muster.worker.host_command import Accounts, Commands
+from muster_protocol.errors import LocalError
+from muster_protocol.programs.dependencies import MINIMUM_VERSIONS
+from muster_protocol.programs.loading import BUILD_FAILED, is_building
+from muster_protocol.programs.records import Dependencies, Task
+from testkit.wheels import only_wheels, write_empty_runtime, write_wheel
+
+
+@pytest.fixture
+def order(tmp_path, monkeypatch):
+    """For the package `colour`, on a host whose muster is one empty file."""
+    write_empty_runtime(tmp_path / "wheels")
+    write_wheel(tmp_path / "wheels", "colour", "1")
+    for name, value in only_wheels(tmp_path / "wheels").items():
+        monkeypatch.setenv(name, value)
+    for folder in ("muster", "packages"):
+        (tmp_path / folder).mkdir()
+    (tmp_path / "muster/__init__.py").touch()
+    monkeypatch.setattr(environment_build, "_MUSTER_PACKAGES", [tmp_path / "muster"])
+    monkeypatch.setattr(environment_build, "_sync", lambda _directory: None)
+    listed = tmp_path / "requirements.txt"
+    listed.write_text("colour")
+    lock = resolve(Requirements(file=listed, root=tmp_path), OWN_PYTHON, os.environ)
+    return BuildOrder(packages=str(tmp_path / "packages"), lock=lock)
+
+
+def test_an_upgrade_renews_muster_without_an_index_if_the_lock_allows(order, tmp_path, monkeypatch):
+    def upgraded(release):
+        (tmp_path / "muster/__init__.py").write_text(f"print('{release}', end='')")
+        build(order)
+        command = [f"{order.packages}/venv/bin/python", "-I", "-c", "import colour, muster"]
+        return subprocess.check_output(command, text=True)
+
+    assert upgraded("first") == "first"
+    shutil.rmtree(tmp_path / "wheels")
+    shutil.rmtree(tmp_path / "uv-cache")
+    assert upgraded("second") == "second"
+    monkeypatch.setitem(MINIMUM_VERSIONS, "trio", "99")
+    assert upgraded("third") == "second"
+
+
+def test_a_wheel_that_differs_from_the_lock_is_not_installed(order, tmp_path):
+    write_wheel(tmp_path / "wheels", "colour", "1", ["trio"])
+    shutil.rmtree(tmp_path / "uv-cache")  # it has the right one
+    with pytest.raises(LocalError, match="Hash mismatch"):
+        build(order)
+    assert not (tmp_path / "packages/complete").exists()
+
+
+def test_a_host_with_only_wheels_asks_no_index_and_ignores_other_settings():
+    environ = {"UV_INDEX": "file:///other", "no_proxy": "*"}
+    sources = host_sources(WorkerSection(wheel_dirs=("/srv/wheels",)), environ)
+    assert sources.options == ("--no-index",)
+    assert sources.variables.keys() & environ.keys() == {"no_proxy"}
+    assert host_sources(WorkerSection(data_below="/dev1"), environ).variables == environ
+
+
+@pytest.fixture
+def host(tmp_path):
+    """Its store has the digests in `stored`, and replies only while `has_leader`."""
+    made = SimpleNamespace(stored={}, has_leader=True, reads=0)
+
+    async def fetch(digest):
+        made.reads += 1
+        if not made.has_leader:
+            await trio.sleep_forever()
+        return made.stored.get(digest)
+
+    accounts = Accounts([pwd.getpwuid(os.geteuid()).pw_name])
+    made.commands = Commands(
+        accounts, node="n1", environ={}, secrets=tmp_path / "secrets", environments=str(tmp_path)
+    )
+    made.environments = Environments(
+        WorkerSection(),
+        made.commands,
+        Mock(),
+        fetch=fetch,
+        environ={},
+        clock=TrioClock(),
+        logger=Mock(),
+    )
+    return made
+
+
+def task_of(digit):
+    return Task(deps=Dependencies(lock=digit * 64))
+
+
+async def test_a_failed_build_is_retried_after_a_backoff_or_a_restart(
+    host, nursery, autojump_clock
+):
+    await nursery.start(host.environments.run)
+    for wait_s, version, attempts in [(0, 1, 1), (14, 1, 1), (2, 1, 2), (16, 1, 2), (0, 2, 3)]:
+        await trio.sleep(wait_s)
+        assert BUILD_FAILED in await host.environments.check("app", version, task_of("a"))
+        assert host.reads == attempts
+
+
+async def test_a_build_ends_when_nobody_asks_about_it(host, nursery, autojump_clock):
+    await nursery.start(host.environments.run)
+    host.has_leader = False
+    for wait_s, attempts in [(0, 1), (50, 1), (50, 1), (100, 2)]:
+        await trio.sleep(wait_s)
+        assert is_building(await host.environments.check("app", 1, task_of("a")))
+        assert host.reads == attempts
+
+
+async def test_an_environment_is_deleted_a_week_after_it_was_last_needed(host, tmp_path):
+    for digit, age in {"a": 1.1, "b": 1.1, "c": 1.1, "d": 0.9}.items():
+        paths = host.commands.environment_paths("app", task_of(digit))
+        paths.create(os.geteuid(), os.getegid())
+        wall = time.time() - age * environments.RETENTION_S
+        os.utime(paths.packages, (wall, wall))
+
+    def left():
+        return sorted(path.name[-1] for path in tmp_path.glob("*/packages-*"))
+
+    host.has_leader = False
+    with trio.move_on_after(0.05):
+        await host.environments.sweep()
+    assert left() == ["a", "b", "c", "d"]
+    host.has_leader = True
+    host.stored["a" * 64] = b"lock"
+    with host.environments.in_use("app", task_of("b")):
+        await host.environments.sweep()
+    host.stored.clear()
+    await host.environments.sweep()
+    assert left() == ["a", "b", "d"]
