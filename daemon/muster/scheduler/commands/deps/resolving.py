@@ -89,7 +89,10 @@ def _compile(
         # A directory of wheels usually lacks the packages that only Windows needs.
         platform = () if sys.platform == "linux" else ("--python-platform", "linux")
         run_uv(*command, *platform, directory=directory, environ=environ)
-    return _entries(output)
+    entries = _entries(output)
+    if any(entry.startswith(f"{DISTRIBUTION}==") for entry in entries):  # seen with uv 0.10
+        raise UvFailed(f"this uv cannot leave {DISTRIBUTION} out: upgrade uv")
+    return entries
 
 
 def _entries(file: Path) -> list[str]:

@@ -25,7 +25,7 @@ from muster_protocol.programs.records import AgentCode
 from testkit.commandline import muster
 from testkit.wheels import only_wheels, write_empty_runtime, write_wheel
 
-HEADER = '# /// script\n# dependencies = ["colour==1"]\n# ///\n'
+HEADER = '# /// script\n# dependencies = ["colour==1", "musterd"]\n# ///\n'
 AGENT = "import muster\nclass Paint(muster.Agent): ...\n"
 PROJECT = '[project]\nname = "app"\nversion = "1"\ndependencies = ["colour", "musterd"]\n'
 
@@ -104,7 +104,7 @@ def test_a_project_keeps_the_versions_of_its_uv_lock_and_never_gets_musterd(envi
 
 def test_a_wheel_in_the_project_travels_and_packages_of_windows_may_be_missing(environ, app):
     wheel = write_wheel(app / "vendor", "own", "1", ["portable"])
-    (app / "requirements.txt").write_text(f"./vendor/{wheel.name}\n")
+    (app / "requirements.txt").write_text(f"./vendor/{wheel.name}\nmusterd\n")
     fields = declare(environ, project="app", command="serve")
     lock = files(fields["lock"])
     assert lock[lock["sources.txt"].decode().strip().removeprefix("./")] == wheel.read_bytes()
