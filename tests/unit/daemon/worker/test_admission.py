@@ -6,6 +6,7 @@ import os
 import pwd
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -59,6 +60,7 @@ def make_admission(tmp_path: Path, processes: Processes, clock: Clock) -> Admiss
         is_inspecting=lambda _: False,
         why_not_podman=no_image,
         why_not_agent=no_module,
+        why_no_environment=AsyncMock(return_value=""),
         find_runner=lambda check: run if check.alike_since > 0 else None,
     )
 

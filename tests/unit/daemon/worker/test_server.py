@@ -61,6 +61,7 @@ class Talk:
             serve_agents=self.give,
             serve_volume=self.give_data,
             serve_archive=self.give_data,
+            serve_code=self.give_data,
         )
         nursery.start_soon(self.server.run, listener)
 
