@@ -16,12 +16,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-import psutil
 import trio
 from msgspec.structs import replace
 
 from muster.base.config.schema import Config, WorkerSection
-from muster.base.host_load import HostVitals, if_available
+from muster.base.host_load import HostVitals
 from muster.base.logs import Logger, log_notify
 from muster.base.process_tree import Source
 from muster.base.world import Clock, SystemEntropy, ThreadOffload
@@ -44,6 +43,7 @@ from muster.worker.group import Group, Member
 from muster.worker.group_setup import GroupSetup
 from muster.worker.held_addresses import HeldAddresses
 from muster.worker.host_command import Accounts, Commands, ProcessSpec
+from muster.worker.host_facts import host_facts
 from muster.worker.instances import (
     NOT_STARTED,
     STOPPED_EARLY,
@@ -75,7 +75,6 @@ from muster_protocol.programs.exchange import (
     Exited,
     Finished,
     HealthChecked,
-    HostFacts,
     HostLoad,
     InstanceVolume,
     KeepAgents,
@@ -567,16 +566,8 @@ def _container_name(instance: OrderedInstance) -> str:
 def _machine(
     section: WorkerSection, replaces: tuple[str, ...], gpus: Gpus, *, now: float
 ) -> WorkerMachine:
-    boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     return WorkerMachine(
-        facts=HostFacts(
-            boot=boot,
-            labels=section.labels_by_name,
-            memory_bytes=if_available(lambda: psutil.virtual_memory().total) or 0,
-            cores=psutil.cpu_count() or 0,
-            booted=psutil.boot_time(),
-            gpus=gpus.devices,
-        ),
+        facts=host_facts(section, gpus),
         fresh_id=lambda: SystemEntropy().token_bytes(16).hex(),
         replaces=replaces,
         now=now,
