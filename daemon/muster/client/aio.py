@@ -53,7 +53,7 @@ from muster_protocol.control.connection import (
 )
 from muster_protocol.control.methods import METHODS, ChangeParams, Params, Result
 from muster_protocol.control.programs import AgentCallParams, CallResult
-from muster_protocol.errors import MusterError
+from muster_protocol.errors import MusterError, UsageError
 from muster_protocol.programs.agent_names import with_key
 
 if TYPE_CHECKING:
@@ -103,6 +103,8 @@ async def connect(
     it does not answer; RemoteError if its release is incompatible; Forbidden if it refuses the
     token.
     """
+    if not hasattr(anyio.lowlevel, "EventLoopToken"):  # `--deps` installs the version that fits
+        raise UsageError("muster.connect() needs anyio>=4.11: upgrade it, or use muster.Client()")
     target = target_of(path, os.environ, token=token, peer=peer)
     client = AsyncClient(target, timeout_s, name, clock or _LoopClock())
     await client.greet()

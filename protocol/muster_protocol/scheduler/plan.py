@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from muster_protocol.programs.addresses import address_conflicts
 from muster_protocol.programs.exchange import InstanceState, Phase
+from muster_protocol.programs.loading import is_building
 from muster_protocol.programs.records import SAVED_BY_AGENTS, InstanceEnd, Place, StoredRecord
 from muster_protocol.scheduler import instances, placement
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
@@ -34,6 +35,15 @@ from muster_protocol.store.commands import DeletePrefix
 PREFERRED_TIMEOUT_S: Final = 5.0
 """How long an instance waits for the check of a preferred host. There is no automatic failback, so
 a busy one is worth the wait."""
+
+
+def _awaits_build(prefer: tuple[str, ...], place: Place, choices: list[Choice]) -> bool:
+    """Whether the host of a running instance still installs packages, or a preferred host of one
+    that has never run. Otherwise the fastest build would decide. A failover does not wait."""
+    building = [choice for choice in choices if is_building(choice.why_not)]
+    if place.session:
+        return any(choice.node == place.node for choice in building)
+    return not place.node and any(choice.name in prefer for choice in building)
 
 
 class Plan:
@@ -298,6 +308,7 @@ class Plan:
             kind.on_no_verdict(decision, name)
         awaited = {choice.name for choice in choices if is_awaited(choice.why_not)}
         may_wait |= waited_s < PREFERRED_TIMEOUT_S and not awaited.isdisjoint(program.prefer)
+        may_wait |= _awaits_build(program.prefer, place, choices)
         if may_wait and awaited:
             decision.notes[instance] = placement.progress(program, place, choices) or CHECKING
             kind.cache_wait(place, decision.notes[instance])

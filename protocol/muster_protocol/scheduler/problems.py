@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from muster_protocol.health.cluster_health import most_severe_first
 from muster_protocol.health.problems import Problem, format_duration
 from muster_protocol.programs.exchange import HostData, Phase
-from muster_protocol.programs.loading import is_loading
+from muster_protocol.programs.loading import is_loading, lacks_spare
 from muster_protocol.programs.records import DataRules, Fence, Origin, Program
 from muster_protocol.programs.schedule import NEXT_WAITS, NOT_DUE, TOO_LONG, next_run, run_due
 from muster_protocol.scheduler.gpus import is_blocked, is_queued
@@ -259,6 +259,8 @@ def _of_notes(program: Program, instance: InstanceView, wall: float) -> Iterator
     is_routine = instance.note in ("", NOT_DUE, TOO_LONG, NEXT_WAITS)
     if not is_routine and (instance.epoch or program.cron):
         severity = Severity.ERROR if instance.is_duplicate else Severity.INFO
+        if lacks_spare(instance.note):
+            severity = Severity.WARNING
         text = f"{name}: {reworded(instance.note)}"
         yield _problem(instance, severity, text, "muster explain", wall)
 

@@ -14,7 +14,9 @@ from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.dependencies import stored_files, with_digests
 from muster_protocol.programs.loading import BUILD_FAILED, building, lacks_spare
 from muster_protocol.programs.records import CODE, AgentCode, Dependencies, Program, Task
+from muster_protocol.scheduler.problems import problems_of_programs
 from muster_protocol.scheduler.stored import items
+from muster_protocol.types import Severity
 from testkit.program_cluster import ProgramsDaemon
 
 AGENT = Task(agent=AgentCode(module="model"), deps=Dependencies())
@@ -69,6 +71,19 @@ async def test_a_note_says_when_no_spare_host_has_the_packages():
     assert not lacks_spare(note)
     answers["h2", "build"] = BUILD_FAILED
     assert lacks_spare((await instance_after(daemon, 11.0)).note)
+    (problem,) = problems_of_programs(await daemon.overview(deadline=0.0), wall=0.0)
+    assert problem.severity is Severity.WARNING
+
+
+async def test_an_instance_waits_for_the_build_of_its_preferred_or_own_host():
+    daemon = ProgramsDaemon()
+    for lock, prefer, meanwhile in [(b"1", ("h1",), ""), (b"2", (), "h1")]:
+        daemon.cluster.deps_answers["h1", "full"] = building(3)
+        await put(daemon, SERVICE, lock=lock, prefer=prefer)
+        assert (await instance_after(daemon, 10.0)).node == meanwhile
+        daemon.cluster.deps_answers.clear()
+        instance = await instance_after(daemon, 10.0)
+        assert (instance.node, instance.note) == ("h1", "")
 
 
 @pytest.mark.parametrize("seed", range(3))
