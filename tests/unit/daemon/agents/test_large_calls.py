@@ -34,7 +34,7 @@ class Blobs(muster.Agent):
 
     @muster.action(read_only=True)
     async def echo(self, data: bytes) -> bytes:
-        await asyncio.sleep(1)
+        await asyncio.sleep(0)
         return data
 
     @muster.action(retries=1)

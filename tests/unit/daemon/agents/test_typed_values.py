@@ -54,7 +54,7 @@ class Flow(muster.Agent):
 
     @muster.action(retries=1)
     async def step(self, vector: Vector, scale: Scale) -> Summary:
-        await asyncio.sleep(1)
+        await asyncio.sleep(0)
         if scale.factor == 13:
             raise muster.Refused("unlucky", "not by 13")
         scaled = await self.cluster.agent("maths").call(Maths.scale, vector, scale)
