@@ -185,7 +185,7 @@ def try_cases(hosts, index):
     hosts.edit("embeddings.toml", "replicas = 2", 'replicas = 2\nenv-file = "../hub.env"')
     hosts.edit("embeddings.toml", "8000", str(PORT))
     began = time.monotonic()
-    hosts.muster("apply", "embeddings.toml")
+    hosts.muster("apply", "embeddings.toml", "--yes")
     client = Client()
     print(f"the first answer came after {time.monotonic() - began:.0f} s", flush=True)
 

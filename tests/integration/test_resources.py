@@ -12,7 +12,7 @@ from testkit.daemons import IN_TIME_S, muster, with_workers
 pytestmark = pytest.mark.integration
 
 MODEL = """
-import os, pathlib, time
+import ctypes, os, pathlib, time
 import muster
 
 HERE = pathlib.Path(os.environ["HERE"])
@@ -35,10 +35,12 @@ class Model(muster.Agent):
             open("model.onnx")
         if VERSION == "killed":
             os.kill(os.getpid(), 9)
+        if VERSION == "blocks":  # with the GIL, for longer than the watchdog allows an action
+            ctypes.PyDLL(None).sleep(8)
         yield VERSION
         note("close")
 
-    @muster.action(read_only=True)
+    @muster.action(read_only=True, timeout_s=2.0 if VERSION == "blocks" else 30.0)
     def version(self) -> str:
         return self.model
 """
@@ -99,6 +101,7 @@ def test_a_version_that_does_not_load_is_rolled_back(make_cluster, tmp_path):
             assert why in output
             assert "was rolled back" in output
             assert client.agent("model").call("version") == "one"
+    model.run("blocks")
 
 
 def test_one_shard_tries_a_new_version_first(make_cluster, tmp_path):

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import re
+import runpy
+from pathlib import Path
 
 import pytest
 
@@ -105,3 +108,12 @@ def test_a_resource_that_cannot_work_is_refused_with_its_class():
         muster.resource(lambda self, name: name)
     with pytest.raises(muster.UsageError, match=r"Bad\.state cannot be a resource"):
         type("Bad", (muster.Agent,), {"state": muster.resource(lambda self: 1)})
+
+
+def test_the_test_in_the_manual_passes(tmp_path, monkeypatch):
+    page = (Path(__file__).parents[4] / "docs/models.md").read_text()
+    agent, _client, test = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    (tmp_path / "digits.py").write_text(agent)
+    (tmp_path / "test_digits.py").write_text(test)
+    monkeypatch.syspath_prepend(tmp_path)
+    runpy.run_path(str(tmp_path / "test_digits.py"))["test_each_image_gets_a_digit"]()
