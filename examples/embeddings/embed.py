@@ -1,6 +1,8 @@
 # /// script
 # requires-python = ">=3.11"
-# dependencies = ["huggingface-hub", "numpy", "onnxruntime", "pydantic", "tokenizers"]
+# dependencies = [
+#   "huggingface-hub~=2.0", "numpy~=2.0", "onnxruntime~=1.20", "pydantic~=2.0", "tokenizers~=1.0",
+# ]
 # ///
 """Turns texts into vectors, with all-MiniLM-L6-v2.
 
@@ -49,9 +51,10 @@ class MiniLM:
         options = onnxruntime.SessionOptions()
         options.intra_op_num_threads = 1  # one core for each call
         self.session = onnxruntime.InferenceSession(model_file("onnx/model.onnx"), options)
-        self.tokenizer = tokenizers.Tokenizer.from_file(model_file("tokenizer.json"))
-        self.tokenizer.enable_padding()
-        self.tokenizer.enable_truncation(TOKENS_MAX)
+        tokenizer = tokenizers.Tokenizer.from_file(model_file("tokenizer.json"))
+        tokenizer.padding = tokenizers.Padding()
+        tokenizer.truncation = tokenizers.Truncation(TOKENS_MAX)
+        self.tokenizer = tokenizer.compile()
 
     def __call__(self, texts: list[str]) -> NDArray[np.float32]:
         """The mean of the token vectors of each text."""

@@ -29,6 +29,7 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
+EXAMPLE = ROOT / "examples/embeddings"
 NETWORK = "127.0.56"
 PORT = 8056
 RATE = 25
@@ -36,7 +37,10 @@ TIMEOUT_S = 35.0
 """Of a request: longer than that of a call."""
 NODES = ("n1", "n2", "n3")
 TEXTS = ("a cat", "a kitten", "the quarterly tax return")
-PACKAGES = ("huggingface-hub", "onnxruntime", "tokenizers", "fastapi", "uvicorn", "trio", "msgspec")
+PACKAGES = (
+    *re.findall(r'"(\S+~=\S+)"', (EXAMPLE / "embed.py").read_text()),
+    *("fastapi", "uvicorn", "trio", "msgspec"),
+)
 OTHER_NUMPY = "2.3.4"
 REPORTS_NUMPY = """
     @muster.action(read_only=True)
@@ -140,7 +144,7 @@ class Client:
 class Hosts:
     def __init__(self, directory, index):
         self.directory = directory
-        self.example = shutil.copytree(ROOT / "examples/embeddings", directory / "example")
+        self.example = shutil.copytree(EXAMPLE, directory / "example")
         self.node = "n1"
         """The one that gets the commands."""
         self.index = f"http://127.0.0.1:{index.server_port}/"
@@ -190,7 +194,7 @@ def try_cases(hosts, index):
     print(f"the first answer came after {time.monotonic() - began:.0f} s", flush=True)
 
     deploy = ("run", "--deps", "--replace", "--replicas", "2", "--env-file", "../hub.env")
-    hosts.edit("embed.py", '"numpy"', f'"numpy=={OTHER_NUMPY}"')
+    hosts.edit("embed.py", '"numpy~=2.0"', f'"numpy=={OTHER_NUMPY}"')
     hosts.edit("embed.py", "first @ second\n", f"first @ second\n{REPORTS_NUMPY}")
     with client.sending("a changed dependency"):
         hosts.muster(*deploy, "embed.py")

@@ -261,7 +261,10 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "failed import is tried again": [daemon("worker.agent_checks:RETRY_INTERVAL_S")],
         "processes of restarted agents with the same code": [
             daemon("worker.agent_processes:RESTARTED_MAX")],
-        "parameters of a call, or its result": [limits.CALL_BYTES_MAX],
+        "parameters of a call, or its result": [limits.LARGE_CALL_BYTES_MAX - 4096],  # for names
+        "the same over HTTP or with `call_all`": [limits.CALL_BYTES_MAX],
+        "large values in transit in one process": [protocol("agents.chunk_store:HELD_BYTES_MAX"),
+                                                   protocol("agents.chunk_store:RETENTION_S")],
         "calls that wait for an agent": [daemon("agents.process.durable_mailbox:CALLS_MAX")],
         "`async` actions of an agent at a time": [daemon("runtime.host:ACTIONS_MAX"),
                                                   daemon("runtime.agent:ASYNC_ACTIONS_LIMIT")],
