@@ -69,6 +69,7 @@ def test_arrays_reach_instances_from_each_client_and_survive_a_host(make_cluster
     check_earlier_release(first, tmp_path)
     with first.client(IN_TIME_S) as client, ThreadPoolExecutor() as pool:
         model = client.agent("model", timeout_s=200.0)
+        assert [each.reason for each in model.call_all("zeros").values()] == ["too-large"] * 2
         largest = np.arange(2**24, dtype="float32")
         assert np.array_equal(model.call(kind.double, largest), 2 * largest)
         files = [each for each in first.directory.rglob("*") if each.is_file()]
@@ -88,7 +89,7 @@ def check_json(node, token):
     api = Api(node, token)
     assert api("POST /v1/agents/model/double", {"x": [[1, 2.5]]}).body == {"value": [[2, 5]]}
     assert api("POST /v1/agents/model/double", {"x": [[1], []]}).status == 400
-    assert "zeros was done, but" in str(api("POST /v1/agents/model/zeros").body)
+    assert "and 1044480 fit" in str(api("POST /v1/agents/model/zeros").body)
 
 
 async def check_remote(node, token, kind):
@@ -108,7 +109,7 @@ def check_earlier_release(node, directory):
     done = subprocess.run(
         [sys.executable, "-c", script], env=os.environ | earlier, capture_output=True, text=True
     )
-    assert "Unknown: zeros was done, but its answer has 12" in done.stderr
+    assert "Refused: the answer would have 12" in done.stderr
     file = directory / "old.py"
     file.write_text("import muster\nclass Old(muster.Agent): pass\n")
     muster(node, "run", str(file), "--on", "n1", "--env", f"PYTHONPATH={earlier['PYTHONPATH']}")

@@ -111,7 +111,8 @@ class AsyncAgentOf(_OneAgent, AsyncCalls):
         self, action: str, params: dict[str, Any], *, timeout_s: float | None = None
     ) -> Any:
         def send(step: Step) -> Any:
-            return self._client._change("programs.call", **_fields(step, self._wait_s(timeout_s)))
+            fields = _fields(step, self._wait_s(timeout_s))
+            return self._client._change("programs.call", takes_chunks=True, **fields)
 
         payload = arguments(self._name, action, params)
         return answer(await ChunkedCall(self._name, action, payload).run_async(send))
@@ -137,7 +138,7 @@ def call_blocking(
     `ChunkedCall.run`."""
 
     def send(step: Step) -> Any:
-        fields = _fields(step, timeout_s) | options
+        fields = _fields(step, timeout_s) | options | {"takes_chunks": True}
         if not step.session:
             return client.call("programs.call", **fields)
         wait_s = fields.pop("timeout_s")  # `call` would not repeat it while it is deferred

@@ -49,7 +49,7 @@ class Step(msgspec.Struct, frozen=True):
         """The request for a sender without a control socket."""
         session = self.session or os.urandom(16).hex()
         call = AgentCall(0, self.agent, self.action, self.params, session, 1, self.since)
-        return replace(call, above=above, prefer=self.prefer)
+        return replace(call, above=above, prefer=self.prefer, takes_chunks=True)
 
 
 class Outcome(Protocol):

@@ -14,8 +14,8 @@ gone, it refuses with `MISSING`, and does not record that. The caller uploads th
 repeats the call with the same id and `since`. This refusal is not `is_forgotten`, or the daemon
 would retry it until the deadline.
 
-**Older callers.** A reply's ticket is the value of an "unknown-outcome". So a caller that knows no
-chunks raises `OutcomeUnknown`, and takes the call neither for answered nor for undone.
+**Other callers.** Without `AgentCall.takes_chunks`, a reply must fit a frame, or its event is
+undone. A ticket is the value of an "unknown-outcome", so no caller mistakes it for the reply.
 
 Rejected: a blob store, which needs its own rights, quotas and clean-up.
 """

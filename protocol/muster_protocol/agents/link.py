@@ -105,7 +105,8 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     do nothing. `if_repeatable`: such a question is a call after all, if its action has `retries`
     and changes no state. An earlier release drops this field, and answers `NEW`. `defer_after_s`:
     the agent defers the call if it has waited there for longer; 0 for never. `prefer`: the full
-    name of the instance that has the call's chunks (`agents.chunks`)."""
+    name of the instance that has the call's chunks (`agents.chunks`). `takes_chunks`: the caller
+    can fetch a reply that exceeds a frame."""
 
     number: UInt
     agent: CalledName
@@ -121,6 +122,7 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     if_repeatable: bool = False
     defer_after_s: Seconds = 0.0
     prefer: str = ""
+    takes_chunks: bool = False
 
 
 def defer_after_s(within_s: float, *, may_defer: bool) -> float:

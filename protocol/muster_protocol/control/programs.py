@@ -186,7 +186,8 @@ class AgentCallParams(ChangeParams, frozen=True, kw_only=True):
     (`programs.agent_names`). `is_text`: the values are command-line arguments. `within_s`: how
     long the call waits while the agent does not run. `to_all`: all instances do it. `may_defer`:
     the caller sends the call again if the agent defers it, so it may do that behind slow
-    actions. `prefer`: the instance that has the chunks of a large call."""
+    actions. `prefer`: the instance that has the chunks of a large call. `takes_chunks`: the caller
+    can fetch a large reply."""
 
     name: CalledName
     action: str
@@ -196,6 +197,7 @@ class AgentCallParams(ChangeParams, frozen=True, kw_only=True):
     to_all: bool = False
     may_defer: bool = False
     prefer: Annotated[str, msgspec.Meta(max_length=512)] = ""
+    takes_chunks: bool = False
 
 
 class AgentsParams(Params, frozen=True, kw_only=True):

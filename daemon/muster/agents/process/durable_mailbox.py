@@ -134,7 +134,7 @@ class DurableMailbox:
         self._blank = self._state.value if blank is None else blank
         self._timers = TimerHeap(agent)
         self._in_flight = InFlightActions(agent)
-        self._calls = OpenCalls()
+        calls = self._calls = OpenCalls()
         schedules = Schedules(agent, wall=wall)
         self._plans = Plans(
             agent,
@@ -146,7 +146,7 @@ class DurableMailbox:
             wall=wall,
         )
         transactions = Transactions(
-            agent, state=self._state, plans=self._plans, in_flight=self._in_flight, wall=wall
+            agent, calls, state=self._state, plans=self._plans, in_flight=self._in_flight, wall=wall
         )
         self._runner = EventRunner(
             agent,
@@ -155,6 +155,7 @@ class DurableMailbox:
             plans=self._plans,
             schedules=schedules,
             in_flight=self._in_flight,
+            calls=self._calls,
             wall=wall,
         )
         self._admission = Admission(

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
+from muster.agents.process.open_calls import OpenCalls
 from muster.runtime.actions import ERRORS_OF_THE_WORLD, REFUSALS, PureActionInvalid
 from muster.runtime.directives import ActionSucceeded, Caused, Fail, Reply
 from muster_protocol.agents import values
@@ -16,7 +17,6 @@ from muster_protocol.agents.state import STATE_BYTES_MAX
 from muster_protocol.base.wire.framing import CannotEncode, encode
 from muster_protocol.effects import Effect, Emit, Notify
 from muster_protocol.errors import LocalError, OutcomeUnknown, Refused, UsageError
-from muster_protocol.limits import LARGE_CALL_BYTES_MAX
 from muster_protocol.signals import signal as signals
 from muster_protocol.types import Severity
 
@@ -29,14 +29,14 @@ LONGEST_TEXT: Final = "-" * 128
 _OUR_MODULES: Final = ("muster.", "outcome.")
 
 
-def checked(effect: Effect) -> Caused:
+def checked(effect: Effect, calls: OpenCalls) -> Caused:
     """Check an effect before it waits for a save. Its values are encoded here, while an error can
     still undo the event. Errors: any."""
     if not isinstance(effect, Caused):
         raise UsageError("an agent's state is saved by itself, without Persist")
     bare = effect.effect
     if isinstance(bare, Reply):
-        return Caused(encoded_reply(bare), effect.cause)
+        return Caused(encoded_reply(bare, calls), effect.cause)
     if isinstance(bare, Emit):
         if is_reserved_signal(bare.type):
             raise UsageError(f"{bare.type}: only muster itself sends signals of this name")
@@ -53,11 +53,12 @@ def checked(effect: Effect) -> Caused:
     return effect
 
 
-def encoded_reply(reply: Reply) -> Reply:
+def encoded_reply(reply: Reply, calls: OpenCalls) -> Reply:
     """Errors: CannotEncode, Refused."""
     value = values.encoded(reply.value, "the answer")
-    if len(value) > LARGE_CALL_BYTES_MAX:
-        why = f"the answer would have {len(value)} bytes, and {LARGE_CALL_BYTES_MAX} fit"
+    bytes_max = calls.reply_bytes_max(reply.request)
+    if len(value) > bytes_max:
+        why = f"the answer would have {len(value)} bytes, and {bytes_max} fit"
         raise Refused("too-large", why)
     return Reply(reply.request, msgspec.Raw(value), reply.is_kept)
 

@@ -30,6 +30,7 @@ from muster.agents.process.event_checks import (
     traceback_notice,
 )
 from muster.agents.process.in_flight import InFlightActions
+from muster.agents.process.open_calls import OpenCalls
 from muster.agents.process.plans import Plans, may_repeat, tries_of
 from muster.agents.process.schedules import Schedules
 from muster.agents.process.transactions import Transactions, action_name
@@ -71,6 +72,7 @@ class EventRunner:
         plans: Plans,
         schedules: Schedules,
         in_flight: InFlightActions,
+        calls: OpenCalls,
         wall: Callable[[], float],
     ) -> None:
         self._agent = agent
@@ -80,6 +82,7 @@ class EventRunner:
         self._plans = plans
         self._schedules = schedules
         self._in_flight = in_flight
+        self._calls = calls
         self._wall = wall
         self.note: Callable[[str, str], object] = lambda *_: None
         """Gets the action that each event begins, as in `StartAgent.ended_in`, or "", and its name.
@@ -175,7 +178,7 @@ class EventRunner:
         request = self._step_callers.pop(event.call_id, event.request)
         event = dataclasses.replace(event, request=request)
         if was_reset:  # the agent has a new state: only a caller learns of this end
-            return _answer(event)
+            return _answer(event, self._calls)
         if event.request is None:
             self._schedules.record_result(event.action, getattr(event, "error", None))
         if isinstance(event, ActionSucceeded):
@@ -281,12 +284,12 @@ class EventRunner:
             self._plans.put(planned.unknown(failure(error).why))
 
 
-def _answer(event: ActionEnded) -> tuple[Effect, ...]:
+def _answer(event: ActionEnded, calls: OpenCalls) -> tuple[Effect, ...]:
     if event.request is None:
         return ()
     if isinstance(event, ActionSucceeded):
         try:
-            return (encoded_reply(Reply(event.request, event.result)),)
+            return (encoded_reply(Reply(event.request, event.result), calls),)
         except Exception as invalid:  # noqa: BLE001 (the user's result may be anything)
             return after_success(event, invalid)
     return (Fail(event.request, event.error),)

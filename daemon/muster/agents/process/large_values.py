@@ -60,10 +60,7 @@ class LargeValues:
         id_ = os.urandom(16).hex()
         ticket = self.store.keep(agent, declared.name, id_, memoryview(value), now=now)
         self.expiry.at(now + RETENTION_S)
-        why = (
-            f"{declared.name} was done, but its answer has {len(value)} bytes: more than "
-            f"{CALL_BYTES_MAX} need a call to one instance, by the library or command of muster 0.4"
-        )
+        why = f"{declared.name} was done, and its answer of {len(value)} bytes comes in chunks"
         reply = chunks.LargeReply(ticket, agent, declared.read_only)
         return CallOutcome(reply, "unknown-outcome", why)
 

@@ -15,6 +15,7 @@ import msgspec
 from muster_protocol.agents.gate import CallId
 from muster_protocol.agents.link import AgentCall, CallAnswer, CallLost, CallOver, Ending
 from muster_protocol.effects import Effect
+from muster_protocol.limits import CALL_BYTES_MAX, LARGE_CALL_BYTES_MAX
 
 WITH_SAVE_BYTES_MAX: Final = 256 * 1024
 """The answers that travel with one save, which has to fit a frame. The others follow it."""
@@ -36,7 +37,8 @@ class _OpenCall(msgspec.Struct):
     agent: str
     action: str
     above: tuple[bytes, ...]
-    """These three as in `AgentCall`."""
+    takes_chunks: bool
+    """These four as in `AgentCall`."""
     is_abandoned: bool = False
     """The caller waits no longer."""
     is_done: bool = False
@@ -71,7 +73,9 @@ class OpenCalls:
     def open(self, id_: CallId, caller: Respond, call: AgentCall) -> int:
         """Add a call that is not open. Returns the number of its request."""
         self.opened += 1
-        self._calls[self.opened] = _OpenCall(id_, [caller], call.agent, call.action, call.above)
+        self._calls[self.opened] = _OpenCall(
+            id_, [caller], call.agent, call.action, call.above, call.takes_chunks
+        )
         self._requests[id_.session, id_.request] = self.opened
         return self.opened
 
@@ -83,6 +87,11 @@ class OpenCalls:
         """The agent's full name and the action of an open request."""
         call = self._calls[request]
         return call.agent, call.action
+
+    def reply_bytes_max(self, request: int) -> int:
+        """The largest reply that the caller of this request can get. It need not be open."""
+        call = self._calls.get(request)
+        return LARGE_CALL_BYTES_MAX if call is None or call.takes_chunks else CALL_BYTES_MAX
 
     def above(self, request: int | None) -> tuple[bytes, ...]:
         """The calls between agents that wait for this request (`AgentCall.above`)."""

@@ -28,6 +28,7 @@ from muster.agents.process.event_checks import (
     traceback_notice,
 )
 from muster.agents.process.in_flight import InFlightActions
+from muster.agents.process.open_calls import OpenCalls
 from muster.agents.process.plans import Plans, may_repeat, tries_of
 from muster.runtime.agent import Agent, StateInvalid, Tick
 from muster.runtime.directives import (
@@ -55,6 +56,7 @@ class Transactions:
     def __init__(
         self,
         agent: Agent,
+        calls: OpenCalls,
         *,
         state: EncodedState,
         plans: Plans,
@@ -66,6 +68,7 @@ class Transactions:
         self._state = state
         self._plans = plans
         self._in_flight = in_flight
+        self._calls = calls
         self._wall = wall
 
     def run(
@@ -119,7 +122,7 @@ class Transactions:
                 self._plans.schedule(effect, cause, now)
             else:
                 others.append(effect)
-        effects = tuple(map(checked, with_cause(tuple(others), cause)))
+        effects = tuple([checked(each, self._calls) for each in with_cause(tuple(others), cause)])
         if planned is not None and planned.follows:
             check_not_refused(effects)
         if planned is not None and not started_ids:

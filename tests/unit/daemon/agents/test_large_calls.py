@@ -32,6 +32,11 @@ class Blobs(muster.Agent):
         self.state.count += 1
         return data
 
+    @muster.action
+    def make(self) -> bytes:
+        self.state.count += 1
+        return DATA
+
     @muster.action(read_only=True)
     async def echo(self, data: bytes) -> bytes:
         await asyncio.sleep(0)
@@ -162,6 +167,15 @@ async def test_what_is_too_large_to_send_or_to_save_is_refused(autojump_clock):
         for action in (Blobs.later, Blobs.step):
             with pytest.raises(muster.Refused, match="most of it is what is planned"):
                 await blobs.call(action, DATA)
+
+
+async def test_a_large_reply_is_refused_and_undone_if_its_caller_takes_no_chunks(autojump_clock):
+    async with Cluster(Blobs) as cluster:
+        released = link.AgentCall(0, "blobs", "make", encode({}), "0" * 32, 1)
+        outcome = await cluster._outcome(released, link.CALL_S)
+        assert outcome.refusal == "too-large"
+        assert outcome.why.endswith(f"and {CALL_BYTES_MAX} fit")
+        assert (cluster.state("blobs").count, store_of(cluster).size) == (0, 0)
 
 
 def ask(store, action, params, *, agent="a", now=0.0):

@@ -121,7 +121,7 @@ class Ticker(Keeper):
 @action(name="Shout", params=One)
 def shout(state: Items, params: One, context: Any) -> Any:
     state.items.append("shout")
-    return state, (context.reply("x" * 70_000_000),)
+    return state, (context.reply("x" * 2_000_000),)
 
 
 class Bells(Keeper):

@@ -1,0 +1,16 @@
+"""A daemon refuses parameters that it does not know."""
+
+import pytest
+
+import muster
+from muster_protocol.control.programs import CallResult
+from testkit.fake_daemon import FakeDaemon, hello
+
+
+@pytest.mark.parametrize("minor", [1, 3, 4])
+def test_a_call_offers_to_take_chunks_only_if_the_daemon_knows_them(daemon: FakeDaemon, minor):
+    daemon.greeting = hello(minor=minor)
+    daemon.answers("programs.call", CallResult(value=1))
+    with muster.Client(str(daemon.path)) as cluster:
+        assert cluster.agent("counter").call("add") == 1
+    assert ("takes_chunks" in daemon.requests[0].params) == (minor == 4)
