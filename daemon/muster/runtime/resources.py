@@ -7,12 +7,16 @@ hide the descriptors. So an action finds them like any attribute, also in its co
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import functools
 import inspect
+import queue
+import threading
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
 from typing import Any, Generic, Self, TypeVar, overload
 
+import outcome
 import trio
 
 from muster.runtime import asyncio_actions
@@ -131,27 +135,101 @@ async def _load(
     function: Callable[[Any], Any], agent: object, stack: contextlib.AsyncExitStack
 ) -> Any:
     """Call a resource's method. The kind of its result counts, since it may have decorators."""
-    in_thread = functools.partial(trio.to_thread.run_sync, abandon_on_cancel=True)
-    (result,) = await in_thread(lambda: (function(agent),))  # trio refuses a bare coroutine
+    thread = _Thread()
+    stack.callback(thread.end)
+    result = await thread.run(function, agent)
     if inspect.iscoroutine(result):
         return await asyncio_actions.run(lambda: result)
-    if inspect.isasyncgen(result):
-        async_manager = contextlib.asynccontextmanager(lambda: result)()
-        value = await asyncio_actions.run(async_manager.__aenter__)
-        stack.push_async_callback(_close, asyncio_actions.run, async_manager.__aexit__)
+    manager = _manager(function, result)
+    if isinstance(manager, contextlib.AbstractAsyncContextManager):
+        value, leave = await asyncio_actions.run(_enter_in_task, manager)
+        stack.push_async_callback(_close, asyncio_actions.run, leave)
         return value
-    if inspect.isgenerator(result):
-        manager = contextlib.contextmanager(lambda: result)()
-        value = await in_thread(manager.__enter__)
-        stack.push_async_callback(_close, in_thread, manager.__exit__)
+    if isinstance(manager, contextlib.AbstractContextManager):
+        value = await thread.run(manager.__enter__)
+        stack.push_async_callback(_close, thread.run, manager.__exit__, None, None, None)
         return value
     return result
 
 
-async def _close(run: Callable[..., Awaitable[object]], leave: Callable[..., object]) -> None:
+def _manager(function: Callable[[Any], Any], result: Any) -> object:
+    """The context manager of a method that yields, with or without `contextlib`'s decorators. None
+    for any other: a lock that it returns must not be entered."""
+    if inspect.isasyncgen(result):
+        return contextlib.asynccontextmanager(lambda: result)()
+    if inspect.isgenerator(result):
+        return contextlib.contextmanager(lambda: result)()
+    bare = inspect.unwrap(function)
+    return result if inspect.isgeneratorfunction(bare) or inspect.isasyncgenfunction(bare) else None
+
+
+class _Thread:
+    """The thread and the context variables of one resource, until it is closed.
+
+    A `with` around the `yield` may need the same ones at both ends, as `numpy.errstate` does. And
+    trio's threads end when they are idle, which kills their children that have `PR_SET_PDEATHSIG`.
+    """
+
+    def __init__(self) -> None:
+        self._jobs: queue.SimpleQueue[Callable[[], Any] | None] = queue.SimpleQueue()
+        self._results: queue.SimpleQueue[outcome.Outcome[Any]] = queue.SimpleQueue()
+        serve = functools.partial(contextvars.copy_context().run, self._serve)
+        threading.Thread(target=serve, name="muster-resource", daemon=True).start()
+
+    def _serve(self) -> None:
+        while (job := self._jobs.get()) is not None:
+            self._results.put(outcome.capture(job))
+
+    async def run(self, function: Callable[..., T], *args: object) -> T:
+        """Call it in the thread. After a cancellation, only `end` may follow."""
+        self._jobs.put(functools.partial(function, *args))
+        result = await trio.to_thread.run_sync(self._results.get, abandon_on_cancel=True)
+        value: T = result.unwrap()
+        return value
+
+    def end(self) -> None:
+        self._jobs.put(None)
+
+
+async def _enter_in_task(
+    manager: contextlib.AbstractAsyncContextManager[T],
+) -> tuple[T, Callable[[], Awaitable[None]]]:
+    """Returns the value, and the function that leaves the manager. One task of asyncio enters and
+    leaves it, as task groups require."""
+    import asyncio
+
+    entered: asyncio.Future[T] = asyncio.Future()
+    is_unused = asyncio.Event()
+
+    async def hold() -> None:
+        try:
+            async with manager as value:
+                entered.set_result(value)
+                await is_unused.wait()
+        except Exception:  # a task of the user's group may fail at any time: show that at once
+            if not entered.done():
+                raise
+            traceback.print_exc()
+
+    async def leave() -> None:
+        is_unused.set()
+        (await task).unwrap()
+
+    task = asyncio.create_task(outcome.acapture(hold))  # a bare `SystemExit` would end the loop
+    try:
+        await asyncio.wait((entered, task), return_when=asyncio.FIRST_COMPLETED)
+    except asyncio.CancelledError:
+        task.cancel()
+        raise
+    if not entered.done():
+        await leave()  # raises the error of the load
+    return entered.result(), leave
+
+
+async def _close(run: Callable[..., Awaitable[object]], *args: object) -> None:
     """Run the code after a `yield`. As in a fixture of pytest, it needs no `finally`."""
     with trio.CancelScope(shield=True):
         try:
-            await run(leave, None, None, None)
+            await run(*args)
         except Exception:  # noqa: BLE001 (the user's code; the other resources must close, too)
             traceback.print_exc()

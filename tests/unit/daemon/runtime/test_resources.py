@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import contextvars
 import re
 import runpy
+import threading
 from pathlib import Path
 
 import pytest
@@ -87,6 +90,49 @@ async def test_a_failed_load_closes_the_others_and_ends_the_test(autojump_clock,
         async with start(Broken):
             pass
     assert events == ["load", "close loop", "close model"]
+
+
+@pytest.mark.parametrize("is_decorated", [False, True])
+async def test_a_resource_closes_in_the_thread_task_and_context_of_its_load(
+    is_decorated, autojump_clock
+):
+    mode = contextvars.ContextVar("mode")
+    closed = []
+
+    def plain(self):
+        thread = threading.current_thread()
+        token = mode.set("eval")
+        yield 1
+        mode.reset(token)
+        closed.append(thread is threading.current_thread())
+
+    async def waiting(self):
+        task = asyncio.current_task()
+        yield 2
+        closed.append(task is asyncio.current_task())
+
+    class Model(muster.Agent):
+        one = muster.resource(contextlib.contextmanager(plain) if is_decorated else plain)
+        two = muster.resource(contextlib.asynccontextmanager(waiting) if is_decorated else waiting)
+        lock = muster.resource(lambda self: threading.Lock())
+
+    agent = Model()
+    async with AgentHarness(agent):
+        assert (agent.one, agent.two, agent.lock.locked()) == (1, 2, False)
+    assert closed == [True, True]
+
+
+@pytest.mark.parametrize("error", [OSError, SystemExit])
+async def test_an_async_resource_that_raises_before_its_yield_has_failed(error, autojump_clock):
+    class Broken(muster.Agent):
+        @muster.resource
+        async def pool(self):
+            raise error("no database")
+            yield
+
+    with pytest.raises(muster.LocalError, match=f"pool: {error.__name__}: no database"):
+        async with AgentHarness(Broken()):
+            pass
 
 
 def test_a_constructor_cannot_cause_a_load():
