@@ -17,18 +17,30 @@ EPOCH_TAG: Final = "\x1e"
 class TaggedOutput(io.TextIOBase):
     """Standard output, where a tag in each line names the agent that has written it."""
 
+    encoding = "utf-8"
+    errors = "replace"
+
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._partial_lines: dict[int, str] = {}
+        self.buffer = io.FileIO(descriptor, "w", closefd=False)
+        """For bytes, which get no tag."""
 
     def write(self, text: str) -> int:
         epoch = EPOCH.get()
-        *lines, rest = (self._partial_lines.pop(epoch, "") + text).split("\n")
+        begun = self._partial_lines.pop(epoch, "")
+        if begun.startswith("\r") and text.startswith("\r") and not text.startswith("\r\n"):
+            begun = ""  # a progress bar redraws itself: only its last state is logged
+        *lines, rest = (begun + text).split("\n")
         if rest:
             self._partial_lines[epoch] = rest
         for line in lines:
-            os.write(self._descriptor, f"{EPOCH_TAG}{epoch} {line}\n".encode(errors="replace"))
+            shown = line.removeprefix("\r")
+            os.write(self._descriptor, f"{EPOCH_TAG}{epoch} {shown}\n".encode(errors="replace"))
         return len(text)
+
+    def reconfigure(self, **_options: object) -> None:
+        """Libraries call this on `sys.stdout`. The log stays line-buffered UTF-8."""
 
     def writable(self) -> bool:
         return True
