@@ -33,7 +33,7 @@ RETENTION_S: Final = 60.0
 
 STALLED_S: Final = 20.0
 """An unfinished upload that is idle for so long gives way to others, before their calls time out.
-"""
+So does the reply of a `read_only` action, which its caller can get again."""
 
 _TICKETS: Final[Decoder[Ticket]] = Decoder(Ticket)
 _CHUNKS: Final[Decoder[Chunk]] = Decoder(Chunk)
@@ -59,15 +59,16 @@ class _Upload(_Held):
 
 
 class _Reply(_Held):
-    def __init__(self, data: memoryview, action: str, now: float) -> None:
+    def __init__(self, data: memoryview, action: str, now: float, *, read_only: bool) -> None:
         super().__init__(len(data), now)
         self.data = data
         self.action = action
+        self.read_only = read_only
         self.is_fetched = False
 
-    def is_evictable(self, _now: float, /) -> bool:
-        """Until then, it serves a caller that has lost the last chunk."""
-        return self.is_fetched
+    def is_evictable(self, now: float, /) -> bool:
+        """Until then, a fetched one serves a caller that has lost the last chunk."""
+        return self.is_fetched or (self.read_only and now >= self.used_at + STALLED_S)
 
 
 class ChunkStore:
@@ -130,10 +131,19 @@ class ChunkStore:
             raise UsageError("the uploaded arguments do not match their digest")
         return memoryview(held.data)
 
-    def keep(self, agent: str, action: str, id_: str, data: memoryview, *, now: float) -> Ticket:
+    def keep(
+        self,
+        agent: str,
+        action: str,
+        id_: str,
+        data: memoryview,
+        *,
+        now: float,
+        read_only: bool = False,
+    ) -> Ticket:
         """Hold an encoded reply for its download."""
         self._make_space(len(data), now)
-        self._add((agent, id_), _Reply(data, action, now))
+        self._add((agent, id_), _Reply(data, action, now, read_only=read_only))
         return chunks.ticket_for(id_, data)
 
     def deferral(self, action: str, *, now: float) -> CallOutcome | None:

@@ -58,7 +58,9 @@ class LargeValues:
         its full name."""
         now = self._clock.now()
         id_ = os.urandom(16).hex()
-        ticket = self.store.keep(agent, declared.name, id_, memoryview(value), now=now)
+        ticket = self.store.keep(
+            agent, declared.name, id_, memoryview(value), now=now, read_only=declared.read_only
+        )
         self.expiry.at(now + RETENTION_S)
         why = f"{declared.name} was done, and its answer of {len(value)} bytes comes in chunks"
         reply = chunks.LargeReply(ticket, agent, declared.read_only)

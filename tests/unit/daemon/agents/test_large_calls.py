@@ -33,9 +33,9 @@ class Blobs(muster.Agent):
         return data
 
     @muster.action
-    def make(self) -> bytes:
+    def make(self, size: int = len(DATA)) -> bytes:
         self.state.count += 1
-        return DATA
+        return bytes(size)
 
     @muster.action(read_only=True)
     async def echo(self, data: bytes) -> bytes:
@@ -159,11 +159,27 @@ async def test_calls_wait_while_the_process_has_no_space(autojump_clock):
             nursery.start_soon(add)
 
 
+@pytest.mark.parametrize("action", ["echo", "add"])
+async def test_the_reply_for_a_dead_caller_gives_way_if_it_is_read_only(action, autojump_clock):
+    async def die(step):
+        if step.action == chunks.DOWNLOAD:
+            raise InterruptedError
+
+    async with Cluster(Blobs) as cluster:
+        store_of(cluster)._bytes_max = 3 * CHUNK_BYTES
+        with pytest.raises(InterruptedError):
+            await call(cluster, action, die)
+        with pytest.raises(muster.TimedOut) if action == "add" else contextlib.nullcontext():
+            assert await cluster.agent("blobs").call(action, data=DATA) == DATA
+
+
 async def test_what_is_too_large_to_send_or_to_save_is_refused(autojump_clock):
     async with Cluster(Blobs) as cluster:
         blobs = cluster.agent("blobs")
         with pytest.raises(muster.UsageError, match=f"and {LARGE_CALL_BYTES_MAX} fit"):
             await blobs.call(Blobs.add, bytes(LARGE_CALL_BYTES_MAX))
+        with pytest.raises(muster.Refused, match=f"and {LARGE_CALL_BYTES_MAX} fit"):
+            await blobs.call(Blobs.make, LARGE_CALL_BYTES_MAX)
         for action in (Blobs.later, Blobs.step):
             with pytest.raises(muster.Refused, match="most of it is what is planned"):
                 await blobs.call(action, DATA)
