@@ -72,7 +72,10 @@ def _check_aliases(model: Any, name: str, field: Any) -> None:
 
 def pack(model: Any) -> msgspec.Raw:
     """The encoded fields. Errors: TypeError, ValueError."""
-    fields = model.model_dump(mode="python", by_alias=True, round_trip=True)
+    try:
+        fields = model.model_dump(mode="python", by_alias=True, round_trip=True)
+    except (TypeError, ValueError) as error:
+        raise Unsendable(f"a {type(model).__name__} whose model_dump() fails ({error})") from error
     return msgspec.Raw(msgspec.msgpack.encode(fields, enc_hook=_pack_field))
 
 

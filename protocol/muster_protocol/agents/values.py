@@ -12,12 +12,16 @@ Rejected: MessagePack extension types, which cannot be printed as JSON.
 from __future__ import annotations
 
 import functools
+import re
 from typing import Any, Final
 
 import msgspec
 
 from muster_protocol.agents import arrays, pydantic_models
 from muster_protocol.base.wire import framing
+
+_LIST_EXPECTED: Final = re.compile(r"Expected `array( \| null)?`, got `object`")
+"""msgspec's words for a numpy array in place of a list. They seem to say the opposite."""
 
 
 def _pack(value: Any) -> Any:
@@ -81,6 +85,9 @@ def convert(value: Any, kind: Any, *, is_text: bool = False) -> Any:
         except framing.CannotEncode:
             raise error from None
         if sent is value:
+            if _LIST_EXPECTED.match(str(error)) and arrays.TAG.encode() in _encode(value):
+                hint = "a numpy array needs the annotation NDArray, or tolist()"
+                raise msgspec.ValidationError(f"{error} ({hint})") from None
             raise
     return msgspec.convert(sent, kind, strict=not is_text, dec_hook=hook)
 

@@ -35,6 +35,10 @@ class Page(pydantic.BaseModel, strict=True, extra="forbid"):
         return len(self.body)
 
 
+class Tag(pydantic.BaseModel, frozen=True):
+    name: str = ""
+
+
 class Buggy(pydantic.BaseModel):
     @pydantic.model_validator(mode="after")
     def check(self):
@@ -115,6 +119,8 @@ PACKED = values.as_sent(np.zeros(2, "float32"))
         (PACKED | {"dtype": "object"}, np.ndarray, "cannot have the dtype 'object'"),
         (PACKED | {"shape": [3]}, np.ndarray, "need 12 bytes, got 8"),
         (PACKED | {"shape": [-1]}, np.ndarray, "Malformed array"),
+        ([PACKED], list[list[float]], "a numpy array needs the annotation NDArray"),
+        ({}, list[float], "got `object`$"),
         ({}, np.ndarray, "Malformed array"),
         ([[1], [1, 2]], np.ndarray, "rows of equal length"),
         (["1"], NDArray[np.float32], "lists of numbers"),
@@ -141,6 +147,7 @@ def test_a_value_that_does_not_fit_is_refused_in_one_line(value, kind, why):
         (np.datetime64(1, "ns"), "a numpy.datetime64"),
         (model(Any)(field=pydantic.SecretStr("s")), "a SecretStr"),
         (model(Any)(field=np.zeros(1)), "an array inside a pydantic model"),
+        (model(set[Tag])(field={Tag()}), "a Model whose model_dump.. fails .*unhashable"),
         (model(Any)(field=object()), "a model with a value of type object"),
     ],
 )
