@@ -36,26 +36,36 @@ _OPERATORS: Final = {
 
 class Requirements(msgspec.Struct, frozen=True, kw_only=True):
     """`file` lists the packages. `root`: the directory that travels; None for a single file.
-    `is_package`: the project works only if it is installed itself."""
+    `is_package`: the project works only if it is installed itself. `uv_header`: the TOML of a
+    script's header, if it has settings for uv."""
 
     file: Path
     root: Path | None
     requires_python: str = ""
     has_uv_lock: bool = False
     is_package: bool = False
+    uv_header: str = ""
 
 
 def of_script(script: Path, root: Path | None = None) -> Requirements:
-    """Errors: UsageError if it has no header."""
-    header = _HEADER.search(_read(script))
-    if header is None:
+    """Errors: UsageError unless it has one header."""
+    headers = _HEADER.findall(_read(script))
+    if len(headers) > 1:
+        raise UsageError(f"{script} has more than one `# /// script` header")
+    if not headers:
         raise UsageError(
             f"{script} has no `# /// script` header with its dependencies (PEP 723): add one, or "
             "name a directory with pyproject.toml or requirements.txt as --project"
         )
-    text = "\n".join(line[2:] for line in header[1].splitlines())
+    text = "\n".join(line[2:] for line in headers[0].splitlines())
     table = parse_toml(text, f"the header of {script}")
-    return Requirements(file=script, root=root, requires_python=_requires_python(table))
+    return Requirements(
+        file=script,
+        root=root,
+        requires_python=_requires_python(table),
+        has_uv_lock=Path(f"{script}.lock").exists(),
+        uv_header=text if _nested(table, "tool", "uv") else "",
+    )
 
 
 def of_directory(root: Path, main: Path | None) -> Requirements:
@@ -75,7 +85,7 @@ def of_directory(root: Path, main: Path | None) -> Requirements:
             file=pyproject,
             root=root,
             requires_python=_requires_python(project),
-            has_uv_lock=has_uv_lock,
+            has_uv_lock=has_uv_lock or _is_in_locked_workspace(root.resolve()),
             is_package="build-system" in tables and needs_install,
         )
     if listed.exists():
@@ -83,6 +93,26 @@ def of_directory(root: Path, main: Path | None) -> Requirements:
     if main is not None and main.is_file() and _HEADER.search(_read(main)):
         return of_script(main, root)
     raise UsageError(f"{root} has no requirements.txt, and no pyproject.toml with [project]")
+
+
+def _is_in_locked_workspace(root: Path) -> bool:
+    """The members of a workspace share the uv.lock of the next project above them."""
+    top = next((each for each in root.parents if (each / "pyproject.toml").exists()), None)
+    if top is None or not (lock := top / "uv.lock").exists():
+        return False
+    tables = parse_toml(_read(lock), lock)
+    return any(
+        _nested(package, "source", kind) == str(root.relative_to(top))
+        for package in tables.get("package", ())
+        if _nested(package, "name") in (_nested(tables, "manifest", "members") or ())
+        for kind in ("editable", "virtual")
+    )
+
+
+def _nested(table: Any, *keys: str) -> Any:
+    for key in keys:
+        table = table.get(key) if isinstance(table, dict) else None
+    return table
 
 
 def python_version(requirements: Requirements, chosen: str) -> str:

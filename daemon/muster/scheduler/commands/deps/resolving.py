@@ -29,6 +29,7 @@ DISTRIBUTION: Final = "musterd"
 
 _PIN: Final = re.compile(r"[\w.-]+==")
 _SOURCE: Final = re.compile(r"(?:-e |[\w.-]+ @ )?(?P<place>.+?)(?P<marker> ; .+?)?(?: --hash=\S+)*")
+_NO_SOLUTION: Final = "No solution found"
 _PLAIN_OUTPUT: Final = ("--no-header", "--no-annotate", "--output-file")
 
 
@@ -43,6 +44,8 @@ def resolve(requirements: Requirements, python: str, environ: Mapping[str, str])
             for name, version in MINIMUM_VERSIONS.items():
                 if f"{name}>={version}" in str(error):
                     why += f" (muster itself needs {name}>={version})"
+            if requirements.has_uv_lock and _NO_SOLUTION in why:
+                why += " (if uv's lock is out of date, run `uv lock`)"
             raise UsageError(why) from error
         if requirements.is_package:
             entries.append(".")
@@ -54,29 +57,21 @@ def _compile(
 ) -> list[str]:
     """One entry for each package. Errors: UvFailed."""
     directory = requirements.root or requirements.file.parent
-    sources = sources_of_pip(environ, directory)
+    inputs: list[str | Path] = [requirements.file.absolute()]
+    if requirements.uv_header:  # `uv pip compile` skips the sources and most settings of a script
+        project = ["[project]", 'name = "the-script"', 'version = "0"', requirements.uv_header]
+        inputs = [_write(work / "pyproject.toml", project), "--project", work]
+    sources = sources_of_pip(environ, work if requirements.uv_header else directory)
     environ = {**environ, **sources.variables}
     output = work / "resolved.txt"
-    pins = []
     if requirements.has_uv_lock:
-        # The resolution keeps the hashes that it finds in its output.
-        export = ("export", "--frozen", "--no-default-groups", "--no-emit-local")
-        run_uv(
-            *export,
-            "--prune",
-            DISTRIBUTION,
-            *_PLAIN_OUTPUT,
-            output,
-            directory=directory,
-            environ=environ,
-        )
-        pins = [entry.partition(" --hash=")[0] for entry in _entries(output) if _PIN.match(entry)]
+        inputs += _locked_inputs(requirements.file.absolute(), environ, output)
     command: tuple[str | Path, ...] = (
-        *("pip", "compile", requirements.file.absolute()),
+        *("pip", "compile", *inputs),
         _write(work / "runtime.in", [*RUNTIME_REQUIREMENTS]),
-        *("--constraints", _write(work / "pins.txt", pins)),
         *("--excludes", _write(work / "excludes.txt", [DISTRIBUTION])),
         *("--python", sys.executable, "--python-version", python, "--generate-hashes"),
+        "--strip-extras",
         *sources.options,
         *_PLAIN_OUTPUT,
         output,
@@ -84,7 +79,7 @@ def _compile(
     try:
         run_uv(*command, "--universal", directory=directory, environ=environ)
     except UvFailed as error:
-        if "No solution found" not in str(error):
+        if _NO_SOLUTION not in str(error):
             raise
         # A directory of wheels usually lacks the packages that only Windows needs.
         platform = () if sys.platform == "linux" else ("--python-platform", "linux")
@@ -93,6 +88,20 @@ def _compile(
     if any(entry.startswith(f"{DISTRIBUTION}==") for entry in entries):  # seen with uv 0.10
         raise UvFailed(f"this uv cannot leave {DISTRIBUTION} out: upgrade uv")
     return entries
+
+
+def _locked_inputs(file: Path, environ: Mapping[str, str], output: Path) -> list[str | Path]:
+    """The arguments that hold a resolution to uv's lock for this file. It keeps the hashes, too,
+    because it finds them in its `output`. Errors: UvFailed."""
+    which = f"--script={file}" if file.suffix == ".py" else "--no-default-groups"
+    export = ("export", "--frozen", which, "--no-emit-local", "--prune", DISTRIBUTION)
+    run_uv(*export, *_PLAIN_OUTPUT, output, directory=file.parent, environ=environ)
+    entries = [entry.partition(" --hash=")[0] for entry in _entries(output)]
+    pins = _write(output.with_name("pins.txt"), list(filter(_PIN.match, entries)))
+    if commits := [entry for entry in entries if " @ git+" in entry]:
+        # Only an override replaces a branch. It drops the extras, so the pins become requirements.
+        return [pins, "--overrides", _write(output.with_name("commits.txt"), commits)]
+    return ["--constraints", pins]
 
 
 def _entries(file: Path) -> list[str]:

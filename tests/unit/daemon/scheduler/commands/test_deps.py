@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import io
+import os
 import random
 import shlex
+import subprocess
 import sys
 import tomllib
 import zipfile
@@ -89,13 +91,7 @@ def test_a_file_runs_as_an_agent_or_as_a_script(environ, table, command, module,
 def test_a_project_keeps_the_versions_of_its_uv_lock_and_never_gets_musterd(environ, app):
     (app / "pyproject.toml").write_text(PROJECT)
     assert pins(declare(environ, command="app")) == ["colour==2"]
-    run_uv(
-        "lock",
-        f"--python={sys.executable}",
-        "--upgrade-package=colour==1",
-        directory=app,
-        environ=environ,
-    )
+    uv_lock(environ, app, "--upgrade-package=colour==1")
     fields = declare(environ, command="app")
     assert pins(fields) == ["colour==1"]
     assert "uv.lock" not in files(fields["code"])
@@ -193,3 +189,56 @@ def test_a_lock_has_the_bounds_of_musters_own_requirements(pytestconfig):
     project = tomllib.loads((pytestconfig.rootpath / "pyproject.toml").read_text())["project"]
     for name, version in MINIMUM_VERSIONS.items():
         assert f"{name}>={version}" in project["dependencies"]
+
+
+def uv_lock(environ, directory, *options):
+    run_uv("lock", f"--python={sys.executable}", *options, directory=directory, environ=environ)
+
+
+def test_a_script_keeps_the_versions_of_its_own_lock(environ, app):
+    (app / "train.py").write_text(HEADER.replace("==1", ""))
+    uv_lock(environ, app, "--script=train.py", "--upgrade-package=colour==1")
+    assert pins(declare(environ, command="app/train.py")) == ["colour==1"]
+
+
+def test_a_member_keeps_the_versions_of_its_workspace(environ, app):
+    Path("pyproject.toml").write_text('[tool.uv.workspace]\nmembers = ["app"]\n')
+    (app / "pyproject.toml").write_text(PROJECT)
+    uv_lock(environ, app, "--upgrade-package=colour==1")
+    assert pins(declare(environ, command="app")) == ["colour==1"]
+
+
+def test_a_git_dependency_keeps_its_locked_commit_and_its_extras(environ, app, tmp_path):
+    def git(*words):
+        command = ["git", "-C", "lib", "-c", "user.name=a", "-c", "user.email=a@b", *words]
+        return subprocess.check_output(command, env={"PATH": os.environ["PATH"]}).strip()
+
+    Path("lib").mkdir()
+    library = '[project]\nname = "lib"\nversion = "1"\noptional-dependencies.all = ["colour"]\n'
+    Path("lib/pyproject.toml").write_text(library)
+    for words in ("init -q", "add .", "commit -m locked"):
+        git(*words.split())
+    environ = {**environ, "PATH": os.environ["PATH"]}
+    needed = f"lib[all] @ git+file://{tmp_path}/lib"
+    (app / "pyproject.toml").write_text(PROJECT.replace("colour", needed))
+    uv_lock(environ, app)
+    git("commit", "--allow-empty", "-m", "later")
+    fields = declare(environ, command="app")
+    assert git("rev-parse", "HEAD~") in files(fields["lock"])["sources.txt"]
+    assert pins(fields) == ["colour==2"]
+
+
+def test_a_script_gets_a_package_from_the_source_that_its_header_names(environ, app):
+    wheel = write_wheel(app.absolute() / "vendor", "colour", "1")
+    source = f'# [tool.uv.sources]\n# colour.path = "{wheel}"\n# ///\n'
+    (app / "train.py").write_text(HEADER.removesuffix("# ///\n") + source)
+    fields = declare(environ, project="app", command="train.py")
+    assert f"local/vendor/{wheel.name}" in files(fields["lock"])
+
+
+def test_a_lock_has_no_extras_whatever_the_settings_of_uv_say(environ, app, tmp_path):
+    settings = Path(environ["UV_CONFIG_FILE"]).read_text()
+    Path("uv.toml").write_text(f"{settings}pip.no-strip-extras = true\n")
+    (app / "requirements.txt").write_text("colour[all]")
+    environ = {**environ, "UV_CONFIG_FILE": str(tmp_path / "uv.toml")}
+    assert pins(declare(environ, command="app")) == ["colour==2"]
