@@ -8,6 +8,7 @@ After a failure, the last line is the reason. What is complete already needs no 
 from __future__ import annotations
 
 import ctypes
+import errno
 import fcntl
 import hashlib
 import io
@@ -15,6 +16,7 @@ import os
 import re
 import shutil
 import sys
+import time
 import zipfile
 from pathlib import Path
 from typing import Final
@@ -72,8 +74,10 @@ def build(order: BuildOrder) -> None:
     with (packages / "building").open("w") as guard:
         fcntl.flock(guard, fcntl.LOCK_EX)  # other programs may have the same lock
         if not ((packages / COMPLETE).exists() and (packages / VENV / "bin/python").exists()):
+            if _began_before_boot(packages):  # uv does not sync its cache
+                _clean_cache(packages)
             (packages / COMPLETE).unlink(missing_ok=True)
-            _install(packages, order)
+            _install_or_clean_up(packages, order)
             _mark_complete(packages)
         _add_muster(packages)
     if order.project:
@@ -83,6 +87,29 @@ def build(order: BuildOrder) -> None:
             if not (project / COMPLETE).exists():
                 _unpack(order.code, project / FILES)
                 _mark_complete(project)
+
+
+def _began_before_boot(packages: Path) -> bool:
+    """Whether a power cut may have ended the last build."""
+    venv = packages / VENV
+    booted = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+    return venv.exists() and not (packages / COMPLETE).exists() and venv.stat().st_mtime < booted
+
+
+def _clean_cache(packages: Path) -> None:
+    """uv waits for other builds that use it."""
+    run_uv("cache", "clean", directory=packages, environ=os.environ)
+
+
+def _install_or_clean_up(packages: Path, order: BuildOrder) -> None:
+    """A build must not leave the disk full: the store may be on it."""
+    try:
+        _install(packages, order)
+    except (LocalError, OSError) as error:
+        _remove(packages / VENV)
+        if os.strerror(errno.ENOSPC) in str(error):
+            _clean_cache(packages)
+        raise
 
 
 def _install(packages: Path, order: BuildOrder) -> None:
@@ -101,6 +128,9 @@ def _install(packages: Path, order: BuildOrder) -> None:
             raise
         why = f"the host has no working Python {version}: install it, or use --python {OWN_PYTHON}"
         raise LocalError(why) from error
+    # `torch==2.5` also matches the 2.5+cpu of another index, which has another hash.
+    pins = (lock / HASHED_FILE).read_bytes()
+    (lock / HASHED_FILE).write_bytes(re.sub(rb"(?m)^([\w.-]+)==(?!=)", rb"\1===", pins))
     install = ("pip", "install", f"--python={venv}", "--no-deps", "--no-sources", *order.options)
     for file, options in ((HASHED_FILE, ["--require-hashes"]), (UNHASHED_FILE, [])):
         if (lock / file).stat().st_size:

@@ -69,6 +69,12 @@ NETWORK_VARIABLES: Final = (
 )
 """A build gets these from the worker, also in lower case."""
 
+CA_BUNDLES: Final = (
+    *("/etc/ssl/certs/ca-certificates.crt", "/etc/ssl/ca-bundle.pem", "/etc/ssl/cert.pem"),
+    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
+)
+"""A minimal host has none. If uv is to use them there, it fails even for local wheels."""
+
 
 class _Build(msgspec.Struct, kw_only=True):
     """One attempt. `why_not`: its verdict; until then that of the attempt that it repeats.
@@ -222,7 +228,8 @@ class Environments:
             code=code,
             options=sources.options,
         )
-        variables = {**command.environment, **sources.variables, "UV_CACHE_DIR": str(paths.cache)}
+        cache = paths.cache / "uv"  # to clean it, uv deletes it
+        variables = {**command.environment, **sources.variables, "UV_CACHE_DIR": str(cache)}
         with os.fdopen(os.memfd_create("build-order"), "w+b") as file:
             file.write(msgspec.msgpack.encode(order))
             file.seek(0)
@@ -303,5 +310,7 @@ def host_sources(section: WorkerSection, environ: Mapping[str, str]) -> PackageS
         no_index = bool(section.wheel_dirs) and not indexes
         default = indexes[0] if indexes else ""
         sources = package_sources(default, indexes[1:], section.wheel_dirs, no_index=no_index)
-        variables |= {"UV_NO_CONFIG": "1", "UV_SYSTEM_CERTS": "1"}
+        variables["UV_NO_CONFIG"] = "1"
+        if any(map(os.path.exists, CA_BUNDLES)):
+            variables["UV_SYSTEM_CERTS"] = "1"
     return PackageSources(variables | sources.variables, sources.options)

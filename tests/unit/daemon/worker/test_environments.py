@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from muster.base.config.schema import WorkerSection
-from muster.base.uv import OWN_PYTHON
+from muster.base.uv import OWN_PYTHON, UvFailed, run_uv
 from muster.base.world import TrioClock
 from muster.scheduler.commands.deps.requirements import Requirements
 from muster.scheduler.commands.deps.resolving import resolve
@@ -68,6 +68,41 @@ def test_a_wheel_that_differs_from_the_lock_is_not_installed(order, tmp_path):
     with pytest.raises(LocalError, match="Hash mismatch"):
         build(order)
     assert not (tmp_path / "packages/complete").exists()
+
+
+def test_a_local_version_does_not_replace_the_locked_one(order, tmp_path):
+    write_wheel(tmp_path / "wheels", "colour", "1+cpu")
+    build(order)
+    assert list(tmp_path.glob("packages/venv/lib/*/*/colour-1.dist-info"))
+
+
+def test_a_build_after_a_power_cut_does_not_trust_the_cache(order, tmp_path):
+    build(order)
+    (tmp_path / "packages/complete").unlink()
+    os.utime(tmp_path / "packages/venv", (0, 0))
+    for file in tmp_path.glob("uv-cache/**/colour.py"):
+        file.write_text("")
+    build(order)
+    assert "VERSION" in next(tmp_path.glob("packages/venv/**/colour.py")).read_text()
+
+
+def test_a_build_that_fills_the_disk_frees_it_again(order, tmp_path, monkeypatch):
+    def run_until_full(*arguments, **options):
+        run_uv(*arguments, **options)
+        if "install" in arguments:
+            raise UvFailed("No space left on device (os error 28)")
+
+    monkeypatch.setattr(environment_build, "run_uv", run_until_full)
+    with pytest.raises(LocalError, match="No space"):
+        build(order)
+    assert not list(tmp_path.rglob("colour.py"))
+
+
+def test_uv_uses_the_certificates_of_the_host_only_if_it_has_some(tmp_path, monkeypatch):
+    monkeypatch.setattr(environments, "CA_BUNDLES", [tmp_path / "ca.pem"])
+    assert "UV_SYSTEM_CERTS" not in host_sources(WorkerSection(), {}).variables
+    (tmp_path / "ca.pem").touch()
+    assert "UV_SYSTEM_CERTS" in host_sources(WorkerSection(), {}).variables
 
 
 def test_a_host_with_only_wheels_asks_no_index_and_ignores_other_settings():
