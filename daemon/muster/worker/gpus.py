@@ -24,7 +24,6 @@ from msgspec.structs import replace
 from muster.base.logs import Logger
 from muster.base.world import Clock
 from muster.worker.instances import STOPPED_EARLY, CannotStart, OrderedInstance
-from muster_protocol.errors import LocalError
 from muster_protocol.programs.exchange import Gpu
 from muster_protocol.programs.records import GPUS_MAX, Task
 from muster_protocol.scheduler.gpus import why_too_few
@@ -36,6 +35,10 @@ NVIDIA_SMI: Final = "nvidia-smi"
 QUERY: Final = ("--query-gpu=uuid,name,memory.total", "--format=csv,noheader,nounits")
 QUERY_TIMEOUT_S: Final = 20.0
 """Without persistence mode, the driver initializes each GPU for the query, which takes seconds."""
+
+RETRY_INTERVAL_S: Final = 5.0
+RETRY_INTERVAL_S_MAX: Final = 60.0
+"""The backoff after a failed query. At a boot, the driver may be ready later than the worker."""
 
 ROW: Final = re.compile(r"^(GPU-[0-9A-Fa-f-]+), *(.*), *([^,\n]*?) *$", re.MULTILINE)
 """The memory is in MiB, or a text such as `[N/A]`. Warnings come in lines of their own."""
@@ -66,32 +69,55 @@ class Gpus:
         self._listed: dict[str, Gpu] = {}
         """The last answer of nvidia-smi, by UUID."""
         self._held: set[str] = set()
+        self._setting: Sequence[str] = ()
+        self._failure = ""
+        """Why the last query has failed; "" if it has not."""
+        self._queries = trio.CapacityLimiter(1)
+        """An abandoned thread keeps its token, so a driver that hangs collects no processes."""
 
     async def discover(self, setting: Sequence[str]) -> None:
         """Find the devices for this value of `[worker] gpus`. If nvidia-smi fails, its last answer
         stays: it fails after each upgrade of the driver, while programs run on."""
-        try:
-            self._listed = await self._query() if setting else {}
-        except LocalError as error:
-            self._logger.error("gpus.not-listed", why=str(error))
+        self._setting = setting
+        self._failure = ""
+        await self._refresh()
+
+    async def retry(self, on_change: Callable[[], object]) -> None:
+        """Repeat the query whenever the last one has failed, until cancelled."""
+        backoff_s = RETRY_INTERVAL_S
+        while True:
+            await self._clock.sleep(backoff_s)
+            backoff_s = min(2 * backoff_s, RETRY_INTERVAL_S_MAX)
+            if self._failure:
+                before = self.devices
+                await self._refresh()
+                if self.devices != before:
+                    on_change()
+
+    async def _refresh(self) -> None:
+        listed, failure = await self._query() if self._setting else ({}, "")
+        if failure and failure != self._failure:
+            self._logger.error("gpus.not-listed", why=failure)
+        self._failure = failure
+        self._listed = self._listed | listed if failure else listed
+        setting = self._setting
         named = [uuid for uuid in setting if uuid != AUTO]
         for uuid in named:
-            if self._listed and uuid.startswith("GPU-") and uuid not in self._listed:
+            if listed and not failure and uuid.startswith("GPU-") and uuid not in listed:
                 self._logger.warning("gpus.unknown", why=f"{NVIDIA_SMI} does not list {uuid}")
         uuids = dict.fromkeys([*(self._listed if AUTO in setting else ()), *named])
         self.devices = tuple(self._listed.get(uuid, Gpu(uuid)) for uuid in uuids)[:GPUS_MAX]
 
-    async def _query(self) -> dict[str, Gpu]:
-        """Errors: LocalError."""
+    async def _query(self) -> tuple[dict[str, Gpu], str]:
         program = shutil.which(NVIDIA_SMI, path=self._environ.get("PATH"))
         if program is None:
-            return {}
+            return {}, ""
         # Not even SIGKILL ends a process that hangs in the driver, so its thread is abandoned.
         with self._clock.move_on_after(QUERY_TIMEOUT_S):
             return await trio.to_thread.run_sync(
-                _list_devices, program, self._environ, abandon_on_cancel=True
+                _list_devices, program, self._environ, abandon_on_cancel=True, limiter=self._queries
             )
-        raise LocalError(f"{NVIDIA_SMI} did not end within {QUERY_TIMEOUT_S:g} s")
+        return {}, f"{NVIDIA_SMI} did not end within {QUERY_TIMEOUT_S:g} s"
 
     @contextlib.asynccontextmanager
     async def held_by(
@@ -133,8 +159,8 @@ class Gpus:
         return [gpu.uuid for gpu in self.devices if gpu.uuid not in self._held]
 
 
-def _list_devices(program: str, environ: Mapping[str, str]) -> dict[str, Gpu]:
-    """Ask nvidia-smi. Blocks. Errors: LocalError."""
+def _list_devices(program: str, environ: Mapping[str, str]) -> tuple[dict[str, Gpu], str]:
+    """What nvidia-smi lists, and why it has failed. One broken GPU may give both. Blocks."""
     try:
         ended = subprocess.run(  # noqa: S603 (our own argv)
             [program, *QUERY],
@@ -147,16 +173,16 @@ def _list_devices(program: str, environ: Mapping[str, str]) -> dict[str, Gpu]:
             check=False,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise LocalError(f"cannot run {NVIDIA_SMI}: {error}") from error
-    rows = ROW.findall(ended.stdout)
-    if ended.returncode or not rows:
+        return {}, f"cannot run {NVIDIA_SMI}: {error}"
+    listed = {
+        uuid: Gpu(uuid, name, int(mib) * 2**20 if mib.isdecimal() else 0)
+        for uuid, name, mib in ROW.findall(ended.stdout)
+    }
+    if ended.returncode or not listed:
         reason = ROW.sub("", ended.stdout).strip().partition("\n")[0] or "it gave no reason"
         what = f"ended with exit code {ended.returncode}" if ended.returncode else "lists no GPU"
-        raise LocalError(f"{NVIDIA_SMI} {what}: {reason}")
-    return {
-        uuid: Gpu(uuid, name, int(mib) * 2**20 if mib.isdecimal() else 0)
-        for uuid, name, mib in rows
-    }
+        return listed, f"{NVIDIA_SMI} {what}: {reason}"
+    return listed, ""
 
 
 def cdi_devices(task: Task) -> list[str]:

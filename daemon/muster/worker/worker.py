@@ -231,6 +231,7 @@ class Worker:
             self._nursery.start_soon(self._podman.run)
             self._nursery.start_soon(self.server.run, listener)
             self._nursery.start_soon(self._measure)
+            self._nursery.start_soon(self.gpus.retry, self._report_facts)
             self._nursery.start_soon(self.commands.find_missing_users, self.clock)
             await self._finished.wait()
             with self.clock.move_on_after(FLUSH_TIMEOUT_S):
@@ -261,7 +262,11 @@ class Worker:
         self._admission.section = section
         self.volumes.section = section
         self._environments.apply_settings(section)
-        self.driver.complete(WorkerReloaded(section.labels_by_name, self.gpus.devices))
+        self._report_facts()
+
+    def _report_facts(self) -> None:
+        labels = self._admission.section.labels_by_name
+        self.driver.complete(WorkerReloaded(labels, self.gpus.devices))
 
     async def _measure(self) -> None:
         """Report from time to time how much the host and its instances use."""

@@ -70,6 +70,29 @@ async def test_the_devices_stay_when_nvidia_smi_fails(tmp_path: Path) -> None:
     assert logged[0].startswith("nvidia-smi ended with exit code 9: NVIDIA-SMI has failed")
 
 
+async def test_a_driver_that_is_ready_late_is_found(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("muster.worker.gpus.RETRY_INTERVAL_S", 0.0)
+    gpus, _ = host(stand_in_gpus(tmp_path))
+    (tmp_path / "gpus.json").unlink()
+    await gpus.discover(["auto"])
+    stand_in_gpus(tmp_path)
+    with trio.CancelScope() as scope:
+        await gpus.retry(scope.cancel)
+    assert gpus.devices == BOTH
+
+
+async def test_a_broken_gpu_does_not_hide_the_others(tmp_path: Path) -> None:
+    script = f"#!/bin/sh\necho GPU 1 is lost\necho {FIRST}, NVIDIA L4, 23034\nexit 15\n"
+    (tmp_path / "nvidia-smi").write_text(script)
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    gpus, logged = host({"PATH": str(tmp_path)})
+    await gpus.discover(["auto"])
+    assert gpus.devices == BOTH[:1]
+    assert logged == ["nvidia-smi ended with exit code 15: GPU 1 is lost"]
+
+
 async def test_a_worker_does_not_wait_for_a_hanging_nvidia_smi(
     tmp_path: Path, autojump_clock: trio.abc.Clock
 ) -> None:
