@@ -30,6 +30,7 @@ from muster_protocol.programs.records import (
 )
 from muster_protocol.programs.rollouts import is_gated
 from muster_protocol.scheduler.changes import NOTHING, ClusterSignal, PlannedChange
+from muster_protocol.scheduler.gpus import needs_more_gpus
 from muster_protocol.scheduler.hand_over import (
     HandOver,
     best_target,
@@ -83,6 +84,20 @@ class Receivers(msgspec.Struct):
     """For each of them: the timeout after which it is replaced, and when that began."""
     is_urgent: bool = False
     """Somebody waits for a snapshot, as a backup does, and cannot wait for a host to boot."""
+    lack_gpus: bool = False
+    """They could not run the program."""
+
+    def admit(self, choices: Sequence[Choice]) -> Sequence[Choice]:
+        """Let hosts with too few GPUs take replicas, but only while no other host can. If one of
+        them had the newest replica, there would be no failover."""
+        lacking = [each.node for each in choices if needs_more_gpus(each.why_not)]
+        if any(not each.why_not for each in choices):
+            self.lack_gpus = False
+            self.to = tuple(node for node in self.to if node not in lacking)
+        elif lacking and all(node in lacking for node in self.to):
+            self.lack_gpus = True
+        admitted = lacking if self.lack_gpus else []
+        return [replace(each, why_not="") if each.node in admitted else each for each in choices]
 
     def choose(
         self, others: Mapping[NodeId, str], wanted: int, *, boot_s: float, now: float
@@ -280,10 +295,11 @@ class Replicas:
         receivers.is_urgent &= report.asked < self._sync_requests.get(name, 0)
         receivers.is_urgent |= instance in self._wanted_replicas
         if now - receivers.chosen >= CHOOSE_INTERVAL_S:
+            choices = hosts.evaluate(name, program, instead=node)
+            choices = [each for each in choices if each.node not in ("", node)]
             choices = [
                 replace(each, why_not=each.why_not or sent.get(each.node, ""))
-                for each in hosts.evaluate(name, program, instead=node)
-                if each.node not in ("", node)
+                for each in receivers.admit(choices)
             ]
             marks = {
                 each: volume.mark for each, volume in hosts.data(name, program).items() if volume

@@ -15,3 +15,18 @@ STORIES = Path(__file__).with_name("gpus.txt")
 @pytest.mark.parametrize("title", stories.titles(STORIES))
 def test_a_leader_with_gpus(title: str) -> None:
     stories.check(STORIES, title, Cluster)
+
+
+def test_hosts_without_gpus_get_replicas_only_while_no_other_host_can() -> None:
+    cluster = Cluster()
+    for event in ("hosts a b c", "a gpus 1", "leader", "run db gpus=1 data=db"):
+        cluster.play(event, 0.0)
+
+    def receivers(at: float) -> list[str]:
+        cluster.wait(at)
+        hosts = cluster._by_name
+        return [name for name, host in hosts.items() if host.node in hosts["a"].sends["db"].to]
+
+    assert receivers(10.0) == ["b"]
+    cluster.play("c gpus 1", 10.0)
+    assert receivers(20.0) == ["c"]
