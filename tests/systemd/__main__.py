@@ -2,7 +2,9 @@
 
 This builds two versions of the package and boots Debian 12 in systemd-nspawn. `journey` tests the
 lifecycle of one host with the package, `worker` one that runs programs of the cluster, `api` one
-with `muster-api`, `data` a service that takes its data along, and `cluster` three hosts together.
+with `muster-api`, `deps` programs with `--deps` and `--gpus`, `data` a service that takes its data
+along, and `cluster` three hosts together.
+
 Only `--only` runs `images`, three hosts with Podman, `stack`, in which PostgreSQL and an
 application fail over, and `page`, which follows docs/stack.md. The exit code is 0 if all checks
 pass, 1 if not, and 2 if this machine lacks something.
@@ -31,6 +33,7 @@ from systemd.cluster import cluster
 from systemd.containers import Container, Failed, prepare, remove_groups
 from systemd.data import data
 from systemd.debian_images import programs_tree
+from systemd.deps import deps
 from systemd.images import OPTIONS, PACKAGES, images
 from systemd.journey import journey
 from systemd.page import HOST_NAMES, page
@@ -64,7 +67,7 @@ REVISIONS: Final = ("1", "2")
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make test-systemd", description=__doc__)
-    parts = ("journey", "worker", "api", "data", "cluster", *MORE_PACKAGES)
+    parts = ("journey", "worker", "deps", "api", "data", "cluster", *MORE_PACKAGES)
     parser.add_argument("--only", choices=parts, help="one of them")
     parser.add_argument("--inside", nargs=2, type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
@@ -145,15 +148,10 @@ def _inside(tree: Path, work: Path, *, only: str | None) -> int:
 
     try:
         prepare()
-        if only in (None, "journey"):
-            journey(report, make([1])[0], first, second)
-            hosts[0].close()
-        if only in (None, "worker"):
-            worker(report, make([5])[0], first, second)
-            hosts[0].close()
-        if only in (None, "api"):
-            api(report, make([8])[0], first, second)
-            hosts[0].close()
+        for part, number in ((journey, 1), (worker, 5), (deps, 9), (api, 8)):
+            if only in (None, part.__name__):
+                part(report, make([number])[0], first, second)
+                hosts[0].close()
         if only in (None, "data"):
             data(report, make([6, 7]), first, second)
             for host in hosts:
