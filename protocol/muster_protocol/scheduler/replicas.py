@@ -87,10 +87,11 @@ class Receivers(msgspec.Struct):
     lack_gpus: bool = False
     """They could not run the program."""
 
-    def admit(self, choices: Sequence[Choice]) -> Sequence[Choice]:
+    def admit(self, choices: Sequence[Choice], hosts: Hosts) -> Sequence[Choice]:
         """Let hosts with too few GPUs take replicas, but only while no other host can. If one of
         them had the newest replica, there would be no failover."""
         lacking = [each.node for each in choices if needs_more_gpus(each.why_not)]
+        lacking = [node for node in lacking if not hosts.is_older(node)]  # those cannot export it
         if any(not each.why_not for each in choices):
             self.lack_gpus = False
             self.to = tuple(node for node in self.to if node not in lacking)
@@ -299,7 +300,7 @@ class Replicas:
             choices = [each for each in choices if each.node not in ("", node)]
             choices = [
                 replace(each, why_not=each.why_not or sent.get(each.node, ""))
-                for each in receivers.admit(choices)
+                for each in receivers.admit(choices, hosts)
             ]
             marks = {
                 each: volume.mark for each, volume in hosts.data(name, program).items() if volume

@@ -17,9 +17,10 @@ def test_a_leader_with_gpus(title: str) -> None:
     stories.check(STORIES, title, Cluster)
 
 
-def test_hosts_without_gpus_get_replicas_only_while_no_other_host_can() -> None:
+def test_hosts_with_too_few_gpus_get_replicas_only_while_no_other_host_can() -> None:
+    """b has an older worker."""
     cluster = Cluster()
-    for event in ("hosts a b c", "a gpus 1", "leader", "run db gpus=1 data=db"):
+    for event in ("hosts a b c d", "a gpus 2", "c gpus 1", "leader", "run db gpus=2 data=db"):
         cluster.play(event, 0.0)
 
     def receivers(at: float) -> list[str]:
@@ -27,6 +28,6 @@ def test_hosts_without_gpus_get_replicas_only_while_no_other_host_can() -> None:
         hosts = cluster._by_name
         return [name for name, host in hosts.items() if host.node in hosts["a"].sends["db"].to]
 
-    assert receivers(10.0) == ["b"]
-    cluster.play("c gpus 1", 10.0)
-    assert receivers(20.0) == ["c"]
+    assert receivers(10.0) == ["c"]
+    cluster.play("d gpus 2", 10.0)
+    assert receivers(20.0) == ["d"]
