@@ -59,6 +59,7 @@ SECTIONS: Final = {
     "Write agents": (
         Item("muster.Agent", instance="self", members=_AGENT),
         Item("muster.action"),
+        Item("muster.resource"),
         Item("muster.ActionContext", "muster.ActionContext", "self.current", members=""),
         Item("muster.Backoff", members=""),
         Item("muster.Every"),
@@ -119,6 +120,7 @@ SECTIONS: Final = {
         Item("muster.testing.Cluster", instance="test_cluster"),
         Item("muster.testing.AgentHarness", instance="harness"),
         Item("muster.testing.mock_agent"),
+        Item("muster.testing.with_resources"),
         *(
             Item(f"muster.testing.{name}", members="")
             for name in ("MockAgent", "InTurn", "VirtualClock")

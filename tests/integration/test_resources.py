@@ -33,6 +33,8 @@ class Model(muster.Agent):
             time.sleep(0.05)
         if VERSION == "missing":
             open("model.onnx")
+        if VERSION == "imports":
+            import absent
         if VERSION == "killed":
             os.kill(os.getpid(), 9)
         if VERSION == "blocks":  # with the GIL, for longer than the watchdog allows an action
@@ -82,19 +84,22 @@ def test_calls_pass_over_an_instance_that_loads(make_cluster, tmp_path):
     wait_for(lambda: len(model.noted("load", "two")) == 2, IN_TIME_S, "the rollout stands still")
     assert model.noted("close", "one") == model.noted("load", "one")
     assert not [pid for _, pid in model.noted("load", "one") if psutil.pid_exists(pid)]
+    assert "--replace has reset --replicas" in model.run("two", "--detach")
 
 
 def test_a_version_that_does_not_load_is_rolled_back(make_cluster, tmp_path):
     first = with_workers(make_cluster(1))
     model = Model(first, tmp_path)
     assert 'open("model.onnx")' in model.run("missing", code=1)
+    wait_for(lambda: "model.onnx" in muster(first, "status"), IN_TIME_S, "the status is silent")
+    assert "HEALTHY" not in muster(first, "status")
     with first.client(IN_TIME_S) as client:
         with pytest.raises(Failed, match="it did not load: resource model: FileNotFoundError"):
             client.agent("model", timeout_s=120.0).call("version")
         model.run("one")
         for version, options, why in (
-            ("missing", (), "FileNotFoundError"),
-            ("killed", (), "it did not load"),
+            ("imports", (), "'absent': muster run --deps installs"),
+            ("killed", (), "signal 9: it did not load"),
             ("hangs", ("--healthy-within", "3s"), "not healthy within 3 s: loading"),
         ):
             output = model.run(version, *options, code=1)

@@ -263,8 +263,9 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             daemon("worker.agent_processes:RESTARTED_MAX")],
         "parameters of a call, or its result": [limits.LARGE_CALL_BYTES_MAX - 4096],  # for names
         "the same over HTTP or with `call_all`": [limits.CALL_BYTES_MAX],
-        "large values in transit in one process": [protocol("agents.chunk_store:HELD_BYTES_MAX"),
-                                                   protocol("agents.chunk_store:RETENTION_S")],
+        "large values in transit in one process": [
+            protocol("agents.chunk_store:HELD_BYTES_MAX") - 4 * 4096,
+            protocol("agents.chunk_store:RETENTION_S")],
         "calls that wait for an agent": [daemon("agents.process.durable_mailbox:CALLS_MAX")],
         "`async` actions of an agent at a time": [daemon("runtime.host:ACTIONS_MAX"),
                                                   daemon("runtime.agent:ASYNC_ACTIONS_LIMIT")],

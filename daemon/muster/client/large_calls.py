@@ -75,7 +75,8 @@ def arguments(
     """Encode the arguments of a call. Errors: UsageError."""
     payload = values.encoded(params, f"the call of {agent} {action}", around=1)
     if len(payload) > bytes_max:
-        why = f"its parameters have {len(payload)} bytes, and {bytes_max} fit"
+        limit = f"{bytes_max} fit (about {bytes_max / 2**20:.0f} MiB)"
+        why = f"its parameters have {len(payload)} bytes, and {limit}"
         raise BadRequest(f"cannot call {agent}: {why}")
     return payload
 

@@ -88,7 +88,7 @@ def pack(array: Any) -> dict[str, Any]:
     if type(array) not in (numpy.ndarray, numpy.memmap):  # a mask or a unit would get lost
         raise Unsendable(f"a {type(array).__name__} (only a plain ndarray can be sent)")
     if array.dtype.name not in FORMATS:
-        raise Unsendable(f"an array of {array.dtype} (only numbers and booleans can be sent)")
+        raise Unsendable(f"an array of {array.dtype} (only numbers and booleans: use tolist)")
     ordered = numpy.ascontiguousarray(array, array.dtype.newbyteorder("<"))
     data = ordered.reshape(-1).view("uint8").data
     return {"type": TAG, "dtype": array.dtype.name, "shape": array.shape, "data": data}
@@ -116,7 +116,8 @@ def unpack(kind: Any, value: Any) -> Any:
     elif not isinstance(value, numpy.ndarray):
         return _from_numbers(kind, value)
     if value.dtype.name not in _dtypes(kind):
-        raise ValueError(f"Expected an array of {_expected(kind)}, got one of {value.dtype.name}")
+        got = f"got one of {value.dtype.name} (its sender needs astype)"
+        raise ValueError(f"Expected an array of {_expected(kind)}, {got}")
     return value
 
 

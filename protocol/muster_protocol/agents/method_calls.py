@@ -35,7 +35,9 @@ class Called:
         self.name = action
         self.params = params
         self._answer_type = Any
-        if isinstance(action, str) and not args:
+        if isinstance(action, str):
+            if args:
+                raise UsageError(f"a call by name takes keyword arguments: call({action!r}, x=...)")
             return
         declared = getattr(action, ACTION_ATTRIBUTE, None)
         if declared is None:
@@ -53,7 +55,7 @@ class Called:
         try:
             return values.convert(answer, self._answer_type)
         except msgspec.ValidationError as error:
-            why = f"{self.name} was done, and its answer has another type than here"
+            why = f"{self.name} was done, and its answer has another type than its annotation"
             raise UsageError(f"{why}: {error}") from error
 
 

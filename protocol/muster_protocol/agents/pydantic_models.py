@@ -8,7 +8,6 @@ This module never imports pydantic: a process that has a model has done so.
 
 from __future__ import annotations
 
-import dataclasses
 import sys
 import typing
 from typing import Any, Final
@@ -30,6 +29,8 @@ def is_model(kind: Any) -> bool:
 
 def check_annotation(kind: Any) -> None:
     """Errors: TypeError if a field of this model, at any depth, would not arrive unchanged."""
+    import dataclasses  # each command imports this module, and must start quickly
+
     pending = [(kind.__name__, kind)]
     seen: list[Any] = []
     while pending:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from muster_protocol.health.cluster_health import most_severe_first
 from muster_protocol.health.problems import Problem, format_duration
 from muster_protocol.programs.exchange import HostData, Phase
-from muster_protocol.programs.loading import is_loading, lacks_spare
+from muster_protocol.programs.loading import is_failed_load, is_loading, lacks_spare
 from muster_protocol.programs.records import DataRules, Fence, Origin, Program
 from muster_protocol.programs.schedule import NEXT_WAITS, NOT_DUE, TOO_LONG, next_run, run_due
 from muster_protocol.scheduler.gpus import is_blocked, is_queued
@@ -135,11 +135,14 @@ def _problem(
 
 
 def _of_rollout(overview: Overview, instance: InstanceView) -> Iterator[Problem]:
-    """A new version that has failed, and is still declared. It is an error if nothing serves."""
+    """A new version that has failed, or a first one that does not load, while it is declared. It is
+    an error if nothing serves."""
     name = instance.name
     rollout = overview.rollouts.get(name)
     failure = rollout.failure if rollout is not None else None
-    if rollout is None or failure is None or rollout.state != "failed" or not rollout.is_new:
+    if rollout is None or failure is None or rollout.state != "failed":
+        return
+    if not (rollout.is_new or is_failed_load(failure.why)):
         return
     # One that is restarted again and again runs for moments.
     serves = any(

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from muster_protocol.programs import rollouts
 from muster_protocol.programs.exchange import MEMBER_RESTARTS, InstanceState, Phase
-from muster_protocol.programs.loading import TOO_SLOW, is_failed_load
+from muster_protocol.programs.loading import NOT_LOADED, TOO_SLOW, is_failed_load
 from muster_protocol.programs.records import (
     PROGRAMS,
     ROLLOUTS,
@@ -401,6 +401,6 @@ def _how_it_ended(ended: InstanceEnd) -> str:
         return "it has failed before"
     code = ended.code or 0
     how = f"exit code {code}" if code >= 0 else f"signal {-code}"
-    if ended.why and code < 0:  # the worker has ended it, and says why
+    if ended.why not in ("", NOT_LOADED) and code < 0:  # the worker has ended it, and says why
         return ended.why
     return f"it ended with {how}: {ended.why}" if ended.why else f"it ended with {how}"

@@ -151,8 +151,8 @@ def _check_size(path: str, size: int, files: dict[str, str]) -> None:
         largest = max(files, key=lambda name: os.path.getsize(files[name]))
         raise UsageError(
             f"{path}: its code has more than the {VALUE_BYTES_MAX} packed bytes that fit, and "
-            f"{largest} is its largest file: leave data out with .musterignore, and let --deps "
-            "install large packages from an index"
+            f"{largest} is its largest file: leave data out with .musterignore, read models from "
+            "a path or a hub, and let --deps install large packages"
         )
 
 

@@ -41,7 +41,7 @@ def load(code: AgentCode) -> type[Agent]:
     try:
         module = importlib.import_module(code.module)
     except (Exception, SystemExit) as error:
-        raise CannotLoad(_reason(error) + _advice(error, code)) from error
+        raise CannotLoad(_reason(error) + advice(error, code)) from error
     agents = [
         value
         for value in vars(module).values()
@@ -87,7 +87,7 @@ def _reason(error: BaseException) -> str:
     return f"{kind}{what or 'it cannot be imported'}{location}"
 
 
-def _advice(error: BaseException, code: AgentCode) -> str:
+def advice(error: BaseException, code: AgentCode) -> str:
     """How a missing package gets to the hosts."""
     if not isinstance(error, ModuleNotFoundError) or not code.digest or error.name == code.module:
         return ""

@@ -35,6 +35,7 @@ from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import LocalError, first_of
 from muster_protocol.programs.agent_names import SHARDS, called_name, instance_of
 from muster_protocol.programs.loading import not_loaded
+from muster_protocol.programs.records import AgentCode
 
 WHY_MAX: Final = 1_000
 """Characters of an error in a message to the worker. Each renewal of the worker repeats it."""
@@ -64,8 +65,7 @@ class Process:
         self._has_loaded = trio.Event()
         self._make_agent: type[Agent] = Agent
         self._load_error = ""
-        self._code = ""
-        """`AgentCode.identity`."""
+        self._code = AgentCode(module="")
         self._nursery: trio.Nursery
         self._resources: SharedResources
 
@@ -122,7 +122,7 @@ class Process:
         code = message.code
         directory = Path(message.directory)
         longest_s = ACTION_TIMEOUT_S
-        self._code = code.identity
+        self._code = code
         try:
             if code.digest:
                 fetched = await self._agents.ask(link.Fetch(code.digest), code.digest)
@@ -169,7 +169,7 @@ class Process:
             return
         name = instance_of(message.agent)[0]
         states = [await self._saved(f"{name}/{shard}/") for shard in range(SHARDS)]
-        if all(saved is None or saved.code != self._code for _, saved in states):
+        if all(saved is None or saved.code != self._code.identity for _, saved in states):
             for agent_name, saved in states:
                 self._check_compatible(agent_name, saved)
 
@@ -192,7 +192,7 @@ class Process:
                 raise loading.CannotLoad(
                     f"migrate of {name}: {type(error).__name__}: {error}"
                 ) from error
-            if saved.code != self._code:
+            if saved.code != self._code.identity:
                 check_planned(saved, agent)
 
     # --- agents -------------------------------------------------------------------------------
@@ -222,7 +222,7 @@ class Process:
         """The state is read after the load, so a version that cannot load never converts it."""
         async with self._resources.used(self._make_agent) as load:
             with self._starting[start.epoch]:
-                make_agent = await load.maker()
+                make_agent = await load.maker(self._code)
             if not self._starting.pop(start.epoch).cancel_called:
                 on_running = functools.partial(self._running, start.epoch)
                 await self._agents.run(start, make_agent, on_running=on_running)

@@ -14,10 +14,11 @@ from typing import Any
 
 import trio
 
-from muster.agents.process.loading import CannotLoad
+from muster.agents.process.loading import CannotLoad, advice
 from muster.runtime.agent import Agent
 from muster.runtime.resources import ResourceFailed, loaded, resources_of, with_values
 from muster_protocol.programs.loading import not_loaded
+from muster_protocol.programs.records import AgentCode
 
 
 class Load:
@@ -26,17 +27,17 @@ class Load:
     def __init__(self, kind: type[Agent]) -> None:
         self.users = 0
         self.values: dict[str, Any] = {}
-        self.error = ""
+        self.error: ResourceFailed | None = None
         self.has_ended = trio.Event()
         self.is_unused = trio.Event()
         self.is_closed = trio.Event()
         self.kind = kind
 
-    async def maker(self) -> Callable[[], Agent]:
+    async def maker(self, code: AgentCode) -> Callable[[], Agent]:
         """Wait for the load. Returns what makes agents with the resources. Errors: CannotLoad."""
         await self.has_ended.wait()
-        if self.error:
-            raise CannotLoad(not_loaded(self.error))
+        if (error := self.error) is not None:
+            raise CannotLoad(not_loaded(f"{error}{advice(error.__cause__ or error, code)}"))
         return functools.partial(with_values, self.kind, self.values)
 
 
@@ -81,7 +82,7 @@ class SharedResources:
         try:
             load.values = await stack.enter_async_context(loaded(load.kind()))
         except ResourceFailed as error:
-            load.error = str(error)
+            load.error = error
             _print_cause(error)
         finally:
             self._on_loading(False)

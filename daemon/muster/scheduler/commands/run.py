@@ -18,6 +18,7 @@ from muster.scheduler.commands.declaring import (
 )
 from muster.scheduler.commands.run_options import NEWER_KEYS
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.options import option_of
 
 if TYPE_CHECKING:
     import argparse
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from muster.control.cli.parser import Parser
     from muster.scheduler.commands.job_streams import JobPrinter
     from muster_protocol.control.programs import ProgramsResult
-    from muster_protocol.programs.records import Task
+    from muster_protocol.programs.records import Program, Task
 
 # --- muster run -----------------------------------------------------------------------------------
 
@@ -188,6 +189,7 @@ def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any])
         raise
     if result.note:
         context.terminal.note(result.note)
+    _note_dropped(context, program, result.changes)
     if args.detach:
         context.show(result, views.put)
     elif program.has_schedule:
@@ -197,6 +199,17 @@ def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any])
             ask_patiently(context, "programs.explain", name=name)  # the hosts check it again
         return await_start(context, name, program.task, number=rollout_number(result))
     return Exit.OK
+
+
+def _note_dropped(context: Context, program: Program, changes: list[str]) -> None:
+    """Name the options that a new version has lost, and without which it seems to work."""
+    is_unset = {
+        "replicas": program.replicas == 1 and not program.everywhere,
+        "targets": not program.targets,
+        "needs": not program.task.needs,
+    }
+    if dropped := [f"--{option_of(field)}" for field in changes if is_unset.get(field)]:
+        context.terminal.note(f"--replace has reset {', '.join(dropped)}: it keeps no option")
 
 
 def await_start(context: Context, name: str, task: Task, *, number: int | None = 0) -> int:

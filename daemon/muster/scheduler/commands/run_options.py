@@ -95,8 +95,8 @@ def _add_what(parser: Parser) -> None:
         ("--python", "PATH", str, "",
          "the interpreter that runs a Python agent; with --deps, a version such as 3.12"),
         ("--deps", "", bool, False,
-         ("send a Python agent or script, and let the hosts install the packages of its PEP 723 "
-         "header, uv.lock, pyproject.toml or requirements.txt")),
+         ("send a Python agent, script or --project, and let the hosts install the packages of its "
+         "PEP 723 header, uv.lock, pyproject.toml or requirements.txt")),
         ("--project", "DIR", str, "", "with --deps: send this directory, and run COMMAND in it"),
         ("--keyed", "", bool, False,
          "the agent's class has `keyed = True`; needed if it is installed on the hosts"),

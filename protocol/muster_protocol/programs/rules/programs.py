@@ -17,6 +17,10 @@ DECLARATION_BYTES_MAX: Final = 64 * 1024
 """The size of a declaration with its secret files. A host gets those of all its instances in one
 frame, which holds 4 MiB."""
 
+AGENT_AS_JOB: Final = (
+    "an agent runs all the time: plan its actions instead, or send a script with --deps"
+)
+
 LARGE_FILES: Final = "put large files into the image, into `data`, or on each host"
 
 
@@ -31,7 +35,7 @@ def why_never(program: Program, size: int) -> str:
             sum(map(bool, (command, task.unit, task.where, task.agent, task.members))) != 1,
             "name one thing that it runs, also to change it: a command, unit, image or agent",
         ),
-        (task.agent and task.once, "an agent runs all the time: plan its actions instead"),
+        (task.agent and task.once, AGENT_AS_JOB),
         (
             program.keyed and (program.replicas > 1 or program.everywhere),
             "a keyed class is on all hosts already: leave out `replicas` and `everywhere`",

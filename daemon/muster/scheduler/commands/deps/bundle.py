@@ -57,6 +57,8 @@ def bundled(
         lock = resolve(wanted, python, context.environ)
     finally:
         context.terminal.progress("")
+    if names := ", ".join(requirements.unlocked(wanted)):
+        context.terminal.note(f"uv.lock lacks {names}, so the hosts get the newest: run `uv lock`")
     task = replace(task, command=source.command, agent=agent, deps=Dependencies())
     return task, {"code": code, "lock": lock}
 

@@ -52,6 +52,8 @@ def of_script(script: Path, root: Path | None = None) -> Requirements:
     headers = _HEADER.findall(_read(script))
     if len(headers) > 1:
         raise UsageError(f"{script} has more than one `# /// script` header")
+    if not headers and re.search(r"(?m)^# /// script$", _read(script)):
+        raise UsageError(f"the header of {script} is not closed: end its comments with `# ///`")
     if not headers:
         raise UsageError(
             f"{script} has no `# /// script` header with its dependencies (PEP 723): add one, or "
@@ -59,6 +61,9 @@ def of_script(script: Path, root: Path | None = None) -> Requirements:
         )
     text = "\n".join(line[2:] for line in headers[0].splitlines())
     table = parse_toml(text, f"the header of {script}")
+    if unknown := table.keys() - {"dependencies", "requires-python", "tool"}:
+        known = "PEP 723 has dependencies, requires-python and tool"
+        raise UsageError(f"the header of {script} has the unknown key {min(unknown)!r}: {known}")
     return Requirements(
         file=script,
         root=root,
@@ -113,6 +118,18 @@ def _nested(table: Any, *keys: str) -> Any:
     for key in keys:
         table = table.get(key) if isinstance(table, dict) else None
     return table
+
+
+def unlocked(requirements: Requirements) -> list[str]:
+    """The dependencies of a project that its own uv.lock lacks. Errors: UsageError."""
+    file = requirements.file
+    lock = file.with_name("uv.lock")
+    if file.name != "pyproject.toml" or not lock.exists():
+        return []
+    locked = [_nested(each, "name") for each in parse_toml(_read(lock), lock).get("package", ())]
+    listed = _nested(parse_toml(_read(file), file), "project", "dependencies") or ()
+    names = (re.split(r"[^\w.-]", each.strip())[0] for each in listed if ";" not in each)
+    return [name for name in names if re.sub(r"[-_.]+", "-", name).lower() not in locked]
 
 
 def python_version(requirements: Requirements, chosen: str) -> str:

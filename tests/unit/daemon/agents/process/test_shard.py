@@ -35,7 +35,7 @@ from muster_protocol.agents.process_control import CheckAgent, StartAgent
 from muster_protocol.agents.state import SAVED_STATES, SavedState
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.programs.agent_names import holder_of, shard_of
-from muster_protocol.programs.records import STATES
+from muster_protocol.programs.records import STATES, AgentCode
 from muster_protocol.store.commands import Get, List
 
 HOUR = 3_600.0
@@ -279,7 +279,7 @@ async def test_a_new_version_is_tried_with_one_agent_of_each_shard(runs_already)
     process = Process(None, None)
     process._make_agent = NewCart
     process._agents.ask = ask
-    process._code = "new"
+    process._code = AgentCode(module="cart", digest="new")
     refused = pytest.raises(CannotLoad, match=r"migrate of cart/ben: .*nobody buys a stone")
     with contextlib.nullcontext() if runs_already else refused:
         await process._check_state(CheckAgent("cart", 2))

@@ -21,7 +21,14 @@ from muster.agents.process.loading import CannotLoad, load
 from muster.base.uv import OWN_PYTHON, PackageSources, run_uv, sources_of_pip
 from muster.scheduler.commands.declaring import declared, from_table
 from muster.scheduler.commands.deps.bundle import is_script
-from muster.scheduler.commands.deps.requirements import Requirements, allows, python_version
+from muster.scheduler.commands.deps.requirements import (
+    Requirements,
+    allows,
+    of_script,
+    python_version,
+    unlocked,
+)
+from muster_protocol.errors import UsageError
 from muster_protocol.programs.dependencies import MINIMUM_VERSIONS
 from muster_protocol.programs.records import AgentCode
 from testkit.commandline import muster
@@ -242,3 +249,22 @@ def test_a_lock_has_no_extras_whatever_the_settings_of_uv_say(environ, app, tmp_
     (app / "requirements.txt").write_text("colour[all]")
     environ = {**environ, "UV_CONFIG_FILE": str(tmp_path / "uv.toml")}
     assert pins(declare(environ, command="app")) == ["colour==2"]
+
+
+@pytest.mark.parametrize(
+    ("header", "message"),
+    [
+        (HEADER.removesuffix("# ///\n"), "is not closed"),
+        (HEADER.replace("dependencies", "dependancies"), "unknown key 'dependancies'"),
+    ],
+)
+def test_a_mistake_in_a_header_is_named(app, header, message):
+    (app / "train.py").write_text(header)
+    with pytest.raises(UsageError, match=message):
+        of_script(app / "train.py")
+
+
+def test_a_dependency_that_the_lock_lacks_is_found(app):
+    (app / "pyproject.toml").write_text('[project]\ndependencies = ["Py_Yaml[c]>=6", "toolz"]')
+    (app / "uv.lock").write_text('[[package]]\nname = "py-yaml"')
+    assert unlocked(Requirements(file=app / "pyproject.toml", root=app)) == ["toolz"]
