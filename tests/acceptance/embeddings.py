@@ -34,7 +34,7 @@ NETWORK = "127.0.56"
 PORT = 8056
 RATE = 25
 TIMEOUT_S = 35.0
-"""Of a request: longer than that of a call."""
+"""The client waits for a request longer than FastAPI waits for its call."""
 NODES = ("n1", "n2", "n3")
 TEXTS = ("a cat", "a kitten", "the quarterly tax return")
 PACKAGES = (
@@ -59,7 +59,7 @@ def until(condition, what):
     deadline = time.monotonic() + 120
     while not condition():
         assert time.monotonic() < deadline, what
-        time.sleep(0.5)
+        time.sleep(0.5)  # between two polls
 
 
 class QuietHandler(SimpleHTTPRequestHandler):
@@ -123,9 +123,9 @@ class Client:
         with ThreadPoolExecutor(int(RATE * TIMEOUT_S)) as pool:
             sender = pool.submit(send)
             try:
-                time.sleep(2)
+                time.sleep(2)  # requests are under way when the case begins
                 yield
-                time.sleep(2)
+                time.sleep(2)  # late failures count, too
             finally:
                 stopped.set()
                 sender.result()

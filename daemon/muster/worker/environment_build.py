@@ -188,7 +188,7 @@ def _numbers(version: str) -> list[int]:
 
 
 def _muster_digest() -> str:
-    """Of the source files, because two builds may have the same version."""
+    """A digest of the source files, because two builds may have the same version."""
     digest = hashlib.sha256()
     for package in _MUSTER_PACKAGES:
         for file in sorted(package.rglob("*.py")):

@@ -160,7 +160,7 @@ class Gpus:
 
 
 def _list_devices(program: str, environ: Mapping[str, str]) -> tuple[dict[str, Gpu], str]:
-    """What nvidia-smi lists, and why it has failed. One broken GPU may give both. Blocks."""
+    """Return the GPUs from nvidia-smi, and its error. One broken GPU may give both. Blocks."""
     try:
         ended = subprocess.run(  # noqa: S603 (our own argv)
             [program, *QUERY],

@@ -1,4 +1,4 @@
-"""What the worker reports about its host."""
+"""Collects the facts that the worker reports about its host."""
 
 from __future__ import annotations
 

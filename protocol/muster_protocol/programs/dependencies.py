@@ -26,7 +26,7 @@ UNHASHED_FILE: Final = "sources.txt"
 LOCAL_FOLDER: Final = "local"
 
 MINIMUM_VERSIONS: Final = {"trio": "0.32", "msgspec": "0.22"}
-"""What muster needs inside a program, with the bounds of its own pyproject.toml."""
+"""muster needs these packages inside a program, with the bounds of its own pyproject.toml."""
 
 RUNTIME_REQUIREMENTS: Final = (
     *(f"{name}>={version}" for name, version in MINIMUM_VERSIONS.items()),

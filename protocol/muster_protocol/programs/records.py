@@ -463,7 +463,7 @@ class Program(Record, frozen=True, kw_only=True):
     secrets_id: str = ""
     """Names the contents of its secret files, which a rollback needs, too. See `secret_key`."""
     targets: tuple[str, ...] = ()
-    """What the calls of an agent have to meet, such as "99% in 100ms" and "1% errors"."""
+    """The calls of an agent have to meet these, such as "99% in 100ms" and "1% errors"."""
 
     @property
     def has_schedule(self) -> bool:

@@ -19,7 +19,7 @@ from muster_protocol.programs.exchange import CallStats
 from muster_protocol.programs.records import Program
 
 TARGETS_MAX: Final = 8
-"""Of one program. Its problem names all that it misses."""
+"""A program has at most so many targets. Its problem names all that it misses."""
 
 EXCESS_MIN: Final = 5
 """A target is clearly missed only with so many more misses than it allows."""

@@ -1,4 +1,4 @@
-"""Who gets the free GPUs.
+"""Decides which instance gets the free GPUs.
 
 `Plan` decides about the instances with GPUs in the order of `Priority`. Each one reserves what it
 needs on one host, also if it cannot start yet, so later ones do not overtake it there. Reservations

@@ -55,7 +55,7 @@ class Blobs(muster.Agent):
     async def step(self, data: bytes) -> None:
         raise AssertionError("it has begun")
 
-    failures = {step: add}  # noqa: RUF012
+    failures = {step: add}  # noqa: RUF012 (as users write it)
 
 
 class Keyed(Blobs):

@@ -68,8 +68,8 @@ class Flow(muster.Agent):
     def undo(self, vector: Vector = ONES) -> None:
         self.state.sums.append(-float(vector.sum()))
 
-    outcomes = {step: keep}  # noqa: RUF012
-    failures = {step: undo}  # noqa: RUF012
+    outcomes = {step: keep}  # noqa: RUF012 (as users write it)
+    failures = {step: undo}  # noqa: RUF012 (as users write it)
 
 
 async def test_plans_steps_and_outcomes_keep_their_arrays_over_a_failover(autojump_clock):

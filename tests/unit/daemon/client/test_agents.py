@@ -65,7 +65,7 @@ async def test_a_program_calls_a_method(daemon: FakeDaemon) -> None:
         with pytest.raises(UsageError, match="add takes item, count"):
             cart.call(Cart.add, "tea", 2, 3)  # type: ignore[call-overload]
         with pytest.raises(UsageError, match="by name takes keyword arguments"):
-            cart.call("add", "tea")  # type: ignore[call-overload]
+            cart.call("add", "tea")  # type: ignore[call-overload] # the mistake under test
         with pytest.raises(UsageError, match="no method with"):
             cart.call(Cart.migrate, {})
     async with muster.connect(str(daemon.path)) as cluster:
