@@ -6,7 +6,7 @@ because it might be a parameter of the method: `cluster.agent` takes it instead.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Coroutine
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, overload
 
 import msgspec
@@ -23,6 +23,9 @@ Plain = Callable[Concatenate[Any, P], R]
 
 Async = Callable[Concatenate[Any, P], Coroutine[Any, Any, R]]
 """An `async` one."""
+
+Yields = Callable[Concatenate[Any, P], AsyncIterable[R]]
+"""An `async` generator."""
 
 ACTION_ATTRIBUTE: Final = "muster_action"
 """The attribute of a method that has its `Action`."""
@@ -52,10 +55,17 @@ class Called:
 
     def typed(self, answer: Any) -> Any:
         """The answer in the type that the method names. Errors: UsageError."""
+        return self._converted(answer, "was done, and its answer has")
+
+    def typed_item(self, item: Any) -> Any:
+        """As `typed`, for an item of a stream."""
+        return self._converted(item, "has yielded an item of")
+
+    def _converted(self, value: Any, what: str) -> Any:
         try:
-            return values.convert(answer, self._answer_type)
+            return values.convert(value, self._answer_type)
         except msgspec.ValidationError as error:
-            why = f"{self.name} was done, and its answer has another type than its annotation"
+            why = f"{self.name} {what} another type than its annotation"
             raise UsageError(f"{why}: {error}") from error
 
 
@@ -88,6 +98,32 @@ class AsyncCalls:
         called = Called(action, args, params)
         limit = {} if timeout_s is None else {"timeout_s": timeout_s}
         return called.typed(await self._call(called.name, called.params, **limit))
+
+    @overload
+    def stream(
+        self, action: Yields[P, R], /, *args: P.args, **params: P.kwargs
+    ) -> AsyncGenerator[R]: ...
+    @overload
+    def stream(self, action: str, /, **params: Any) -> AsyncGenerator[Any]: ...
+    def stream(
+        self, action: Any, /, *args: Any, timeout_s: Any = None, **params: Any
+    ) -> AsyncGenerator[Any]:
+        """Call an action that yields, and iterate over its items as they come.
+
+            async for token in cluster.agent("chat", "anna").stream(Chat.say, text="hi"):
+                print(token, end="")
+
+        The call begins with the iteration, and the timeout applies to each item. Only the normal
+        end of the loop means that the action's changes are saved. To stop early, wrap the
+        stream in `contextlib.aclosing`.
+
+        Errors: those of `call`; UsageError if the action does not yield; OutcomeUnknown if the
+        stream breaks off, as when its host dies.
+        """
+        return self._stream(Called(action, args, params), timeout_s)
+
+    def _stream(self, called: Called, timeout_s: float | None) -> AsyncGenerator[Any]:
+        raise NotImplementedError
 
     async def _call(self, action: str, params: dict[str, Any], *, timeout_s: float = CALL_S) -> Any:
         raise NotImplementedError

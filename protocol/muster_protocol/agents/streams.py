@@ -26,7 +26,7 @@ from typing import Any, Final
 
 import msgspec
 
-from muster_protocol.agents.link import CallAnswer, CallOutcome, Ending, has_failed
+from muster_protocol.agents.link import AgentCall, CallAnswer, CallOutcome, Ending, has_failed
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import RemoteError
 from muster_protocol.limits import CHUNK_BYTES
@@ -84,6 +84,22 @@ class Batch(msgspec.Struct, frozen=True):
 def broken(why: str) -> CallAnswer:
     """The answer to a pull that cannot be served, while the action may or may not succeed."""
     return CallAnswer(0, encode(CallOutcome(refusal="unknown-outcome", why=why)))
+
+
+def wrong_kind(call: AgentCall) -> CallAnswer:
+    """The refusal of an ordinary call of a generator, or of a stream of any other action."""
+    yields = not call.action.startswith(OPEN)
+    why = why_wrong_kind(call.action.removeprefix(OPEN), yields=yields)
+    if call.since is not None:
+        return broken(f"an earlier version may have done this, but now {why}")
+    return CallAnswer(0, encode(CallOutcome(YIELDS if yields else None, "usage", why)))
+
+
+def why_wrong_kind(action: str, *, yields: bool) -> str:
+    """The text of that refusal."""
+    if yields:
+        return f"action {action} yields: use stream, not call"
+    return f"action {action} does not yield: use call, not stream"
 
 
 GONE: Final = broken("the agent has restarted or moved, or the caller has paused for too long")

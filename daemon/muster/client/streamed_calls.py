@@ -1,0 +1,114 @@
+"""Sends the requests of a `StreamReader` (`agents.streams`), for both clients, for agents and for
+the test kit."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator
+from typing import Any, Final
+
+from muster.client.errors import AnswerLost, BadRequest, Unknown
+from muster.client.large_calls import ChunkedCall, Outcome, Step, arguments
+from muster_protocol.agents import streams
+from muster_protocol.agents.method_calls import Called
+from muster_protocol.base.wire.framing import encode
+from muster_protocol.errors import MusterError
+
+LEAVE_TIMEOUT_S: Final = 1.0
+"""How long a caller that stops early tries to say so. The agent would notice it later by itself."""
+
+_UNANSWERED: Final = ("unknown-outcome", "timed-out", "not-quorate", "not-loaded")
+"""Inside an action, the daemon's errors arrive as these refusals."""
+
+
+class StreamedCall:
+    """One call of an action that yields."""
+
+    def __init__(
+        self,
+        agent: str,
+        called: Called,
+        *,
+        answer: Callable[[Outcome], Any],
+        now: Callable[[], float],
+        session: str = "",
+    ) -> None:
+        """`answer` returns the value of an outcome, or raises its error. Errors: UsageError."""
+        payload = arguments(agent, called.name, called.params)
+        # The call stays open after its first batch, so later calls cannot share its session.
+        session = session or os.urandom(16).hex()
+        self._opening = ChunkedCall(agent, streams.OPEN + called.name, payload, session)
+        self._reader = streams.StreamReader(agent)
+        self._agent = agent
+        self._called = called
+        self._answer = answer
+        self._now = now
+        self._has_failed = False
+
+    def items(
+        self, send: Callable[[Step], Outcome], leave: Callable[[Step], object]
+    ) -> Generator[Any]:
+        """`send`: as for `ChunkedCall.run`. `leave`: the same, within `LEAVE_TIMEOUT_S`."""
+        try:
+            while not self._reader.is_saved:
+                step = self._pull()
+                with self._requesting():
+                    outcome = send(step) if step else self._opening.run(send)
+                yield from self._unpack(outcome)
+        finally:
+            if step := self._pull(leaves=True):
+                with contextlib.suppress(MusterError):
+                    leave(step)
+
+    async def async_items(
+        self, send: Callable[[Step], Awaitable[Outcome]], leave: Callable[[Step], Awaitable[object]]
+    ) -> AsyncGenerator[Any]:
+        """As `items`. `leave` must work in a cancelled task."""
+        try:
+            while not self._reader.is_saved:
+                step = self._pull()
+                with self._requesting():
+                    outcome = await (send(step) if step else self._opening.run_async(send))
+                for item in self._unpack(outcome):
+                    yield item
+        finally:
+            if step := self._pull(leaves=True):
+                with contextlib.suppress(MusterError):
+                    await leave(step)
+
+    def _pull(self, *, leaves: bool = False) -> Step | None:
+        """None before the first batch, and after the end."""
+        pull = self._reader.request(leaves=leaves)
+        if pull is None or self._reader.is_saved or self._has_failed:
+            return None
+        return Step(self._reader.agent, streams.PULL, encode(pull))
+
+    @contextlib.contextmanager
+    def _requesting(self) -> Iterator[None]:
+        """The error of a pull may say that nothing was done, but the action has begun."""
+        try:
+            yield
+        except MusterError as error:
+            self._has_failed = True
+            if self._reader.count:
+                raise self._broken(str(error)) from error
+            raise
+
+    def _unpack(self, outcome: Outcome) -> Iterator[Any]:
+        self._has_failed = bool(outcome.refusal)
+        if outcome.refusal == streams.ITEMS_LOST:
+            raise AnswerLost(f"{self._agent} {self._called.name} {outcome.why}")
+        if self._reader.count and outcome.refusal in _UNANSWERED:
+            raise self._broken(outcome.why)
+        if outcome.refusal == "usage" and streams.OPEN in outcome.why:
+            why = f"{self._agent} cannot stream: its process has an earlier release"
+            raise BadRequest(why, "upgrade muster on its host, and restart muster-worker")
+        self._reader.receive(self._answer(outcome), now=self._now())
+        while self._reader.has_item(now=self._now()):
+            yield self._called.typed_item(self._reader.take())
+
+    def _broken(self, why: str) -> MusterError:
+        what = f"the stream of {self._agent} {self._called.name}"
+        text = f"{what} broke off after item {self._reader.count}: {why}"
+        return Unknown(text, "ask the agent for its state")
