@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from muster.base.world import Clock
     from muster.client.typed.shared import AsyncShared
     from muster.runtime.directives import Cause, RequestId
+    from muster.runtime.generators import Outlet
     from muster_protocol.types import Rng
 
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -207,6 +208,8 @@ class ActionContext:
     """The agent's entries, which `async` actions can only read. Methods use `self.entries`."""
     instance: Any = field(default=None, repr=False, compare=False)
     """The agent itself, for its methods."""
+    outlet: Outlet | None = field(default=None, repr=False, compare=False)
+    """Takes the items of an action that yields."""
 
     def forget(self) -> Forget:
         """Return the effect that deletes the agent's state, entries and planned actions. This is
@@ -252,6 +255,8 @@ class Action:
     """It changes nothing, so nothing is saved, and any instance may repeat it."""
     is_effectful: bool = field(init=False, repr=False, compare=False)
     """Its function is `async`."""
+    is_stream: bool = False
+    """Its method yields, and `answer` is the type of an item."""
 
     def __post_init__(self) -> None:
         is_async = inspect.iscoroutinefunction(inspect.unwrap(self.function))

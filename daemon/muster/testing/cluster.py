@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import traceback
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from types import SimpleNamespace
 from typing import Any, Final, cast
 
@@ -26,6 +26,7 @@ from muster.client.backends.for_trio import TrioBackend
 from muster.client.bursts import Bursts
 from muster.client.errors import error_of
 from muster.client.large_calls import ChunkedCall, Step, arguments
+from muster.client.streamed_calls import LEAVE_TIMEOUT_S, StreamedCall
 from muster.client.typed.cluster import AsyncCluster
 from muster.client.typed.queue import AsyncQueue
 from muster.control.requests import failure_of
@@ -36,7 +37,7 @@ from muster.runtime.resources import loaded, resources_of, with_values
 from muster.testing.harness import TESTER, Scenario, VirtualClock
 from muster.testing.lone_node import NODE, LoneNode, MemoryStore
 from muster_protocol.agents import link
-from muster_protocol.agents.method_calls import AsyncCalls
+from muster_protocol.agents.method_calls import AsyncCalls, Called
 from muster_protocol.agents.process_control import StartAgent
 from muster_protocol.agents.state import SAVED_STATES
 from muster_protocol.effects import Emit
@@ -307,6 +308,12 @@ class Cluster(Scenario):
         return answer(await self._outcome(call, timeout_s))
 
     async def _outcome(self, call: link.AgentCall, timeout_s: float) -> link.CallOutcome:
+        try:
+            return await self._request(call, timeout_s)
+        finally:
+            await self.settle()
+
+    async def _request(self, call: link.AgentCall, timeout_s: float) -> link.CallOutcome:
         async def send(action: str, within_s: float, *, may_defer: bool) -> link.CallOutcome:
             sent = link.as_try(call, action, within_s, may_defer=may_defer)
             return await self._caller.call(sent, deadline=self.clock.now() + within_s)
@@ -315,8 +322,6 @@ class Cluster(Scenario):
             return await self._bursts.call(call.agent, call.action, timeout_s, send)
         except (Refused, OutcomeUnknown, UsageError) as error:
             raise error_of(failure_of(0, error)) from None
-        finally:
-            await self.settle()
 
 
 class AgentOf(AsyncCalls):
@@ -334,6 +339,21 @@ class AgentOf(AsyncCalls):
 
         payload = arguments(self._name, action, params)
         return answer(await ChunkedCall(self._name, action, payload).run_async(send))
+
+    async def _stream(self, called: Called, timeout_s: float | None) -> AsyncGenerator[Any]:
+        async def send(step: Step) -> link.CallOutcome:
+            return await self._cluster._request(step.as_call(), timeout_s or link.CALL_S)  # noqa: SLF001 (its handle)
+
+        async def leave(step: Step) -> None:
+            with trio.move_on_after(LEAVE_TIMEOUT_S) as scope:
+                scope.shield = True
+                await send(step)
+
+        call = StreamedCall(self._name, called, answer=answer, now=self._cluster.clock.now)
+        async with contextlib.aclosing(call.async_items(send, leave)) as items:
+            async for item in items:
+                yield item
+        await self._cluster.settle()
 
 
 def _by_name(agents: Sequence[type[Agent]]) -> dict[str, type[Agent]]:

@@ -31,6 +31,7 @@ from muster.agents.process.durable_mailbox import (
     SendAnswer,
 )
 from muster.agents.process.large_values import LargeValues
+from muster.agents.process.open_streams import OpenStreams
 from muster.agents.process.others import AgentClient, SendCall, StateHandover
 from muster.base.world import Clock, SystemEntropy, TrioClock
 from muster.runtime.actions import Action, ActionContext, Outcome
@@ -122,6 +123,7 @@ class Ports(msgspec.Struct):
     number_of: Callable[[Respond], int] = lambda _: 0
     waited_s: Callable[[Respond], float] = lambda _: 0.0
     large: LargeValues = msgspec.field(default_factory=LargeValues)
+    streams: OpenStreams = msgspec.field(default_factory=OpenStreams)
 
 
 class TakenOver(LocalError):
@@ -182,6 +184,8 @@ class DurableAgentHost(AgentHost):
     def _surrounded(self, context: ActionContext) -> ActionContext:
         ACTION.set(context.call_id if context.request is None else "")
         self.ports.note(ACTION.get(), NAME.get())  # its code may never yield
+        if outlet := self.ports.streams.outlet(context.agent, NAME.get(), context.call_id):
+            context = replace(context, outlet=outlet)
         above = self._mailbox.above(context.request)
         id_ = self._mailbox.own_id(context.call_id)
         entries = self.agent.own_entries.read_only(READ_ONLY)
