@@ -20,7 +20,7 @@ from muster.base.notices import RateLimitedNotices
 from muster.runtime.bus import Attachment
 from muster.runtime.lines import Line
 from muster.runtime.turns import TurnSender
-from muster_protocol.agents import chunks, link
+from muster_protocol.agents import chunks, link, streams
 from muster_protocol.agents.process_rights import ProcessRights
 from muster_protocol.agents.recent_calls import RecentCalls
 from muster_protocol.agents.state import (
@@ -104,7 +104,7 @@ class _MeasuredLine(Line):
         begun_at = self._clock.now()
 
         def ended(ending: link.Ending) -> None:
-            if not (isinstance(ending, link.NotHere) or call.action in chunks.ACTIONS):
+            if _is_measured(call, ending):
                 program, _ = instance_of(call.agent)
                 now = self._clock.now()
                 calls = self._recent.get(program)
@@ -435,3 +435,14 @@ class AgentProcessLink:
             del self._outgoing_calls[key]
         if not scope.cancelled_caught:
             self._sender.add(link.CallAnswer(call.number, encode(outcome)))
+
+
+def _is_measured(call: link.AgentCall, ending: link.Ending) -> bool:
+    """A stream counts with the time to its first item, and once more if it fails later."""
+    if isinstance(ending, link.NotHere) or call.action in chunks.ACTIONS:
+        return False
+    if not link.has_failed(ending):
+        return call.action != streams.PULL
+    if isinstance(ending, link.CallLost):
+        return True
+    return bool(link.OUTCOMES.decode(ending.outcome).value != streams.YIELDS)  # `muster call` asks

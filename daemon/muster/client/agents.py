@@ -9,6 +9,8 @@ client resends it after a failure.
 
 from __future__ import annotations
 
+import time
+from collections.abc import AsyncGenerator, Callable, Generator
 from typing import TYPE_CHECKING, Any, overload
 
 import msgspec
@@ -16,9 +18,10 @@ import msgspec
 from muster.client import calls
 from muster.client.errors import BadRequest, Failed, RequestError, Unknown
 from muster.client.large_calls import ChunkedCall, Outcome, Step, arguments
+from muster.client.streamed_calls import LEAVE_TIMEOUT_S, StreamedCall
 from muster_protocol import errors
 from muster_protocol.agents.link import CALL_S, CALL_S_MAX
-from muster_protocol.agents.method_calls import Async, AsyncCalls, Called, P, Plain, R
+from muster_protocol.agents.method_calls import Async, AsyncCalls, Called, P, Plain, R, Yields
 from muster_protocol.limits import CALL_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -89,6 +92,30 @@ class AgentOf(_OneAgent):
         outcome = call_blocking(self._client, self._name, called.name, called.params, wait_s)
         return called.typed(answer(outcome))
 
+    @overload
+    def stream(
+        self, action: Yields[P, R], /, *args: P.args, **params: P.kwargs
+    ) -> Generator[R]: ...
+    @overload
+    def stream(self, action: str, /, **params: Any) -> Generator[Any]: ...
+    def stream(
+        self, action: Any, /, *args: Any, timeout_s: Any = None, **params: Any
+    ) -> Generator[Any]:
+        """Call an action that yields, and iterate over its items as they come.
+
+            for token in cluster.agent("chat", "anna").stream(Chat.say, text="hi"):
+                print(token, end="")
+
+        The call begins with the iteration, and the timeout applies to each item. Only the normal
+        end of the loop means that the action's changes are saved. To stop early, `close` the
+        stream, or drop it.
+
+        Errors: those of `call`; UsageError if the action does not yield; OutcomeUnknown if the
+        stream breaks off, as when its host dies.
+        """
+        called = Called(action, args, params)
+        return stream_blocking(self._client, self._name, called, self._wait_s(timeout_s))
+
     def call_all(
         self, action: Any, /, *args: Any, timeout_s: float | None = None, **params: Any
     ) -> dict[str, Any]:
@@ -110,12 +137,26 @@ class AsyncAgentOf(_OneAgent, AsyncCalls):
     async def _call(
         self, action: str, params: dict[str, Any], *, timeout_s: float | None = None
     ) -> Any:
+        send = self._sender(timeout_s)
+        payload = arguments(self._name, action, params)
+        return answer(await ChunkedCall(self._name, action, payload).run_async(send))
+
+    def _stream(self, called: Called, timeout_s: float | None) -> AsyncGenerator[Any]:
+        import anyio  # the blocking client does without it
+
+        async def leave(step: Step) -> None:
+            with anyio.move_on_after(LEAVE_TIMEOUT_S, shield=True):
+                await self._sender(LEAVE_TIMEOUT_S)(step)
+
+        call = StreamedCall(self._name, called, answer=answer, now=anyio.current_time)
+        return call.async_items(self._sender(timeout_s), leave)
+
+    def _sender(self, timeout_s: float | None) -> Callable[[Step], Any]:
         def send(step: Step) -> Any:
             fields = _fields(step, self._wait_s(timeout_s))
             return self._client._change("programs.call", takes_chunks=True, **fields)
 
-        payload = arguments(self._name, action, params)
-        return answer(await ChunkedCall(self._name, action, payload).run_async(send))
+        return send
 
     async def call_all(
         self, action: Any, /, *args: Any, timeout_s: float | None = None, **params: Any
@@ -136,7 +177,22 @@ def call_blocking(
 ) -> Outcome:
     """Call one agent with a `Client`. `options`: more parameters of each request. Errors: those of
     `ChunkedCall.run`."""
+    send = _blocking_sender(client, timeout_s, options)
+    return ChunkedCall(name, action, arguments(name, action, params)).run(send)
 
+
+def stream_blocking(
+    client: Any, name: str, called: Called, timeout_s: float, **options: bool
+) -> Generator[Any]:
+    """As `call_blocking`, for an action that yields. Errors: those of `AgentOf.stream`."""
+    send = _blocking_sender(client, timeout_s, options)
+    leave = _blocking_sender(client, LEAVE_TIMEOUT_S, options)
+    return StreamedCall(name, called, answer=answer, now=time.monotonic).items(send, leave)
+
+
+def _blocking_sender(
+    client: Any, timeout_s: float, options: dict[str, bool]
+) -> Callable[[Step], Any]:
     def send(step: Step) -> Any:
         fields = _fields(step, timeout_s) | options | {"takes_chunks": True}
         if not step.session:
@@ -144,7 +200,7 @@ def call_blocking(
         wait_s = fields.pop("timeout_s")  # `call` would not repeat it while it is deferred
         return client._call_agent(calls.parameters("programs.call", None, fields), wait_s)
 
-    return ChunkedCall(name, action, arguments(name, action, params)).run(send)
+    return send
 
 
 def request(name: str, action: str, params: dict[str, Any], timeout_s: float) -> dict[str, Any]:

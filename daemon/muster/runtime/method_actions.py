@@ -30,6 +30,7 @@ from typing import Any
 
 import msgspec
 
+from muster.runtime import generators
 from muster.runtime.actions import Action, ActionContext, OtherAgents
 from muster.runtime.directives import Invoke, Reply, Schedule, is_answer
 from muster_protocol.agents import values
@@ -162,9 +163,8 @@ def _completed(action: Action, method: Any, place: str, names: Mapping[str, Any]
     parameters = (
         [*inspect.signature(method).parameters.values()] if inspect.isfunction(method) else []
     )
-    yields = inspect.isgeneratorfunction(method) or inspect.isasyncgenfunction(method)
-    if yields:
-        raise UsageError(f"{place}: an action cannot yield: return its whole answer")
+    if inspect.isgeneratorfunction(method):
+        raise UsageError(f"{place}: an action cannot yield unless it is `async def`")
     if not parameters or parameters.pop(0).name != "self":
         raise UsageError(f"{place}: an action is a method with `self`, and returns its answer")
     types = _types(method, place, names)
@@ -182,6 +182,9 @@ def _completed(action: Action, method: Any, place: str, names: Mapping[str, Any]
         fields.append((parameter.name, types.get(parameter.name, Any), value))
     params = msgspec.defstruct(method.__name__, fields, frozen=True, kw_only=True)
     answer = types.get("return", Any)
+    if is_stream := inspect.isasyncgenfunction(method):
+        answer = generators.item_type(answer, place)
+        method = generators.as_coroutine(method)
     is_async = inspect.iscoroutinefunction(method)
     _check_serializable(place, params, answer)
     return replace(
@@ -191,6 +194,7 @@ def _completed(action: Action, method: Any, place: str, names: Mapping[str, Any]
         params=params,
         answer=answer,
         asyncio=is_async,
+        is_stream=is_stream,
     )
 
 

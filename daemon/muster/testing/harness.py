@@ -12,12 +12,13 @@ import copy
 import functools
 import itertools
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from types import MappingProxyType, TracebackType
 from typing import Any, Final, Self, TypeVar, overload
 
 import msgspec
+import outcome
 import trio
 import trio.testing
 
@@ -28,10 +29,12 @@ from muster.runtime.agent import Agent
 from muster.runtime.bus import Bus
 from muster.runtime.directives import Asked, Cause, Fail, Forget, Invoke, Reply, Schedule
 from muster.runtime.executor import Executor, Services
+from muster.runtime.generators import Outlet
 from muster.runtime.host import AgentHost
 from muster.runtime.mailbox import Mailbox, is_refused
 from muster.runtime.resources import loaded
-from muster_protocol.agents.method_calls import Async, AsyncCalls, Called, P, Plain, R
+from muster_protocol.agents.method_calls import Async, AsyncCalls, Called, P, Plain, R, Yields
+from muster_protocol.agents.streams import why_wrong_kind
 from muster_protocol.agents.values import as_sent
 from muster_protocol.effects import Effect, Emit, Notify, Persist
 from muster_protocol.errors import Refused, UsageError
@@ -178,22 +181,29 @@ class Scenario(abc.ABC):
 class _Peer(AsyncCalls):
     """An agent that another one calls."""
 
-    def __init__(self, name: str, host: AgentHost | None) -> None:
+    def __init__(self, name: str, host: _Host | None) -> None:
         self._name = name
         self._host = host
 
     async def _call(self, action: str, params: dict[str, Any], **more: Any) -> Any:
+        self._found().check_kind(action, is_stream=False)
+        command = Invoke(action, as_sent(params | more))
+        call = functools.partial(self._found().call, timeout_s=CALL_S)
+        return as_sent(await asyncio_actions.in_trio(call, command))
+
+    def _stream(self, called: Called, timeout_s: float | None) -> AsyncGenerator[Any]:
+        return self._found().stream(called, timeout_s or CALL_S)
+
+    def _found(self) -> _Host:
         if self._host is None:
             raise Refused("not-found", f"there is no agent {self._name!r}")
-        command = Invoke(action, as_sent(params | more))
-        call = functools.partial(self._host.call, timeout_s=CALL_S)
-        return as_sent(await asyncio_actions.in_trio(call, command))
+        return self._host
 
 
 class _Peers(OtherAgents):
     """The other agents, as an action sees them."""
 
-    def __init__(self, hosts: Mapping[str, AgentHost]) -> None:
+    def __init__(self, hosts: Mapping[str, _Host]) -> None:
         self._hosts = hosts
 
     def agent(self, name: str, key: str = "") -> _Peer:
@@ -217,7 +227,8 @@ class _Mailbox(Mailbox):
 
     def _pass_on(self, event: Any, cause: Cause | None, now: float) -> tuple[Effect, ...]:
         if isinstance(event, Asked) and isinstance(event.command, Invoke):
-            called = replace(event.command, call_id=f"call-{event.request}")
+            call_id = event.command.call_id or f"call-{event.request}"
+            called = replace(event.command, call_id=call_id)
             event = replace(event, command=called)
         before = copy.deepcopy(self.agent.state)
         entries = self.agent.own_entries.encoded
@@ -236,12 +247,50 @@ class _Mailbox(Mailbox):
         self._timers.clear()
 
 
+class _Collected(Outlet):
+    """Keeps all items of a stream."""
+
+    def __init__(self) -> None:
+        self.items: list[Any] = []
+
+    async def begin_try(self) -> bool:
+        return not self.items
+
+    async def put(self, item: bytes, /) -> None:
+        self.items.append(msgspec.msgpack.decode(item))
+
+
 class _Host(AgentHost):
     """Runs an agent that can call its peers."""
 
-    peers: Mapping[str, AgentHost] = MappingProxyType({})
+    peers: Mapping[str, _Host] = MappingProxyType({})
+
+    @functools.cached_property
+    def _outlets(self) -> dict[str, Outlet]:
+        return {}
+
+    def check_kind(self, name: str, *, is_stream: bool) -> None:
+        """Errors: UsageError for a call of a generator, or a stream of another action."""
+        try:
+            declared = self.agent.action(name)
+        except UsageError:  # the call reports it, unless a mock answers
+            return
+        if declared.is_stream != is_stream:
+            raise UsageError(why_wrong_kind(name, yields=declared.is_stream))
+
+    async def stream(self, called: Called, timeout_s: float) -> AsyncGenerator[Any]:
+        """Run an action to its end. Then yield its items, and raise its error."""
+        self.check_kind(called.name, is_stream=True)
+        command = Invoke(called.name, as_sent(called.params), f"stream-{len(self._outlets)}")
+        outlet = self._outlets[command.call_id] = _Collected()
+        call = functools.partial(self.call, command, timeout_s=timeout_s)
+        ended = await outcome.acapture(asyncio_actions.in_trio, call)
+        for item in outlet.items:
+            yield called.typed_item(item)
+        ended.unwrap()
 
     def _surrounded(self, context: ActionContext) -> ActionContext:
+        context = replace(context, outlet=self._outlets.get(context.call_id))
         return replace(context, cluster=_Peers(self.peers))
 
 
@@ -338,7 +387,7 @@ class AgentHarness(Scenario):
             for agent in (*self._peers, self.agent):
                 await resources.enter_async_context(loaded(agent))
             peers = {
-                with_key(peer.name, peer.key): AgentHost(peer, services, mailbox=_Mailbox(peer))
+                with_key(peer.name, peer.key): _Host(peer, services, mailbox=_Mailbox(peer))
                 for peer in self._peers
             }
             for peer in peers.values():
@@ -390,12 +439,28 @@ class AgentHarness(Scenario):
         called = None
         if isinstance(command, str) or callable(command):
             called = Called(command, args, params)
+            self.host.check_kind(called.name, is_stream=False)
             command = Invoke(called.name, as_sent(called.params))
         try:
             answer = await self.host.call(command, timeout_s=timeout_s)
             return answer if called is None else called.typed(as_sent(answer))
         finally:
             await self.settle()
+
+    @overload
+    def stream(
+        self, action: Yields[P, R], /, *args: P.args, **params: P.kwargs
+    ) -> AsyncGenerator[R]: ...
+    @overload
+    def stream(self, action: str, /, **params: Any) -> AsyncGenerator[Any]: ...
+    async def stream(
+        self, action: Any, /, *args: Any, timeout_s: Any = 60.0, **params: Any
+    ) -> AsyncGenerator[Any]:
+        """Run an action that yields to its end, and then iterate over its items. Its error comes
+        after them. To get items while the action runs, use `Cluster`."""
+        async for item in self.host.stream(Called(action, args, params), timeout_s):
+            yield item
+        await self.settle()
 
     async def settle(self) -> None:
         """Wait until the agents are idle, and then check the agent's state against its type.

@@ -344,7 +344,7 @@ def test_a_constructor_without_super_and_an_action_that_yields_name_their_fix():
 
         class Chat(muster.Agent):
             @muster.action
-            async def say(self):
+            def say(self):
                 yield "token"
 
 

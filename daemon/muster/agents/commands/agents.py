@@ -35,6 +35,7 @@ muster call jobs Add 'work={"path": "/srv/in/7.csv"}'
 CALL_HELP = """
 A value that begins with [ or { is JSON. The call waits while the agent moves or starts again: here,
 --timeout is 30 by default. It runs exactly once, also if this command retries it after a failure.
+If the action yields, its items are printed as they come, and --timeout applies to each.
 """
 
 REFUSED: Final = {"usage": Exit.USAGE, "unknown-outcome": Exit.UNKNOWN}
@@ -64,6 +65,7 @@ def _call_agent(
     from muster.client.agents import call_blocking, request
     from muster.client.errors import Unknown
     from muster_protocol.agents.link import CALL_S
+    from muster_protocol.agents.streams import YIELDS
     from muster_protocol.control.programs import CallResult
 
     wait_s = args.timeout or CALL_S
@@ -73,6 +75,8 @@ def _call_agent(
             result = context.client.call("programs.call", **fields, **options)
         else:
             outcome = call_blocking(context.client, args.name, action, params, wait_s, **options)
+            if outcome.refusal and outcome.value == YIELDS:
+                return _stream(args, context, params, wait_s)
             result = CallResult(value=outcome.value, refusal=outcome.refusal, why=outcome.why)
     except Unknown as error:
         name = shlex.quote(args.name)
@@ -87,6 +91,33 @@ def _call_agent(
         hint = f"muster logs {shlex.quote(name)}" if reply.refusal == "failed" else ""
         context.terminal.error(text, hint)
     return REFUSED.get(result.refusal, Exit.FAILED) if result.refusal else Exit.OK
+
+
+def _stream(
+    args: argparse.Namespace, context: Context, params: dict[str, Any], wait_s: float
+) -> int:
+    """Print the items of an action: texts one after the other, anything else as lines of JSON."""
+    from muster.client.agents import stream_blocking
+    from muster_protocol.agents.arrays import readable
+    from muster_protocol.agents.method_calls import Called
+
+    called = Called(args.action, (), params)
+    items = stream_blocking(context.client, args.name, called, wait_s, is_text=True)
+    terminal = context.terminal
+    line_end = ""
+    try:
+        for item in map(readable, items):
+            if context.as_json:
+                terminal.write_bytes(render.to_json({"value": item}, one_line=True).encode())
+            elif text := item if isinstance(item, str) else f"{line_end}{_text(item)}\n":
+                if terminal.is_terminal:
+                    text = "\n".join(map(render.clean, text.expandtabs().split("\n")))
+                terminal.write_data(text)
+                line_end = "" if text.endswith("\n") else "\n"
+    finally:
+        items.close()
+        terminal.write_data(line_end)
+    return Exit.OK
 
 
 def _value(name: str, text: str) -> Any:

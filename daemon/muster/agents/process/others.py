@@ -19,6 +19,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import os
+import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -32,7 +33,8 @@ from muster.client import calls
 from muster.client.backends.for_trio import TrioBackend
 from muster.client.bursts import Bursts
 from muster.client.errors import TimedOut
-from muster.client.large_calls import ChunkedCall, Step, arguments
+from muster.client.large_calls import ChunkedCall, Outcome, Step, arguments
+from muster.client.streamed_calls import LEAVE_TIMEOUT_S, StreamedCall
 from muster.runtime.actions import OtherAgent, OtherAgents
 from muster.runtime.asyncio_actions import in_trio
 from muster_protocol.agents.link import (
@@ -47,7 +49,7 @@ from muster_protocol.agents.link import (
     StateSaved,
     as_try,
 )
-from muster_protocol.agents.method_calls import AsyncCalls
+from muster_protocol.agents.method_calls import AsyncCalls, Called
 from muster_protocol.agents.process_control import StartAgent
 from muster_protocol.agents.state import Apart, SavedState
 from muster_protocol.base.wire.framing import encode
@@ -110,6 +112,34 @@ class AgentClient(OtherAgents):
     async def _call(self, name: str, action: str, params: dict[str, Any]) -> Any:
         bytes_max = CALL_BYTES_MAX if name == SHARED else LARGE_CALL_BYTES_MAX
         payload = arguments(name, action, params, bytes_max)
+        session, send = self._begin(name, action, payload)
+        try:
+            return _answer(await ChunkedCall(name, action, payload, session).run_async(send))
+        except TimedOut as error:
+            raise Refused("timed-out", str(error)) from None
+
+    def stream(self, name: str, called: Called) -> AsyncGenerator[Any]:
+        """Errors: as `call`."""
+        session, send = self._begin(name, called.name, arguments(name, called.name, called.params))
+
+        async def request(step: Step) -> CallOutcome:
+            try:
+                return await in_trio(send, step)
+            except TimedOut as error:
+                raise Refused("timed-out", str(error)) from None
+
+        async def leave(step: Step) -> None:
+            with trio.move_on_after(LEAVE_TIMEOUT_S) as scope:
+                scope.shield = True
+                await send(step)
+
+        call = StreamedCall(name, called, answer=_answer, now=time.monotonic, session=session)
+        return call.async_items(request, functools.partial(in_trio, leave))
+
+    def _begin(
+        self, name: str, action: str, payload: bytes
+    ) -> tuple[str, Callable[[Step], Awaitable[CallOutcome]]]:
+        """The session of a new call, and the function that sends its requests. Errors: Refused."""
         whole = encode((name, action, msgspec.Raw(payload)))
         digest = hashlib.blake2b(whole, digest_size=8).digest()
         self._call_counts[digest] += 1
@@ -122,17 +152,7 @@ class AgentClient(OtherAgents):
             attempt = functools.partial(self._send, step.as_call((*self._above, digest)))
             return await self._bursts.call(step.agent, step.action, AGENT_CALL_TIMEOUT_S, attempt)
 
-        try:
-            outcome = await ChunkedCall(name, action, payload, session).run_async(send)
-        except TimedOut as error:
-            raise Refused("timed-out", str(error)) from None
-        if outcome.refusal == "usage":
-            raise UsageError(outcome.why)
-        if outcome.refusal == "unknown-outcome":
-            raise OutcomeUnknown(outcome.why)
-        if outcome.refusal:
-            raise Refused(outcome.refusal, outcome.why)
-        return outcome.value
+        return session, send
 
     async def _send(
         self, call: AgentCall, action: str, within_s: float, *, may_defer: bool
@@ -149,6 +169,16 @@ class AgentClient(OtherAgents):
         if outcome is None:
             raise attempts.given_up()
         return outcome
+
+
+def _answer(outcome: Outcome) -> Any:
+    if outcome.refusal == "usage":
+        raise UsageError(outcome.why)
+    if outcome.refusal == "unknown-outcome":
+        raise OutcomeUnknown(outcome.why)
+    if outcome.refusal:
+        raise Refused(outcome.refusal, outcome.why)
+    return outcome.value
 
 
 class _SharedRequests:
@@ -177,6 +207,11 @@ class _Other(AsyncCalls):
 
     async def _call(self, action: str, params: dict[str, Any], **more: Any) -> Any:
         return await self._others.call(self._name, action, params | more)
+
+    def _stream(self, called: Called, timeout_s: float | None) -> AsyncGenerator[Any]:
+        if timeout_s is not None:
+            raise UsageError("a stream inside an action takes no timeout_s: use asyncio.timeout")
+        return self._others.stream(self._name, called)
 
 
 MERGE: Final = "Merge"

@@ -12,17 +12,20 @@ from msgspec.structs import replace
 from muster.agents.process.durable_mailbox import Respond
 from muster.agents.process.large_values import LargeValues
 from muster.agents.process.lifecycle import AgentRun, Ports, actions_grace_s
+from muster.agents.process.open_streams import OpenStreams
 from muster.agents.process.shard import ShardRun
 from muster.base.net.frames import FrameStream
 from muster.base.world import Clock
+from muster.runtime.actions import Action
 from muster.runtime.agent import Agent
 from muster.runtime.inline import InlineSteps
 from muster.runtime.lines import Line
 from muster.runtime.looplag import Turns
 from muster.runtime.turns import InlineSender
-from muster_protocol.agents import chunks, link
+from muster_protocol.agents import chunks, link, streams
 from muster_protocol.agents.process_control import StartAgent
-from muster_protocol.errors import RemoteError
+from muster_protocol.base.wire.framing import encode
+from muster_protocol.errors import RemoteError, UsageError
 from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.programs.agent_names import holder_of
 
@@ -64,6 +67,9 @@ class RunningAgents:
         )
         self.ports.waited_s = self._waited_s
         self.ports.large = LargeValues(clock)
+        self.ports.streams = OpenStreams(clock, self._abandon)
+        self._declared: dict[int, Callable[[str], Action]] = {}
+        """The actions of each run, by its epoch."""
         self.runs: dict[int, AgentRun | ShardRun] = {}
         """By epoch."""
         self._stopped_at: dict[int, float] = {}
@@ -98,21 +104,24 @@ class RunningAgents:
             else AgentRun(start, agent, self.ports)
         )
         self.runs[start.epoch] = run
+        self._declared[start.epoch] = agent.action
         self._by_name[start.agent] = run
         try:
             await run.run(on_running=lambda: on_running(run.problem))
             if (stopped_at := self._stopped_at.get(start.epoch)) is not None:
                 with self.ports.clock.move_on_at(stopped_at + actions_grace_s(start)):
                     await self.ports.large.wait_until_fetched(start.agent)
+                    await self.ports.streams.wait_until_read(start.agent)
         finally:
             self._stopped_at.pop(start.epoch, None)
             del self.runs[start.epoch]
+            del self._declared[start.epoch]
             if self._by_name[start.agent] is run:
                 del self._by_name[start.agent]
 
     def stop(self, epoch: int) -> None:
-        """End one of `runs` gracefully. Callers may fetch its large replies for as long as its
-        actions may run."""
+        """End one of `runs` gracefully. Callers may fetch its large replies and read its streams
+        for as long as its actions may run."""
         self._stopped_at.setdefault(epoch, self.ports.clock.now())
         self.runs[epoch].stop()
 
@@ -161,6 +170,7 @@ class RunningAgents:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(sender.run)
                 nursery.start_soon(self.ports.large.expiry.run)
+                nursery.start_soon(self.ports.streams.expiry.run)
                 self._connection = connection
                 self._answered_calls = set()
                 self._has_daemon.set()
@@ -190,15 +200,13 @@ class RunningAgents:
             elif message.action in chunks.ACTIONS:
                 is_late = message.action == chunks.RESERVE and run.start.epoch in self._stopped_at
                 caller(link.NotHere(0) if is_late else self.ports.large.serve(message))
+            elif message.action == streams.PULL:
+                self.ports.streams.pull(message, caller)
             else:
-                run.receive_call(message, caller)
+                self._deliver(run, message, caller)
         elif isinstance(message, link.CallOver):
-            run = self._by_name.get(holder_of(message.agent))
-            if run is not None and not run.caller_left(message):
-                over = self.ports.over
-                over[message.session, message.request] = True
-                if len(over) > ABANDONED_MAX:
-                    del over[next(iter(over))]
+            if not self.ports.streams.caller_left(message):
+                self._abandon(message)
         elif isinstance(message, link.Begin):
             connection.hears_ends = message.supports_cancel
         elif isinstance(message, link.Fetched):
@@ -207,6 +215,34 @@ class RunningAgents:
             self._answered(message.agent, message)
         elif isinstance(message, link.ToAgent):
             self._pass_on(message)
+
+    def _deliver(self, run: AgentRun | ShardRun, call: link.AgentCall, caller: Respond) -> None:
+        """Pass a call to its agent, through a stream if the action yields."""
+        name = call.action.removeprefix(streams.OPEN)
+        wants_stream = name != call.action
+        try:
+            declared = self._declared[run.start.epoch](name)
+        except UsageError as unknown:
+            if wants_stream:  # the prefix must not lead to a reserved action, such as a reset
+                caller(link.CallAnswer(0, encode(link.failure(unknown))))
+            else:
+                run.receive_call(call, caller)
+            return
+        if declared.is_stream != wants_stream:
+            is_stopping = run.start.epoch in self._stopped_at  # the next version may differ
+            caller(link.NotHere(0) if is_stopping else streams.wrong_kind(call))
+        elif wants_stream:
+            self.ports.streams.open(replace(call, action=declared.name), caller, run.receive_call)
+        else:
+            run.receive_call(call, caller)
+
+    def _abandon(self, call: link.CallOver) -> None:
+        run = self._by_name.get(holder_of(call.agent))
+        if run is not None and not run.caller_left(call):
+            over = self.ports.over
+            over[call.session, call.request] = True
+            if len(over) > ABANDONED_MAX:
+                del over[next(iter(over))]
 
     def _pass_on(self, message: link.ToAgent) -> None:
         if (run := self.runs.get(message.epoch)) is not None:

@@ -229,7 +229,7 @@ def outside(self) -> None:
     ("body", "why"),
     [
         ("def add(): ...", "add: an action is a method with `self`, and returns its answer"),
-        ("async def add(self): yield 1", "add: an action cannot yield"),
+        ("async def add(self) -> int: yield 1", "must be AsyncIterator"),
         ("def add(self, *items: str): ...", "add: callers give each parameter by its name"),
         ("def add(self, timeout_s: float): ...", "add: timeout_s is a parameter of each call"),
         ("def add(self, item: Later): ...", "add: its types must be known when it runs: name 'La"),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -9,9 +11,11 @@ import msgspec
 from muster.api.http.clients import DaemonClient
 from muster.api.http.declarations import IDEMPOTENCY_KEY, WAIT_S_MAX, Incoming, Named, Route
 from muster.api.http.errors import ApiError
+from muster.api.http.streams import Duration
 from muster.client.agents import MARGIN_S, answer
 from muster_protocol.agents.arrays import readable
 from muster_protocol.agents.link import CALL_S
+from muster_protocol.agents.streams import YIELDS
 from muster_protocol.control.bases import Result
 from muster_protocol.control.programs import AgentCallParams, StateResult
 from muster_protocol.programs.agent_names import KEY_BYTES_MAX, with_key
@@ -45,6 +49,25 @@ class KeyedCallQuery(CallQuery, frozen=True, kw_only=True):
     key: AgentKey
 
 
+class StreamQuery(CallQuery, frozen=True, kw_only=True):
+    """The parameters of a stream. `timeout_s` applies to each item."""
+
+    duration_s: Duration = msgspec.UNSET
+
+
+class KeyedStreamQuery(StreamQuery, frozen=True, kw_only=True):
+    """The parameters of a stream from an agent with a key."""
+
+    key: AgentKey
+
+
+class StreamLine(Result, frozen=True, kw_only=True):
+    """`value`: an item. The last line has `done` instead, once the action's changes are saved."""
+
+    value: Any = msgspec.UNSET
+    done: bool | msgspec.UnsetType = msgspec.UNSET
+
+
 class KeyedName(Named, frozen=True, kw_only=True):
     """Names an agent with a key."""
 
@@ -74,6 +97,8 @@ async def call(
         result = await client.ask("programs.call", sent, timeout_s=within_s + MARGIN_S)
     if result.progress is not None:
         raise ApiError("unavailable", result.why, "the call has not begun: try again")
+    if result.refusal and result.value == YIELDS:
+        raise ApiError("usage", result.why, f"POST /v1/streams/{agent}/{action}")
     return answer(result)
 
 
@@ -103,6 +128,19 @@ async def call_agent(request: Incoming[CallQuery, dict[str, Any]]) -> Reply:
     return Reply(value=readable(value))
 
 
+async def stream_agent(
+    request: Incoming[StreamQuery, dict[str, Any]],
+) -> AsyncGenerator[StreamLine]:
+    query = request.params
+    if "timeout_s" in request.body:
+        raise ApiError("usage", "no action has the parameter timeout_s", "put it into the query")
+    agent = request.client.agent(_agent(query), timeout_s=query.timeout_s)
+    async with aclosing(agent.stream(query.action, **request.body)) as items:
+        async for item in items:
+            yield StreamLine(value=readable(item))
+    yield StreamLine(done=True)
+
+
 async def get_state(request: Incoming[Named, None]) -> StateResult:
     return await request.client.programs.state(_agent(request.params))
 
@@ -119,6 +157,20 @@ _CALL: Final = Route(
     result=Reply,
     headers=(IDEMPOTENCY_KEY,),
     errors=(404,),
+)
+
+_STREAM: Final = Route(
+    id="streamAgent",
+    call="POST /v1/streams/{name}/{action}",
+    summary="Call an action that yields, and get its items as they come",
+    description="The body has the arguments by name. Only a last line with `done` means success.",
+    request="programs.call",
+    handler=stream_agent,
+    params=StreamQuery,
+    body=dict[str, Any],
+    result=StreamLine,
+    errors=(404,),
+    is_stream=True,
 )
 
 _STATE: Final = Route(
@@ -139,6 +191,14 @@ ROUTES: Final = (
         call="POST /v1/agents/{name}/{key:path}/{action}",
         summary="Call an action of the agent with this key",
         params=KeyedCallQuery,
+    ),
+    _STREAM,
+    msgspec.structs.replace(
+        _STREAM,
+        id="streamKeyedAgent",
+        call="POST /v1/streams/{name}/{key:path}/{action}",
+        summary="Call an action that yields, of the agent with this key",
+        params=KeyedStreamQuery,
     ),
     _STATE,
     msgspec.structs.replace(
