@@ -104,7 +104,8 @@ class Variable(Agent):
     """The search space: a `muster.Number`, a list of options (strings or numbers), or a dict that
     maps names to either."""
     start: ClassVar[Any] = None
-    """The first value. By default, it is the lowest number, or the first option."""
+    """The first value, or "middle" for the middle of each `Number`. By default, it is the lowest
+    number, the middle of a logarithmic scale, or the first option. A saved value stays."""
     minimize: ClassVar[bool] = False
     """True if lower results are better."""
 
@@ -123,8 +124,7 @@ class Variable(Agent):
         )
         if all(declared.name != "Merge" for declared in self.actions):
             self.actions = (*self.actions, action(name="Merge", params=Sides)(self._merge))
-        first = search.first(self.values)
-        self._first = search.checked(self.values, first if self.start is None else self.start)
+        self._first = search.starting(self.values, self.start)
         super().__init__(name=name, state=state)
 
     def mount(self, *, now: float) -> tuple[Effect, ...]:

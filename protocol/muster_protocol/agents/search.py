@@ -4,7 +4,8 @@ The values that it may take are a `Number`, a sequence of options, or a mapping 
 two (a composite). All that is known is a table: each value that was tried, with its results.
 `learned` adds a result to the table, and `proposed` reads the next value from it.
 
-1. The value with the best mean so far is the *leader*. It is measured twice before anything else.
+1. The value with the best mean so far is the *leader*. It is measured twice before anything else,
+   unless all repetitions so far gave the same result again.
 2. **Options** are all tried once. **Numbers** are tried halfway between the leader and the nearest
    one that was tried on either side, so the steps shrink by half. If nothing far from the leader is
    known any more, the search tries values there, too. In a composite, one part changes at a time.
@@ -24,6 +25,8 @@ result; and random trials, which make a run hard to repeat.
 
 from __future__ import annotations
 
+import bisect
+import functools
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
@@ -56,42 +59,95 @@ OUTLIER: Final = 2.0
 """A result that is off by more than this many times the allowed drift counts as if it were so far
 off. So one bad result, perhaps of a host that was busy, rarely ends a search. Three in a row do."""
 
+LOG_STEPS_PER_DECADE: Final = 10
+LOG_STEPS_MIN: Final = 20
+"""By default, neighbours on a logarithmic scale differ by 26%, or by less in a narrow range."""
+
+LOG_STEPS_MAX: Final = 10_000
+"""Such a scale is a table in memory, because rounding makes some of its numbers equal."""
+
+MIDDLE: Final = "middle"
+"""As a start: the middle of each `Number`."""
+
 
 class Number(msgspec.Struct, frozen=True):
     """A range of numbers for `Variable.values`: from `low` to `high` inclusive, in steps of `step`.
     They are integers if `low` and `step` are.
 
         muster.Number(0.0, 1.0, step=0.05)
+        muster.Number(1e-5, 1e-1, log=True)  # ten numbers for each power of ten
+        muster.Number(1, 1024, step=2, log=True)  # 1, 2, 4, 8, ...
 
-    Errors: UsageError if the range is empty, or `step` is not positive or exceeds the range.
+    With `log=True`, a `step` above 1 is the factor between neighbours.
+
+    Errors: UsageError if the range is empty, or `step` is not positive or exceeds the range; with
+    `log`, also if `low` is not positive, or `step` is below 1.
     """
 
     low: float
     high: float
     step: float = 1
+    log: bool = False
 
     def __post_init__(self) -> None:
         if self.step <= 0 or self.high < self.low:
             raise UsageError(f"there are no {self}")
+        if self.log and not (self.low > 0 and math.isfinite(self.high / self.low)):
+            raise UsageError(f"there are no {self}: it needs finite numbers above 0")
+        if self.log and not 1 <= self.step < math.inf:
+            raise UsageError(f"with log=True, step is a factor above 1, not {self.step}")
         if self.count == 1 and self.low < self.high:
             raise UsageError(f"there is only one of the {self}: name a smaller step")
 
     def __str__(self) -> str:
+        if self.log:
+            factor = f" with the factor {self.step}" if self.step != 1 else ""
+            return f"numbers from {self.low} to {self.high} on a logarithmic scale{factor}"
         return f"numbers from {self.low} to {self.high} in steps of {self.step}"
+
+    @property
+    def _scale(self) -> tuple[float, ...]:
+        return _log_scale(self.low, self.high, self.step)
 
     @property
     def count(self) -> int:
         """How many numbers the range has."""
+        if self.log:
+            return len(self._scale)
         return int((self.high - self.low) / self.step + 1e-9) + 1
 
     def at(self, index: int) -> float:
         """The number at this position, counted from 0."""
+        if self.log:
+            return self._scale[index]
         number = self.low + index * self.step
         return number if isinstance(number, int) else float(f"{number:.12g}")
 
     def index(self, number: float) -> int:
         """The position of the nearest step."""
+        if self.log:
+            above = min(bisect.bisect_left(self._scale, number), self.count - 1)
+            return min(max(above - 1, 0), above, key=lambda index: abs(self.at(index) - number))
         return round((number - self.low) / self.step)
+
+
+@functools.lru_cache(typed=True)
+def _log_scale(low: float, high: float, factor: float) -> tuple[float, ...]:
+    """The numbers of a logarithmic `Number`, each once. Errors: UsageError."""
+    decades = math.log10(high / low)
+    if factor == 1:
+        steps = max(LOG_STEPS_MIN, round(LOG_STEPS_PER_DECADE * decades))
+        inner = (float(f"{low * 10 ** (decades * at / steps):.4g}") for at in range(1, steps))
+        numbers = [float(low), *inner, float(high)]
+    else:
+        steps = int(decades / math.log10(factor) + 1e-9)
+        if steps > LOG_STEPS_MAX:
+            raise UsageError(f"the factor {factor} makes {steps} steps, and {LOG_STEPS_MAX} fit")
+        exact = (low * factor**at for at in range(1, steps + 1))
+        numbers = [low, *(n if isinstance(n, int) else float(f"{n:.12g}") for n in exact)]
+    if isinstance(low, int) and isinstance(factor, int):
+        numbers = [round(number) for number in numbers]
+    return tuple(sorted({number for number in numbers if low <= number <= high}))
 
 
 Part = Number | Sequence[Any]
@@ -119,16 +175,25 @@ class SearchState(msgspec.Struct, frozen=True):
     drift: float = 0.0
 
 
-def first(values: Values) -> Any:
-    """The lowest number, the first option. Errors: UsageError if these are no `Values`."""
+def starting(values: Values, start: Any) -> Any:
+    """The first value of a variable with this `start`. Errors: UsageError."""
+    default = first(values, in_middle=start == MIDDLE)
+    parts = values.values() if isinstance(values, Mapping) else (values,)
+    is_middle = start == MIDDLE and any(isinstance(part, Number) for part in parts)
+    return checked(values, default if start is None or is_middle else start)
+
+
+def first(values: Values, *, in_middle: bool = False) -> Any:
+    """The first option, and the lowest number or that in the middle. A logarithmic scale always
+    begins in the middle. Errors: UsageError if these are no `Values`."""
     if isinstance(values, Mapping) and values:
-        return {name: _first_of_part(part) for name, part in values.items()}
-    return _first_of_part(values)
+        return {name: _first_of_part(part, in_middle) for name, part in values.items()}
+    return _first_of_part(values, in_middle)
 
 
-def _first_of_part(part: Any) -> Any:
+def _first_of_part(part: Any, in_middle: bool) -> Any:
     if isinstance(part, Number):
-        return part.low
+        return part.at((part.count - 1) // 2) if in_middle or part.log else part.low
     if isinstance(part, Sequence) and not isinstance(part, str) and part:
         return part[0]
     raise UsageError(
@@ -153,14 +218,18 @@ def _checked_part(part: Part, given: Any, where: str) -> Any:
             if given in (option, str(option)):
                 return option
         raise UsageError(f"{where}{given!r} is none of {', '.join(map(str, part))}")
+    hint = ""
     try:
         number = float(given)
         index = part.index(number)
-        if 0 <= index < part.count and abs(part.at(index) - number) <= 1e-6 * part.step:
+        tolerance = 1e-6 * (part.at(index) if part.log else part.step)
+        if 0 <= index < part.count and abs(part.at(index) - number) <= tolerance:
             return part.at(index)
+        if part.log:
+            hint = f": the nearest is {part.at(index)}"
     except (TypeError, ValueError, OverflowError):
         pass
-    raise UsageError(f"{where}{given!r} is none of the {part}")
+    raise UsageError(f"{where}{given!r} is none of the {part}{hint}")
 
 
 def fits(values: Values, value: Any) -> bool:
@@ -210,13 +279,19 @@ def proposed(
     being measured."""
     table = _expected(known.tried, under_way)
     leader = _best(table, minimize=minimize, margins=0.0)
-    if leader.weight < 1.5:
+    if leader.weight < 1.5 and not _is_exact(known.tried):
         return leader.value
     total = sum(tried.weight for tried in table)
     is_clear = CONFIDENCE_FACTOR * _margin(table) / math.sqrt(leader.weight) <= _range(table)
     may_refine = is_clear or len(table) ** 2 < total
     new = next(_untried(values, leader.value, [t.value for t in table], may_refine), None)
     return _best(table, minimize=minimize, margins=1.0).value if new is None else new
+
+
+def _is_exact(table: Sequence[Tried]) -> bool:
+    """Whether a value was measured again, and no result has differed from an earlier one."""
+    has_repeated = any(tried.weight > 1.1 * DISCOUNT**tried.age for tried in table)
+    return has_repeated and not any(tried.spread for tried in table)
 
 
 def _expected(table: tuple[Tried, ...], under_way: Sequence[Any]) -> tuple[Tried, ...]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 import random
 import statistics
 from collections.abc import Callable
@@ -20,6 +21,7 @@ from muster_protocol.agents.search import (
     learned,
     proposed,
     proven,
+    starting,
 )
 from muster_protocol.errors import UsageError
 
@@ -158,3 +160,40 @@ def test_numbers_without_a_choice_are_refused_unless_both_ends_are_the_same() ->
         Number(0.1, 1)
     assert Number(1, 1).count == 1
     assert Number(0.1, 0.3, 0.2).count == 2
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_search_without_noise_repeats_only_its_start_before_the_optimum(seed: int) -> None:
+    rng = random.Random(seed)
+    rate = Number(10.0 ** rng.randint(-12, -2), rng.uniform(1, 50), rng.choice([1, 1.5]), log=True)
+    size = Number(rng.randint(1, 9), rng.randint(50, 5000), rng.choice([1, 2]), log=True)
+    values = {"rate": rate, "size": size}
+    for part in values.values():
+        numbers = [part.at(index) for index in range(part.count)]
+        assert [checked(part, str(number)) for number in numbers] == sorted(set(numbers))
+        assert {type(number) for number in numbers} == {type(part.low)}
+    best = {name: part.at(rng.randrange(part.count)) for name, part in values.items()}
+    search = Searching(values)
+    search.run(50, lambda value: -sum(math.log(value[name] / best[name]) ** 2 for name in best))
+    way = [repr(value) for value in search.tried[1 : search.tried.index(best)]]
+    assert len(way) == len(set(way))
+
+
+@pytest.mark.parametrize(
+    ("values", "start", "value"),
+    [
+        (Number(1, 9), None, 1),
+        (MIXED, "middle", {"level": 5, "method": "zlib"}),
+        (["low", "high", "middle"], "middle", "middle"),
+        (Number(1e-5, 1e-1, log=True), None, 1e-3),
+        (Number(1, 1024, 2, log=True), None, 32),
+    ],
+)
+def test_a_search_begins_where_it_is_told(values: Values, start: Any, value: Any) -> None:
+    assert starting(values, start) == value
+
+
+@pytest.mark.parametrize("given", [(0, 9), (1, math.inf), (1, 9, 0.5), (1, 9, 10), (1, 9, 1.00001)])
+def test_an_impossible_logarithmic_scale_is_refused(given: Any) -> None:
+    with pytest.raises(UsageError):
+        Number(**dict(zip(("low", "high", "step"), given, strict=False)), log=True)
