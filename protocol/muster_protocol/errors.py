@@ -20,6 +20,11 @@ class MusterError(Exception):
     Most errors of a client also have a `hint`, which says what to do and appears in the traceback.
     """
 
+    trace_id: str = ""
+    """For an error from an agent or a job: the id for `muster logs --call`."""
+    remote_traceback: str = ""
+    """The tracebacks of the agents that have failed, as far as you may read their logs."""
+
 
 class LocalError(MusterError):
     """The base class of errors whose cause is on this host: your arguments, its settings, its disk,

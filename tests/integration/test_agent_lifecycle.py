@@ -75,7 +75,7 @@ def test_the_process_of_an_agent_follows_its_program(
         wait_for(lambda: "loading on n2 (" in muster(first, "ps"), IN_TIME_S, "ps does not say so")
         slow.unlink()
         assert anna.call("model") == "one"
-        assert "info: key=anna somebody asks" in muster(first, "logs", "chat")
+        assert "] info: somebody asks" in muster(first, "logs", "chat")
 
         with pytest.raises(Refused) as refused:
             anna.call("refuse")

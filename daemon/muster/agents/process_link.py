@@ -20,7 +20,7 @@ from muster.base.notices import RateLimitedNotices
 from muster.runtime.bus import Attachment
 from muster.runtime.lines import Line
 from muster.runtime.turns import TurnSender
-from muster_protocol.agents import chunks, link, streams
+from muster_protocol.agents import chunks, link, streams, traces
 from muster_protocol.agents.process_rights import ProcessRights
 from muster_protocol.agents.recent_calls import RecentCalls
 from muster_protocol.agents.state import (
@@ -252,7 +252,7 @@ class AgentProcessLink:
             if not entries.more:
                 if message.with_entries and entries.entries:
                     self._sender.add(as_entries(message, entries, is_first=True))
-                self._sender.add(as_opened(message, getattr(result, "entry", None)))
+                self._send_opened(message, getattr(result, "entry", None))
                 return
         self._nursery.start_soon(self._send_state, message)
 
@@ -324,7 +324,12 @@ class AgentProcessLink:
         if key_of(message.agent) and message.epoch and (store := self._node.store()) is not None:
             # No earlier holder of the shard can save after this read, which was linearizable.
             self._save_revisions[message.epoch] = store.revision()
-        self._sender.add(as_opened(message, entry))
+        self._send_opened(message, entry)
+
+    def _send_opened(self, message: link.OpenAgent, entry: KeyValue | None) -> None:
+        opened = as_opened(message, entry)
+        stores_traces = self._store.has_version(traces.STORED_SINCE)
+        self._sender.add(msgspec.structs.replace(opened, stores_traces=stores_traces))
 
     async def _send_entries(self, message: link.OpenAgent) -> int:
         """Send an agent's entries. Returns the revision of the store at which this began."""
@@ -434,6 +439,7 @@ class AgentProcessLink:
         finally:
             del self._outgoing_calls[key]
         if not scope.cancelled_caught:
+            outcome = link.for_caller(outcome, call, self.rights.rights)
             self._sender.add(link.CallAnswer(call.number, encode(outcome)))
 
 

@@ -28,6 +28,8 @@ class AgentEntries(MutableMapping[str, Any]):
         self.kind = kind
         self.encoded = Entries() if encoded is None else encoded
         self.why_not = why_not
+        self.stores_traces = False
+        """As in `AgentOpened`, for jobs and planned actions."""
         self._decoder = msgspec.msgpack.Decoder(kind)
 
     def read_only(self, why_not: str) -> AgentEntries:

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from collections import deque
 from collections.abc import Iterator, Mapping
 from functools import partial
@@ -341,11 +342,12 @@ def _older(path: Path) -> Path:
 class Tail:
     """Reads a program's lines, from the newest ones on. All methods block."""
 
-    def __init__(self, directory: Path, name: str, last: int) -> None:
-        """Begin with the newest `last` lines."""
+    def __init__(self, directory: Path, name: str, last: int, containing: str = "") -> None:
+        """Begin with the newest `last` lines, or read all that contain a text."""
+        self._containing = containing.encode()
         self._path = directory / name
         self._file: BinaryIO | None = None
-        missing = last
+        missing = sys.maxsize if containing else last
         for path in (self._path, _older(self._path)):
             with contextlib.suppress(FileNotFoundError):
                 file = path.open("rb")
@@ -390,7 +392,8 @@ class Tail:
         self._file.seek(complete_bytes - len(data), os.SEEK_CUR)
         if not complete_bytes:
             return None
-        return [line for part in data[:complete_bytes].split(b"\n") for line in _parsed(part)]
+        parts = data[:complete_bytes].split(b"\n") if self._containing in data else []
+        return [line for part in parts if self._containing in part for line in _parsed(part)]
 
 
 def _is_at(file: BinaryIO, path: Path) -> bool:

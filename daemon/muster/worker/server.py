@@ -208,7 +208,9 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
             await frames.send(encode(LogLines((), output)))
             return
         await self.logs.flushed()
-        open_tail = functools.partial(Tail, self.logs.directory, request.name, request.last)
+        open_tail = functools.partial(
+            Tail, self.logs.directory, request.name, request.last, request.containing
+        )
         tail = await self.offload.run(open_tail, kind="log")
         try:
             while True:

@@ -31,17 +31,20 @@ the call (`CallAttempts.for_failover`). It takes only an action that may run twi
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
-from muster_protocol.agents import chunks
+from muster_protocol.agents import chunks, traces
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
 from muster_protocol.programs.agent_names import AgentName, CalledName
 from muster_protocol.programs.records import Seconds
 from muster_protocol.types import UInt
+
+if TYPE_CHECKING:
+    from muster_protocol.access.rights import Rights
 
 CALL_S: Final = 30.0
 """How long a call is retried by default: a host that dies is replaced after 12 s."""
@@ -57,12 +60,14 @@ PING: Final = "muster.ping"
 class CallOutcome(msgspec.Struct, frozen=True, array_like=True):
     """How a call ended. `refusal`: "" if it succeeded; otherwise a stable word, with `why` for
     users. `is_forgotten`: the agent does not remember this refusal, so another attempt of the same
-    call may still succeed."""
+    call may still succeed. `tracebacks`: as in `agents.traces`. `trace_id`: see `for_caller`."""
 
     value: Any = None
     refusal: str = ""
     why: str = ""
     is_forgotten: bool = False
+    tracebacks: tuple[tuple[str, str], ...] = ()
+    trace_id: str = ""
 
     @property
     def progress(self) -> int | None:
@@ -106,7 +111,7 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     and changes no state. An earlier release drops this field, and answers `NEW`. `defer_after_s`:
     the agent defers the call if it has waited there for longer; 0 for never. `prefer`: the full
     name of the instance that has the call's chunks (`agents.chunks`). `takes_chunks`: the caller
-    can fetch a reply that exceeds a frame."""
+    can fetch a reply that exceeds a frame. `trace_id`: of the calling agent (`agents.traces`)."""
 
     number: UInt
     agent: CalledName
@@ -123,6 +128,25 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     defer_after_s: Seconds = 0.0
     prefer: str = ""
     takes_chunks: bool = False
+    trace_id: str = ""
+
+
+def trace_of(call: AgentCall) -> str:
+    """The id of the trace that this call begins or continues."""
+    return traces.trace_id(call.trace_id, f"{call.session}-{call.request}")
+
+
+def for_caller(outcome: CallOutcome, call: AgentCall, rights: Rights) -> CallOutcome:
+    """An outcome as the caller's daemon hands it over. An error gets the trace id. A traceback
+    shows code, so it needs the same right as its program's log."""
+    if not outcome.refusal:
+        return outcome
+    visible = tuple(
+        (agent, text)
+        for agent, text in outcome.tracebacks
+        if rights.covers("deploy", agent.partition("/")[0])
+    )
+    return replace(outcome, tracebacks=visible, trace_id=trace_of(call))
 
 
 def defer_after_s(within_s: float, *, may_defer: bool) -> float:
@@ -225,7 +249,8 @@ class EntriesOpened(msgspec.Struct, frozen=True, array_like=True, tag=18):
 class AgentOpened(msgspec.Struct, frozen=True, array_like=True, tag=7):
     """`value`: an encoded `SavedState`; None if there is none. `revision`: of its key.
     `saved_wall`: when it was saved, by the clock of that host. `full_name`: the full name of this
-    agent, if any one of a shard was wanted. `supports_entries`: this daemon can save entries."""
+    agent, if any one of a shard was wanted. `supports_entries`: this daemon can save entries.
+    `stores_traces`: the cluster has the version `traces.STORED_SINCE`."""
 
     agent: AgentName
     epoch: UInt
@@ -234,6 +259,7 @@ class AgentOpened(msgspec.Struct, frozen=True, array_like=True, tag=7):
     saved_wall: float = 0.0
     full_name: str = ""
     supports_entries: bool = False
+    stores_traces: bool = False
 
 
 class OpenShard(msgspec.Struct, frozen=True, array_like=True, tag=15):

@@ -103,6 +103,16 @@ class PlannedAction(msgspec.Struct, frozen=True):
             return SavedTimer(NEVER, TRIED, asdict(self))
         return self.timer
 
+    def in_trace(self, trace_id: str) -> PlannedAction:
+        """The same action, with the same id, as a part of this trace."""
+        return replace(self, timer=replace(self.timer, trace_id=trace_id))
+
+    @property
+    def size(self) -> int:
+        """Its bytes in the saved state. The field for the trace does not count, not even the one
+        byte of an empty one: all that an earlier release has saved must still fit."""
+        return len(encode(self.in_trace("").saved())) - 1
+
     def begun(self) -> PlannedAction:
         """It begins now, and may not be repeated."""
         return replace(self, has_begun=True, why="")
@@ -141,9 +151,10 @@ class PlannedActions(MutableMapping[str, PlannedAction]):
     def __init__(self) -> None:
         self._all: dict[str, PlannedAction] = {}
         self._saved: dict[str, SavedTimer] = {}
+        self._untraced: dict[str, SavedTimer] = {}
         self._undo_log: list[tuple[str, PlannedAction | None]] = []
         self.size = 0
-        """Their bytes in the saved state."""
+        """The sum of their sizes."""
 
     def __getitem__(self, id_: str) -> PlannedAction:
         return self._all[id_]
@@ -152,16 +163,17 @@ class PlannedActions(MutableMapping[str, PlannedAction]):
         return id_ in self._all
 
     def __setitem__(self, id_: str, planned: PlannedAction) -> None:
-        self._undo_log.append((id_, self._all.get(id_)))
-        former = self._saved.get(id_)
-        saved = planned.saved()
-        self.size += len(encode(saved)) - (len(encode(former)) if former is not None else 0)
+        former = self._all.get(id_)
+        self._undo_log.append((id_, former))
+        self.size += planned.size - (former.size if former is not None else 0)
         self._all[id_] = planned
-        self._saved[id_] = saved
+        self._saved[id_] = planned.saved()
+        self._untraced[id_] = planned.in_trace("").saved()
 
     def __delitem__(self, id_: str) -> None:
+        self.size -= self._all[id_].size
         self._undo_log.append((id_, self._all.pop(id_)))
-        self.size -= len(encode(self._saved.pop(id_)))
+        del self._saved[id_], self._untraced[id_]
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._all)
@@ -169,9 +181,9 @@ class PlannedActions(MutableMapping[str, PlannedAction]):
     def __len__(self) -> int:
         return len(self._all)
 
-    def saved(self) -> Iterable[SavedTimer]:
+    def saved(self, *, with_traces: bool = True) -> Iterable[SavedTimer]:
         """How they are saved."""
-        return self._saved.values()
+        return (self._saved if with_traces else self._untraced).values()
 
     def begin(self) -> None:
         """`undo` rolls back what changes from now on."""

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from muster_protocol.agents.link import CALL_S
+from muster_protocol.agents.traces import ID_PATTERN
 from muster_protocol.control.bases import (
     ADMIN,
     DEPLOY_ALL,
@@ -28,6 +29,7 @@ from muster_protocol.control.bases import (
     NoParams,
     Params,
     Result,
+    Right,
 )
 from muster_protocol.programs.agent_names import CalledName
 from muster_protocol.programs.records import (
@@ -172,6 +174,16 @@ class ProgramLogsParams(Params, frozen=True, kw_only=True):
     quiet: bool = False
 
 
+class CallLogsParams(Params, frozen=True, kw_only=True):
+    """The newest `last` lines with the trace id `call`, of all programs whose logs the caller may
+    read, or only of `name`. `since`: wall seconds."""
+
+    call: Annotated[str, msgspec.Meta(pattern=ID_PATTERN)]
+    name: ProgramName | None = None
+    last: Annotated[int, msgspec.Meta(ge=1, le=100_000)] = 1_000
+    since: Wall = 0.0
+
+
 class OutputParams(Params, frozen=True, kw_only=True):
     """Ask for a job's output after its first `at` bytes. `node`, `epoch`: of its instance."""
 
@@ -275,12 +287,16 @@ class InstanceAnswer(Result, frozen=True, kw_only=True):
     value: Any = None
     refusal: str = ""
     why: str = ""
+    trace_id: str = ""
+    tracebacks: tuple[tuple[str, str], ...] = ()
 
 
 class CallResult(Result, frozen=True, kw_only=True):
     """An agent's answer. `refusal`: "" if the call succeeded; otherwise a stable code, with `why`
     for users. `answers`: of all instances, if all were asked. Then `refusal` and `why` are those of
-    the first instance that has refused. `deferred`: `CallOutcome.progress`, if there is one."""
+    the first instance that has refused. `deferred`: `CallOutcome.progress`, if there is one.
+    `trace_id`: of a call that has not succeeded, for `muster logs --call`. `tracebacks`: the name
+    and the traceback of each agent that has failed, if the caller may read its log."""
 
     schema: str = "muster.call/1"
     value: Any = None
@@ -288,6 +304,8 @@ class CallResult(Result, frozen=True, kw_only=True):
     why: str = ""
     answers: list[InstanceAnswer] = []
     deferred: int | msgspec.UnsetType = msgspec.UNSET
+    trace_id: str = ""
+    tracebacks: tuple[tuple[str, str], ...] = ()
 
     @property
     def progress(self) -> int | None:
@@ -672,7 +690,8 @@ class NamesResult(Result, frozen=True, kw_only=True):
 
 
 class ProgramLogItem(Result, frozen=True, kw_only=True):
-    """One line that a program wrote, or that its host says about it (`is_note`)."""
+    """One line that a program wrote, or that its host says about it (`is_note`). `program`: its
+    name, if the lines may be of several."""
 
     wall: float
     node: str
@@ -680,6 +699,7 @@ class ProgramLogItem(Result, frozen=True, kw_only=True):
     epoch: int
     text: str
     is_note: bool = False
+    program: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class OutputResult(Result, frozen=True, kw_only=True):
@@ -733,6 +753,7 @@ PROGRAM_METHODS: Final[Mapping[str, Method]] = {
     "programs.use": Method("command", DEPLOY_ALL, DataUseParams, DoneResult),
     "programs.remove": Method("command", DEPLOY_ALL, ProgramParams, DoneResult),
     "programs.logs": Method("items", DEPLOY_NAME, ProgramLogsParams, ProgramLogItem),
+    "programs.trace": Method("items", Right("deploy", "filter"), CallLogsParams, ProgramLogItem),
     "programs.output": Method("read", DEPLOY_NAME, OutputParams, OutputResult),
     "programs.hold": Method("command", DEPLOY_ALL, HoldParams, DoneResult),
     "programs.resume": Method("command", ADMIN, NoParams, DoneResult),

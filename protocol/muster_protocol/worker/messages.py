@@ -70,7 +70,8 @@ class LogsWanted(msgspec.Struct, frozen=True, array_like=True):
     """Send the newest `last` lines of a program, of one instance or of all. With `follow`, go on.
 
     `epoch`: instead of lines, send what this instance of a job has written after its first `at`
-    bytes.
+    bytes. `containing`: search all lines, and send only those with this text. An earlier release
+    ignores that.
     """
 
     name: ProgramName
@@ -80,6 +81,7 @@ class LogsWanted(msgspec.Struct, frozen=True, array_like=True):
     follow: bool = False
     epoch: UInt = 0
     at: UInt = 0
+    containing: str = ""
 
 
 class LogLine(msgspec.Struct, frozen=True, array_like=True):

@@ -23,6 +23,7 @@ from muster_protocol.errors import OutcomeUnknown, Refused
 if TYPE_CHECKING:
     from muster.agents.caller import AgentCaller, OutcomeOrRetry
     from muster.base.world import Clock
+    from muster_protocol.access.rights import Rights
 
 DEFERRED_RETRY_INTERVAL_S: Final = 0.1
 """The wait before an instance that has deferred a call to all is asked again."""
@@ -63,44 +64,51 @@ class AgentHandlers(Handlers[AgentHandlerContext]):
                 defer_after_s=link.defer_after_s(params.within_s, may_defer=params.may_defer),
             )
             deadline = now + params.within_s
+            rights = ask.caller.rights
             if calling is None:
                 why = "the component `calling` is switched off on this node"
                 ask.answer(Refused("unsupported", why))
             elif params.action == FORGET:
-                ask.answer(functools.partial(self._forget, calling, call, deadline))
+                ask.answer(functools.partial(self._forget, calling, call, rights, deadline))
             elif params.to_all:
-                ask.answer(functools.partial(_call_all, calling, self._clock, call, deadline))
+                ask.answer(
+                    functools.partial(_call_all, calling, self._clock, call, rights, deadline)
+                )
             else:
-                answer = functools.partial(_answer_call, ask)
+                answer = functools.partial(_answer_call, ask, call)
                 ask.cancel = calling.begin(call, answer, deadline=deadline)
 
     async def _forget(
-        self, calling: AgentCaller, call: link.AgentCall, deadline: float
+        self, calling: AgentCaller, call: link.AgentCall, rights: Rights, deadline: float
     ) -> p.CallResult:
         """Have planned actions forgotten, also by an agent that does not run."""
         if (forgotten := await forget_while_stopped(self._node, call)) is not None:
             return forgotten
-        return await _retry_call(functools.partial(calling.call, call, deadline=deadline))
+        retry = functools.partial(calling.call, call, deadline=deadline)
+        return await _retry_call(retry, call, rights)
 
 
-def _answer_call(ask: PendingRequest, outcome: OutcomeOrRetry) -> None:
+def _answer_call(ask: PendingRequest, call: link.AgentCall, outcome: OutcomeOrRetry) -> None:
     """Answer a call, or let a task retry it."""
     if isinstance(outcome, link.CallOutcome):
-        ask.answer(_result(outcome))
+        ask.answer(_result(link.for_caller(outcome, call, ask.caller.rights)))
     else:
-        ask.answer(functools.partial(_retry_call, outcome))
+        ask.answer(functools.partial(_retry_call, outcome, call, ask.caller.rights))
 
 
-async def _retry_call(retry: Callable[[], Awaitable[link.CallOutcome]]) -> p.CallResult:
+async def _retry_call(
+    retry: Callable[[], Awaitable[link.CallOutcome]], call: link.AgentCall, rights: Rights
+) -> p.CallResult:
     try:
-        return _result(await retry())
+        outcome = await retry()
     except OutcomeUnknown as error:
         # The call's deadline has passed. After an error of this kind, a client would retry it.
-        return _result(link.failure(error))
+        outcome = link.failure(error)
+    return _result(link.for_caller(outcome, call, rights))
 
 
 async def _call_all(
-    calling: AgentCaller, clock: Clock, call: link.AgentCall, deadline: float
+    calling: AgentCaller, clock: Clock, call: link.AgentCall, rights: Rights, deadline: float
 ) -> p.CallResult:
     """Have all instances of an agent do this, each once. A client cannot send the call again to
     only those that have deferred it, so that happens here."""
@@ -110,7 +118,9 @@ async def _call_all(
     async def ask(instance: str, agent: str) -> None:
         session = hashlib.blake2b(f"{call.session}/{agent}".encode(), digest_size=16).hexdigest()
         try:
-            instance_call = replace(call, agent=agent, session=session)
+            instance_call = replace(
+                call, agent=agent, session=session, trace_id=link.trace_of(call)
+            )
             outcome = await calling.call(instance_call, deadline=deadline)
             while (
                 outcome.progress is not None
@@ -120,9 +130,15 @@ async def _call_all(
                 outcome = await calling.call(instance_call, deadline=deadline)
         except (Refused, OutcomeUnknown) as error:
             outcome = link.failure(error)
+        outcome = link.for_caller(outcome, call, rights)
         value = None if outcome.refusal else outcome.value
         answers[instance] = p.InstanceAnswer(
-            copy=instance, value=value, refusal=outcome.refusal, why=outcome.why
+            copy=instance,
+            value=value,
+            refusal=outcome.refusal,
+            why=outcome.why,
+            trace_id=outcome.trace_id,
+            tracebacks=outcome.tracebacks,
         )
 
     async with trio.open_nursery() as nursery:
@@ -130,10 +146,18 @@ async def _call_all(
             nursery.start_soon(ask, instance, agent)
     ordered = [answers[instance] for instance in instances]
     refused = next((answer for answer in ordered if answer.refusal), p.InstanceAnswer(copy=""))
-    return p.CallResult(refusal=refused.refusal, why=refused.why, answers=ordered)
+    return p.CallResult(
+        refusal=refused.refusal, why=refused.why, answers=ordered, trace_id=refused.trace_id
+    )
 
 
 def _result(outcome: link.CallOutcome) -> p.CallResult:
     if outcome.progress is not None:
         return p.CallResult(refusal=outcome.refusal, why=outcome.why, deferred=outcome.progress)
-    return p.CallResult(value=outcome.value, refusal=outcome.refusal, why=outcome.why)
+    return p.CallResult(
+        value=outcome.value,
+        refusal=outcome.refusal,
+        why=outcome.why,
+        trace_id=outcome.trace_id,
+        tracebacks=outcome.tracebacks,
+    )

@@ -3,7 +3,6 @@ lines."""
 
 from __future__ import annotations
 
-import traceback
 from typing import Any, Final
 
 import msgspec
@@ -11,7 +10,7 @@ import msgspec
 from muster.agents.process.open_calls import OpenCalls
 from muster.runtime.actions import ERRORS_OF_THE_WORLD, REFUSALS, PureActionInvalid
 from muster.runtime.directives import ActionSucceeded, Caused, Fail, Reply
-from muster_protocol.agents import values
+from muster_protocol.agents import traces, values
 from muster_protocol.agents.link import failure, is_reserved_signal
 from muster_protocol.agents.state import STATE_BYTES_MAX
 from muster_protocol.base.wire.framing import CannotEncode, encode
@@ -25,8 +24,6 @@ EXPECTED_ERRORS: Final = (*ERRORS_OF_THE_WORLD, *REFUSALS)
 
 LONGEST_TEXT: Final = "-" * 128
 """The longest text that the executor may add to a signal, as in its id."""
-
-_OUR_MODULES: Final = ("muster.", "outcome.")
 
 
 def checked(effect: Effect, calls: OpenCalls) -> Caused:
@@ -72,11 +69,8 @@ def in_action(error: Exception, action: str) -> Exception:
 
 def traceback_notice(error: Exception) -> Notify:
     """The log line for a bug. Its traceback begins in the agent's code, if that is part of it."""
-    start = error.__traceback__
-    while start is not None and start.tb_frame.f_globals["__name__"].startswith(_OUR_MODULES):
-        start = start.tb_next
-    text = "".join(traceback.format_exception(type(error), error, start or error.__traceback__))
-    return Notify("agent.failed", Severity.ERROR, {"error": text.rstrip()})
+    text, _ = traces.format_error(error)
+    return Notify("agent.failed", Severity.ERROR, {"error": text})
 
 
 def after_error(error: Exception, number: int | None) -> tuple[Effect, ...]:

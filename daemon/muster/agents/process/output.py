@@ -9,35 +9,47 @@ import sys
 from typing import Final
 
 from muster.agents.process.lifecycle import EPOCH, KEY
+from muster.runtime.tracing import TRACE
+from muster_protocol.agents.traces import label
 
 EPOCH_TAG: Final = "\x1e"
 """Begins a line of output, before the epoch of its agent and a space."""
 
 
 class TaggedOutput(io.TextIOBase):
-    """Standard output, where a tag in each line names the agent that has written it."""
+    """Standard output, where a tag in each line names the agent that has written it. The
+    worker removes that. A label with the key and the call's id stays in the log."""
 
     encoding = "utf-8"
     errors = "replace"
+    adds_labels = True
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
-        self._partial_lines: dict[int, str] = {}
+        self._partial_lines: dict[int, tuple[str, str]] = {}
+        """The label and the text, by epoch."""
         self.buffer = io.FileIO(descriptor, "w", closefd=False)
         """For bytes, which get no tag."""
 
     def write(self, text: str) -> int:
         epoch = EPOCH.get()
-        begun = self._partial_lines.pop(epoch, "")
+        own_label = label(KEY.get(), TRACE.get())
+        begun_label, begun = self._partial_lines.pop(epoch, (own_label, ""))
+        if begun_label != own_label:  # a line belongs to one call
+            self._write_line(epoch, begun_label, begun)
+            begun = ""
         if begun.startswith("\r") and text.startswith("\r") and not text.startswith("\r\n"):
             begun = ""  # a progress bar redraws itself: only its last state is logged
         *lines, rest = (begun + text).split("\n")
         if rest:
-            self._partial_lines[epoch] = rest
+            self._partial_lines[epoch] = own_label, rest
         for line in lines:
-            shown = line.removeprefix("\r")
-            os.write(self._descriptor, f"{EPOCH_TAG}{epoch} {shown}\n".encode(errors="replace"))
+            self._write_line(epoch, own_label, line)
         return len(text)
+
+    def _write_line(self, epoch: int, line_label: str, line: str) -> None:
+        shown = line_label + line.removeprefix("\r")
+        os.write(self._descriptor, f"{EPOCH_TAG}{epoch} {shown}\n".encode(errors="replace"))
 
     def reconfigure(self, **_options: object) -> None:
         """Libraries call this on `sys.stdout`. The log stays line-buffered UTF-8."""
@@ -50,13 +62,12 @@ class TaggedOutput(io.TextIOBase):
         return self._descriptor
 
 
-class KeyFormatter(logging.Formatter):
-    """Formats a record as `info: key=anna message`. All agents of a keyed class share one log."""
+class LevelFormatter(logging.Formatter):
+    """Formats a record as `info: message`."""
 
     def format(self, record: logging.LogRecord) -> str:
-        key = f"key={KEY.get()} " if KEY.get() else ""
         lines = super().format(record).split("\n")
-        return "\n".join(f"{record.levelname.lower()}: {key}{line}" for line in lines)
+        return "\n".join(f"{record.levelname.lower()}: {line}" for line in lines)
 
 
 def capture() -> None:
@@ -68,5 +79,5 @@ def capture() -> None:
     sys.stdout = TaggedOutput(1)
     sys.stderr = TaggedOutput(2)
     logging.lastResort = logging.StreamHandler(sys.stderr)
-    logging.lastResort.setFormatter(KeyFormatter())
+    logging.lastResort.setFormatter(LevelFormatter())
     logging.getLogger().setLevel(logging.INFO)

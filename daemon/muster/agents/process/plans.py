@@ -22,6 +22,7 @@ from muster.runtime.actions import PureActionInvalid
 from muster.runtime.agent import Agent, Tick
 from muster.runtime.directives import Cause, Invoke, Schedule
 from muster.runtime.mailbox import TimerHeap
+from muster.runtime.tracing import TRACE
 from muster_protocol.agents import values
 from muster_protocol.agents.planned import (
     BACKOFF_MAX_S,
@@ -35,7 +36,7 @@ from muster_protocol.agents.planned import (
     problem,
 )
 from muster_protocol.agents.state import CLOCK_CHANGE_S, STATE_BYTES_MAX, SavedTimer
-from muster_protocol.base.wire.framing import encode
+from muster_protocol.agents.traces import ID_CHARS
 from muster_protocol.errors import Refused, UsageError
 
 ChangeTimers = Callable[[tuple[SavedTimer, ...]], tuple[SavedTimer, ...]]
@@ -87,19 +88,21 @@ class Plans:
         return self._actions.get(planned.id) is planned
 
     def saved(self) -> tuple[SavedTimer, ...]:
-        """All that is planned, as it is saved."""
-        return (*self._schedules.saved(), *self._actions.saved())
+        """All that is planned, as it is saved. Traces are left out if they do not fit."""
+        size = len(self._state.value) + self.size + ID_CHARS * len(self._actions)
+        with_traces = self._agent.own_entries.stores_traces and size <= STATE_BYTES_MAX
+        return (*self._schedules.saved(), *self._actions.saved(with_traces=with_traces))
 
     @property
     def size(self) -> int:
-        """The bytes of `saved`."""
+        """The bytes of `saved`, without traces."""
         return self._actions.size + self._schedules.size
 
     def fits(self, planned: PlannedAction) -> bool:
         """Whether this can be saved, in place of the record with the same id. An agent whose state
         is too large can change nothing any more."""
         former = self._actions.get(planned.id)
-        growth = len(encode(planned.saved())) - (len(encode(former.saved())) if former else 0)
+        growth = planned.size - (former.size if former else 0)
         return len(self._state.value) + self.size + growth <= STATE_BYTES_MAX
 
     @property
@@ -131,7 +134,7 @@ class Plans:
     def draft(self, action: str, params: Mapping[str, Any], due_wall: float) -> PlannedAction:
         """A new record with an unused id. It is not stored yet."""
         saved = values.plain(dict(params), f"the plan of {action}")
-        return plan(self._agent.name, action, saved, due_wall, self._actions)
+        return plan(self._agent.name, action, saved, due_wall, self._actions).in_trace(TRACE.get())
 
     def put(self, planned: PlannedAction) -> None:
         """Store a record, without a timer."""

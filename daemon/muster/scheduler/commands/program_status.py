@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import count
 from muster.scheduler.commands import program_views as views
+from muster_protocol.agents.traces import ID_CHARS, is_id
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import NAME
 
@@ -112,8 +113,9 @@ LOGS_EXAMPLES = """
 muster logs web                # the newest hundred lines
 muster logs -f web             # and new ones, also when the program moves
 muster logs web --since 1h -n 1000
-muster logs -q web             # without time and host
+muster logs -q web             # without time, host, key and call
 muster logs cart/anna          # of an agent with a key, and of the others in its shard
+muster logs --call 5f0c2a9be1d47733  # one call to an agent, and all that followed from it
 """
 
 LOGS_HELP = """
@@ -125,10 +127,17 @@ until Ctrl-C (exit code 130) or until the daemon ends (3). Times are local.
 def _logs_arguments(parser: Parser) -> None:
     from muster.health.commands.events import moment
 
-    parser.add_argument("name", metavar="NAME", help="a program")
+    parser.add_argument("name", metavar="NAME", nargs="?", default="", help="a program")
+    parser.add_argument(
+        "--call", metavar="ID", help="the lines with this call's id, of all programs"
+    )
     parser.add_argument("-f", "--follow", action="store_true", help="go on with new lines")
     parser.add_argument(
-        "-n", "--tail", metavar="N", type=count, default=100, help="the newest N (default: 100)"
+        "-n",
+        "--tail",
+        metavar="N",
+        type=count,
+        help="the newest N (default: 100; 1000 with --call)",
     )
     parser.add_argument(
         "--since", metavar="T", type=moment, default=0.0, help="an age such as 10m, or a time"
@@ -140,9 +149,36 @@ def _logs_arguments(parser: Parser) -> None:
     parser.epilog = LOGS_HELP
 
 
+def _call_logs(args: argparse.Namespace, context: Context) -> int:
+    from muster.client.errors import NotFound
+
+    if not is_id(args.call):
+        raise UsageError(f"--call takes the {ID_CHARS} hex digits after call=, not {args.call!r}")
+    if args.follow or args.instance or args.tail == 0:
+        raise UsageError("--call cannot be combined with --follow, --instance or --tail 0")
+    if args.name and re.match(NAME, args.name) is None:
+        raise UsageError(f"with --call, give a program without a key, not {args.name!r}")
+    view = views.log_text(context.terminal) if args.quiet else views.log_line
+    given = {"call": args.call, "name": args.name, "last": args.tail, "since": args.since}
+    params = {name: value for name, value in given.items() if value}
+    has_lines = False
+    for item in context.items("programs.trace", **params):
+        has_lines = has_lines or not item.is_note
+        context.show_item(item, view)
+    if not has_lines:
+        where = f"of {args.name}" if args.name else "that you may read"
+        raise NotFound(f"no log {where} has a line of the call {args.call}")
+    return Exit.OK
+
+
 def _logs(args: argparse.Namespace, context: Context) -> int:
     from muster.client.errors import NotFound
 
+    if args.call is not None:
+        return _call_logs(args, context)
+    if not args.name:
+        raise UsageError("give a program's NAME, or --call ID")
+    args.tail = 100 if args.tail is None else args.tail
     if not (args.tail or args.follow):
         raise UsageError("--tail 0 shows nothing, except new lines with --follow")
     name, _, key = args.name.partition("/")

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age, duration
+from muster_protocol.agents.traces import without_label
 
 if TYPE_CHECKING:
     from muster.control.cli.render import Terminal
@@ -374,7 +375,8 @@ def _changes(result: PutResult) -> str:
 def log_line(item: ProgramLogItem) -> list[Block]:
     """A line with its time and host."""
     when = time.strftime("%H:%M:%S", time.localtime(item.wall))
-    line = f"{when} {item.node}  {item.text.expandtabs(8)}"
+    where = f"{item.node} {item.program}" if item.program and item.epoch else item.node
+    line = f"{when} {where}  {item.text.expandtabs(8)}"
     return [Styled(line, "dim") if item.is_note else line]
 
 
@@ -386,9 +388,10 @@ def log_text(terminal: Terminal) -> Callable[[ProgramLogItem], list[Block]]:
         if item.is_note:
             terminal.note(f"{item.node}: {item.text}")
             return []
+        text = without_label(item.text)
         if terminal.is_terminal:
-            return [item.text.expandtabs(8)]
-        terminal.write_data(f"{item.text}\n")
+            return [text.expandtabs(8)]
+        terminal.write_data(f"{text}\n")
         return []
 
     return view

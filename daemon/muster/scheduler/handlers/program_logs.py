@@ -74,6 +74,24 @@ class ProgramLogs:
         missing = [item for item in collected if not item.epoch]
         return (lines[-params.last :] if params.last else []) + missing
 
+    async def search(self, text: str, silent: dict[NodeId, None]) -> list[ProgramLogItem]:
+        """All lines that contain a text. `silent`: hosts that are not asked. Those that do not
+        answer get a note, and are added."""
+        found = list[ProgramLogItem]()
+
+        async def take(item: ProgramLogItem) -> None:
+            if text in item.text or not item.epoch:  # an earlier release sends the others, too
+                found.append(item)
+
+        await self._find_declaration()
+        wanted = LogsWanted(self._params.name, "", LINES_MAX, self._params.since, containing=text)
+        async with trio.open_nursery() as nursery:
+            for node in self._nodes():
+                if node not in silent:
+                    nursery.start_soon(self._read_host, node, wanted, take)
+        silent.update(dict.fromkeys(self._failures))
+        return found
+
     async def _read_newest(self, node: NodeId, collected: list[ProgramLogItem]) -> None:
         """Read as many lines of one host as the client wants. The host also counts its notes, which
         a quiet reader drops. So this may have to ask for more."""

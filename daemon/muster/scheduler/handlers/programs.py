@@ -15,6 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from muster.control.requests import Caller
+from muster.scheduler.handlers.call_logs import call_logs
 from muster.scheduler.handlers.leader import OVERVIEW_TIMEOUT_S, LeaderHandlers
 from muster.scheduler.handlers.moves import moves_result
 from muster.scheduler.handlers.program_logs import ProgramLogs
@@ -112,6 +113,13 @@ class ProgramHandlers(LeaderHandlers):
         if params.follow:
             async for item in logs.new(self._nursery):
                 yield item
+
+    async def programs_trace(
+        self, params: p.CallLogsParams, caller: Caller
+    ) -> AsyncGenerator[p.ProgramLogItem]:
+        read = worker_link_of(self._node).logs
+        for item in await call_logs(self._node, read, params, caller.rights):
+            yield item
 
     async def programs_output(self, params: p.OutputParams, _caller: Caller) -> p.OutputResult:
         node = resolve_member(self._node.members(), params.node)

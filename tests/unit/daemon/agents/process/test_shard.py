@@ -12,9 +12,8 @@ import trio
 import trio.testing
 
 import muster
-from muster.agents.process.lifecycle import Ports
+from muster.agents.process.lifecycle import KEY, Ports
 from muster.agents.process.loading import CannotLoad
-from muster.agents.process.output import KeyFormatter
 from muster.agents.process.process import Process
 from muster.agents.process.running import RunningAgents
 from muster.agents.process.shard import ShardRun
@@ -414,11 +413,12 @@ class KeyedThinker(Thinker):
 @pytest.mark.parametrize(("stop_within_s", "ending"), [(5.0, CallLost), (120.0, CallAnswer)])
 @pytest.mark.parametrize(("kind", "agent"), [(Thinker, "chat"), (KeyedThinker, "chat/17/anna")])
 async def test_running_actions_have_the_time_of_stop_after_and_no_other_begins(
-    autojump_clock, caplog, kind, agent, stop_within_s, ending
+    autojump_clock, caplog, monkeypatch, kind, agent, stop_within_s, ending
 ):
     endings = []
     agents = RunningAgents(TrioClock())
-    caplog.handler.setFormatter(KeyFormatter())
+    keys = []
+    monkeypatch.setattr(caplog.handler, "emit", lambda _: keys.append(KEY.get()))
 
     def daemon(message):
         if isinstance(message, OpenAgent):
@@ -441,7 +441,7 @@ async def test_running_actions_have_the_time_of_stop_after_and_no_other_begins(
         agents.runs[7].stop()
     assert [type(each) for each in endings] == [CallAnswer, ending]
     assert trio.current_time() < min(2.0 + stop_within_s, 62.0)
-    assert caplog.text == f"warning: {'key=anna ' * kind.keyed}thinking\n"
+    assert keys == ["anna" * kind.keyed]
 
 
 async def test_a_shard_that_ends_rejects_all_waiting_calls(autojump_clock):
