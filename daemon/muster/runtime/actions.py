@@ -41,6 +41,7 @@ import trio
 
 from muster.runtime import asyncio_actions
 from muster.runtime.directives import Fail, Forget, Reply
+from muster.runtime.tracing import TRACE
 from muster_protocol.agents import values
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE, AsyncCalls
 from muster_protocol.base.wire.framing import encode
@@ -210,6 +211,12 @@ class ActionContext:
     """The agent itself, for its methods."""
     outlet: Outlet | None = field(default=None, repr=False, compare=False)
     """Takes the items of an action that yields."""
+
+    @property
+    def trace_id(self) -> str:
+        """The id for `muster logs --call`. Unlike `call_id`, it is shared by all calls, planned
+        actions and jobs that follow from one call, so it is no idempotency key."""
+        return TRACE.get()
 
     def forget(self) -> Forget:
         """Return the effect that deletes the agent's state, entries and planned actions. This is

@@ -39,6 +39,7 @@ import msgspec
 from muster.agents.process.admission import Admission, call_id
 from muster.agents.process.encoded_state import EncodedState
 from muster.agents.process.event_runner import ActionEnded, EventRunner
+from muster.agents.process.event_traces import with_tracebacks
 from muster.agents.process.in_flight import InFlightActions
 from muster.agents.process.large_values import LargeValues, is_large
 from muster.agents.process.open_calls import OpenCalls, Respond, SendAnswer
@@ -57,6 +58,7 @@ from muster.runtime.directives import (
     Started,
 )
 from muster.runtime.mailbox import TIMERS_MAX, TimerHeap
+from muster.runtime.tracing import as_cause
 from muster_protocol.agents.entries import ENTRIES_BYTES_MAX, ENTRIES_MAX, SaveBegins
 from muster_protocol.agents.gate import Gate, Output, Save
 from muster_protocol.agents.linger import Linger, LingerEnds
@@ -67,6 +69,7 @@ from muster_protocol.agents.link import (
     CallOver,
     NotHere,
     failure,
+    trace_of,
 )
 from muster_protocol.agents.ownership import Alone, NotSaved, Saved
 from muster_protocol.agents.planned import FORGET, RESET, RETRY
@@ -419,7 +422,8 @@ class DurableMailbox:
         if call.action == RESET:
             self._reset(now)
             return self._gated((Reply(request),))
-        return self._run(Asked(request, Invoke(call.action, params, call_id(call))), now)
+        invoke = Invoke(call.action, params, call_id(call))
+        return self._run(Asked(request, invoke, as_cause(trace_of(call))), now)
 
     def _run_decision(
         self, action: str, params: dict[str, Any], request: int, now: float
@@ -462,13 +466,17 @@ class DurableMailbox:
         """An answer, with the call under which the gate records it."""
         if isinstance(answer, Fail):
             outcome = _failure(answer.error)
-        elif is_large(answer.value):
+            sent = with_tracebacks(outcome, self.agent.name, answer.error)
+            return Output(
+                SendAnswer(answer.request, sent), self._calls.id_of(answer.request), outcome
+            )
+        if is_large(answer.value):
             agent, action = self._calls.target_of(answer.request)
             outcome = encode(self._large.reply(agent, self.agent.action(action), answer.value))
         else:
             outcome = encode(CallOutcome(answer.value))
         send = SendAnswer(answer.request, outcome)
-        if isinstance(answer, Fail) or answer.is_kept:
+        if answer.is_kept:
             return Output(send, self._calls.id_of(answer.request), outcome)
         return Output(send)
 

@@ -29,6 +29,7 @@ from muster.agents.process.event_checks import (
     encoded_reply,
     traceback_notice,
 )
+from muster.agents.process.event_traces import run_traced
 from muster.agents.process.in_flight import InFlightActions
 from muster.agents.process.open_calls import OpenCalls
 from muster.agents.process.plans import Plans, may_repeat, tries_of
@@ -121,6 +122,9 @@ class EventRunner:
     # --- events -------------------------------------------------------------------------------
 
     def _run(self, event: Any, cause: Cause | None, now: float) -> tuple[Effect, ...]:
+        return run_traced(self._dispatch, self._agent.name, event, cause, now)
+
+    def _dispatch(self, event: Any, cause: Cause | None, now: float) -> tuple[Effect, ...]:
         self.note(self._crash_id(event), action_name(self._agent, event))
         if isinstance(event, PlannedAction):
             return self._run_planned(event, cause, now)

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextvars
 import math
-import sys
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
@@ -30,6 +29,7 @@ from muster.agents.process.durable_mailbox import (
     Respond,
     SendAnswer,
 )
+from muster.agents.process.event_traces import log_notice
 from muster.agents.process.large_values import LargeValues
 from muster.agents.process.open_streams import OpenStreams
 from muster.agents.process.others import AgentClient, SendCall, StateHandover
@@ -41,6 +41,7 @@ from muster.runtime.directives import Cause, RunAction
 from muster.runtime.executor import Handler, Services
 from muster.runtime.host import AgentHost
 from muster.runtime.inline import InlineSteps
+from muster.runtime.tracing import TRACE, id_of
 from muster_protocol.agents.gate import Gate, Save
 from muster_protocol.agents.linger import LingerEnds
 from muster_protocol.agents.link import (
@@ -155,7 +156,10 @@ class DurableAgentHost(AgentHost):
         self._driver.steps = ports.steps
 
     def _handlers(self) -> dict[type[Effect], Handler]:
-        return {**super()._handlers(), LingerEnds: self._set_timer}
+        return {**super()._handlers(), LingerEnds: self._set_timer, Notify: self._log}
+
+    def _log(self, notice: Notify, cause: Cause | None) -> None:
+        log_notice(self.agent.key, notice, cause)
 
     def _set_timer(self, timer: LingerEnds, _cause: Cause | None) -> None:
         """This is no deadline of the driver, which fires none while the agent stops."""
@@ -182,6 +186,7 @@ class DurableAgentHost(AgentHost):
         return outcome
 
     def _surrounded(self, context: ActionContext) -> ActionContext:
+        TRACE.set(id_of(context.cause))
         ACTION.set(context.call_id if context.request is None else "")
         self.ports.note(ACTION.get(), NAME.get())  # its code may never yield
         if outlet := self.ports.streams.outlet(context.agent, NAME.get(), context.call_id):
@@ -280,7 +285,7 @@ class AgentRun:
             clock=self._clock,
             entropy=SystemEntropy(),
             bus=_AgentBus(self._send),
-            log=self._log,
+            log=lambda _, notice: log_notice(self._agent.key, notice, None),
             persist=_no_records,
         )
 
@@ -298,12 +303,6 @@ class AgentRun:
         host.caller_of = mailbox.caller_of
         host.is_awaited = mailbox.is_awaited
         return host
-
-    def _log(self, _agent: str, notice: Notify) -> None:
-        """Write a notice to the log of the program, which all agents with keys share."""
-        key = {"key": self._agent.key} if self._agent.key else {}
-        fields = " ".join(f"{name}={value}" for name, value in {**key, **notice.fields}.items())
-        print(f"{notice.severity}: {notice.event} {fields}", file=sys.stderr)  # noqa: T201 (output)
 
     def stop(self) -> None:
         """End the agent gracefully."""
@@ -371,6 +370,7 @@ class AgentRun:
                 entries.load(message.entries, is_first=message.is_first)
         elif isinstance(message, AgentOpened):
             self._agent.own_entries.why_not = self._why_no_entries(message)
+            self._agent.own_entries.stores_traces = message.stores_traces
             if self._ownership is None:
                 self._opened = message
                 self._ownership = Ownership(message.revision, may_overlap=self.start.may_overlap)
