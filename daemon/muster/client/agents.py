@@ -20,6 +20,7 @@ from muster.client.errors import BadRequest, Failed, RequestError, Unknown
 from muster.client.large_calls import ChunkedCall, Outcome, Step, arguments
 from muster.client.streamed_calls import LEAVE_TIMEOUT_S, StreamedCall
 from muster_protocol import errors
+from muster_protocol.agents import traces
 from muster_protocol.agents.link import CALL_S, CALL_S_MAX
 from muster_protocol.agents.method_calls import Async, AsyncCalls, Called, P, Plain, R, Yields
 from muster_protocol.limits import CALL_BYTES_MAX
@@ -240,6 +241,10 @@ def answers(result: CallResult) -> dict[str, Any]:
 def _error(result: Outcome) -> RequestError | None:
     if not result.refusal:
         return None
+    return traces.attach(_refusal(result), result.trace_id, result.tracebacks)
+
+
+def _refusal(result: Outcome) -> RequestError:
     if result.refusal == "usage":
         return BadRequest(result.why)
     if result.refusal == "unknown-outcome":

@@ -64,6 +64,12 @@ class Outcome(Protocol):
     @property
     def why(self) -> str: ...
 
+    @property
+    def trace_id(self) -> str: ...
+
+    @property
+    def tracebacks(self) -> tuple[tuple[str, str], ...]: ...
+
 
 T = TypeVar("T")
 Steps = Generator[Step, Outcome, T]

@@ -36,6 +36,7 @@ from muster.runtime.lines import Frames
 from muster.runtime.resources import loaded, resources_of, with_values
 from muster.testing.harness import TESTER, Scenario, VirtualClock
 from muster.testing.lone_node import NODE, LoneNode, MemoryStore
+from muster_protocol.access.rights import ADMIN
 from muster_protocol.agents import link
 from muster_protocol.agents.method_calls import AsyncCalls, Called
 from muster_protocol.agents.process_control import StartAgent
@@ -316,7 +317,8 @@ class Cluster(Scenario):
     async def _request(self, call: link.AgentCall, timeout_s: float) -> link.CallOutcome:
         async def send(action: str, within_s: float, *, may_defer: bool) -> link.CallOutcome:
             sent = link.as_try(call, action, within_s, may_defer=may_defer)
-            return await self._caller.call(sent, deadline=self.clock.now() + within_s)
+            outcome = await self._caller.call(sent, deadline=self.clock.now() + within_s)
+            return link.for_caller(outcome, call, ADMIN)
 
         try:
             return await self._bursts.call(call.agent, call.action, timeout_s, send)

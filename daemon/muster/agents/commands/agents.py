@@ -12,6 +12,7 @@ from muster.control.cli import render
 from muster.control.cli.context import Command, Exit, parse_json
 from muster.control.cli.parser import Verbs, pair
 from muster.control.cli.render import Block, Table
+from muster_protocol.agents import traces
 from muster_protocol.errors import LocalError, UsageError
 
 if TYPE_CHECKING:
@@ -77,7 +78,13 @@ def _call_agent(
             outcome = call_blocking(context.client, args.name, action, params, wait_s, **options)
             if outcome.refusal and outcome.value == YIELDS:
                 return _stream(args, context, params, wait_s)
-            result = CallResult(value=outcome.value, refusal=outcome.refusal, why=outcome.why)
+            result = CallResult(
+                value=outcome.value,
+                refusal=outcome.refusal,
+                why=outcome.why,
+                trace_id=outcome.trace_id,
+                tracebacks=outcome.tracebacks,
+            )
     except Unknown as error:
         name = shlex.quote(args.name)
         error.hint = f"muster state show {name}; muster logs {args.name.partition('/')[0]}"
@@ -89,6 +96,10 @@ def _call_agent(
     for name, reply in refused.items():
         text = reply.why if reply.why.startswith(f"{name} ") else f"{name}: {reply.why}"
         hint = f"muster logs {shlex.quote(name)}" if reply.refusal == "failed" else ""
+        if reply.trace_id and (reply.tracebacks or reply.refusal in ("failed", "unknown-outcome")):
+            hint = f"muster logs --call {reply.trace_id}"
+        for line in traces.as_text(reply.tracebacks).splitlines():
+            context.terminal.note(line)
         context.terminal.error(text, hint)
     return REFUSED.get(result.refusal, Exit.FAILED) if result.refusal else Exit.OK
 

@@ -37,6 +37,8 @@ from muster.client.large_calls import ChunkedCall, Outcome, Step, arguments
 from muster.client.streamed_calls import LEAVE_TIMEOUT_S, StreamedCall
 from muster.runtime.actions import OtherAgent, OtherAgents
 from muster.runtime.asyncio_actions import in_trio
+from muster.runtime.tracing import TRACE
+from muster_protocol.agents import traces
 from muster_protocol.agents.link import (
     CALL_S,
     SHARED,
@@ -85,6 +87,7 @@ class AgentClient(OtherAgents):
         `AgentCall`."""
         self._ask = ask
         self._above = above
+        self._trace_id = TRACE.get()
         self._id = call_id or os.urandom(16).hex()
         self._call_counts: Counter[bytes] = Counter()
         """The calls of this try, by their digests."""
@@ -164,7 +167,7 @@ class AgentClient(OtherAgents):
         # The daemon ends the call in time, and knows whether it was begun.
         with trio.move_on_at(deadline + MARGIN_S):
             while outcome is None and (left_s := deadline - trio.current_time()) > 0:
-                call = replace(attempts.begin(), within_s=left_s)
+                call = replace(attempts.begin(), within_s=left_s, trace_id=self._trace_id)
                 outcome = attempts.ended(await self._ask(call))  # None: the daemon has restarted
         if outcome is None:
             raise attempts.given_up()
@@ -173,11 +176,13 @@ class AgentClient(OtherAgents):
 
 def _answer(outcome: Outcome) -> Any:
     if outcome.refusal == "usage":
-        raise UsageError(outcome.why)
+        raise traces.attach(UsageError(outcome.why), outcome.trace_id, outcome.tracebacks)
     if outcome.refusal == "unknown-outcome":
-        raise OutcomeUnknown(outcome.why)
+        raise traces.attach(OutcomeUnknown(outcome.why), outcome.trace_id, outcome.tracebacks)
     if outcome.refusal:
-        raise Refused(outcome.refusal, outcome.why)
+        raise traces.attach(
+            Refused(outcome.refusal, outcome.why), outcome.trace_id, outcome.tracebacks
+        )
     return outcome.value
 
 

@@ -49,13 +49,16 @@ _HEADERS: Final[Mapping[int, Mapping[str, str]]] = {
 class Error(msgspec.Struct, frozen=True):
     """The body of each error. `code` is stable. `message` is one line for users, and `hint` says
     what to do, if that is known. `needs`: the missing right, such as `deploy:shop`. `reason`: the
-    word with which an agent has refused a call; `failed` if it has raised an exception."""
+    word with which an agent has refused a call; `failed` if it has raised an exception. `trace_id`:
+    of that call, for `muster logs --call`. `traceback`: of the agents whose logs you may read."""
 
     code: str
     message: str
     hint: str
     needs: str | msgspec.UnsetType = msgspec.UNSET
     reason: str | msgspec.UnsetType = msgspec.UNSET
+    trace_id: str | msgspec.UnsetType = msgspec.UNSET
+    traceback: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class ApiError(MusterError):
@@ -80,6 +83,8 @@ def describe(error: MusterError) -> Error:
         hint=getattr(error, "hint", ""),
         needs=details.get("needs", msgspec.UNSET),
         reason=error.reason if isinstance(error, Refused) else msgspec.UNSET,
+        trace_id=error.trace_id or msgspec.UNSET,
+        traceback=without_tokens(error.remote_traceback) or msgspec.UNSET,
     )
 
 
