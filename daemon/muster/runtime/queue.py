@@ -36,13 +36,14 @@ from muster.runtime.directives import AnswerLater, Asked, Fail, Reply
 from muster.runtime.mailbox import is_refused
 from muster_protocol.agents.entries import ENTRIES_BYTES_MAX, SaveBegins
 from muster_protocol.agents.jobs import EndedJob, JobRow, NewJob, QueueView, TakenJob
-from muster_protocol.agents.queue import ENDED_MAX, JobQueue, QueuePolicy
+from muster_protocol.agents.queue import ENDED_MAX, TEXT_MAX, JobQueue, QueuePolicy
 from muster_protocol.base.wire.framing import encode
-from muster_protocol.effects import Effect
+from muster_protocol.effects import Effect, Notify
 from muster_protocol.errors import Refused, RemoteError, UsageError
 from muster_protocol.health.problems import format_duration
 from muster_protocol.health.signs import nearly_full
 from muster_protocol.programs.agent_names import check_key
+from muster_protocol.types import Severity
 
 JOBS_MAX: Final = 100_000
 """Jobs of one queue. So many small ones take 40 MB in the process of the queue and in each daemon,
@@ -198,7 +199,8 @@ class Queue(Agent):
         self._newest += 1
         id = id or f"{self._id_prefix}{self._newest}"  # noqa: A001 (as above)
         due = self._now + max(0.0, in_s)
-        self._jobs.put(id, self._newest, encode(data), kind=kind, due=due)
+        trace_id = self.current.trace_id if self.own_entries.stores_traces else ""
+        self._jobs.put(id, self._newest, encode(data), kind=kind, due=due, trace_id=trace_id)
         return id
 
     @action
@@ -260,7 +262,7 @@ class Queue(Agent):
         answers: list[bool | str] = []
         for attempt in ended:
             _check_delay("again_in_s", attempt.again_in_s or 0.0)
-            why_not = self._jobs.end(attempt, self._now)
+            why_not = self._end_attempt(attempt)
             if why_not and attempt.token:
                 answers.append(why_not)
             else:
@@ -436,6 +438,25 @@ class Queue(Agent):
         )
 
     # --- what the actions use ---------------------------------------------------------------------
+
+    def _end_attempt(self, attempt: EndedJob) -> str:
+        """As `JobQueue.end`. A failure is logged in the trace of its job."""
+        if not attempt.why:
+            return self._jobs.end(attempt, self._now)
+        error = attempt.traceback or attempt.why[:TEXT_MAX]
+        if not self.own_entries.stores_traces:
+            attempt = msgspec.structs.replace(attempt, traceback="")
+        before = self._jobs.row(attempt.id, self._now, 0.0)
+        why_not = self._jobs.end(attempt, self._now)
+        if before is not None and not (why_not or before.why):
+            fields = {
+                "call": before.trace_id,
+                "job": before.id,
+                "try": before.tries,
+                "error": error,
+            }
+            self.do(Notify("job.failed", Severity.WARNING, fields))
+        return why_not
 
     def _change_jobs(
         self,

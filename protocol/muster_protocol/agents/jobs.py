@@ -21,6 +21,9 @@ PREFETCH_HOLD_S: Final = 0.25
 """A prefetched job begins within this time after its batch has arrived, or never. So others can
 release it later without asking the consumer's loop."""
 
+ERROR_BYTES_MAX: Final = 2_000
+"""The text of a job's error and its traceback together. The longest text alone may have as many."""
+
 
 class NewJob(msgspec.Struct, frozen=True):
     """The parameters of one `put`."""
@@ -34,7 +37,7 @@ class NewJob(msgspec.Struct, frozen=True):
 class TakenJob(msgspec.Struct, frozen=True):
     """One attempt. `tries`: the number of this one, from 1. `kind`: "" for that of any consumer.
     `lease_s`: another consumer gets the job if this one does not renew its lease for so long.
-    `token`: no other attempt has the same, in any queue."""
+    `token`: no other attempt has the same, in any queue. `trace_id`: of the call that put it."""
 
     id: str
     tries: int
@@ -42,13 +45,14 @@ class TakenJob(msgspec.Struct, frozen=True):
     kind: str = ""
     lease_s: float = 30.0
     token: str = ""
+    trace_id: str = ""
 
 
 class EndedJob(msgspec.Struct, frozen=True, omit_defaults=True):
     """The end of one attempt. `why`: the error, if it has failed. `again_in_s`: the delay before
     the next try; None for that of the queue. `is_back`: the consumer releases the job, and this try
     does not count. `token`: that of the `TakenJob`. `is_unbegun`: with `is_back`, the job was
-    prefetched and has not begun, so its `tries` go back, too."""
+    prefetched and has not begun, so its `tries` go back, too. `traceback`: of the error."""
 
     id: str
     tries: int
@@ -58,12 +62,20 @@ class EndedJob(msgspec.Struct, frozen=True, omit_defaults=True):
     is_back: bool = False
     token: str = ""
     is_unbegun: bool = False
+    traceback: str = ""
+
+    def repeats(self, other: EndedJob | None) -> bool:
+        """Whether this is the same end. An error's traceback grows while it is passed on."""
+        return (
+            other is not None and msgspec.structs.replace(other, traceback=self.traceback) == self
+        )
 
 
 class JobRow(msgspec.Struct, frozen=True, omit_defaults=True):
     """One job, for operators. `state`: waiting, planned, running, failed or done. `wall`: when it
     got into this state; when it is due, if it is planned. `worker`: the consumer that runs it, or
-    was the last. `data`: the result, if it is done."""
+    was the last. `data`: the result, if it is done. `trace_id`: for `muster logs --call`.
+    `traceback`: of its last try, if it has failed for good."""
 
     id: str
     state: str
@@ -73,6 +85,8 @@ class JobRow(msgspec.Struct, frozen=True, omit_defaults=True):
     worker: str = ""
     why: str = ""
     data: Any = None
+    trace_id: str = ""
+    traceback: str = ""
 
 
 class QueueView(msgspec.Struct, frozen=True):

@@ -41,8 +41,16 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from muster_protocol.agents import traces
 from muster_protocol.agents.entries import CHANGES_BYTES_MAX, CHANGES_MAX, Entries
-from muster_protocol.agents.jobs import PREFETCH_MAX, EndedJob, JobRow, QueueView, TakenJob
+from muster_protocol.agents.jobs import (
+    ERROR_BYTES_MAX,
+    PREFETCH_MAX,
+    EndedJob,
+    JobRow,
+    QueueView,
+    TakenJob,
+)
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.errors import Refused, RemoteError, UsageError
 
@@ -104,6 +112,8 @@ class _Job(msgspec.Struct, frozen=True, array_like=True):
     call: str = ""
     since: float = 0
     why: str = ""
+    trace_id: str = ""
+    traceback: str = ""
 
     @property
     def token(self) -> str:
@@ -191,7 +201,9 @@ class JobQueue:
 
     # --- the lifecycle of a job ----------------------------------------------------------------
 
-    def put(self, id_: str, number: int, data: bytes, *, kind: str, due: float) -> None:
+    def put(
+        self, id_: str, number: int, data: bytes, *, kind: str, due: float, trace_id: str = ""
+    ) -> None:
         """Add a job, unless its id is known. Errors: UsageError; Refused "full"."""
         if id_ in self._entries:
             return
@@ -202,7 +214,8 @@ class JobQueue:
         for name, (used, limit) in self.usage.items():
             if used >= limit:
                 raise Refused("full", f"the queue is full: it has {used} {name}, and {limit} fit")
-        self._write(id_, None, _Job(number, WAITING, due, msgspec.Raw(data), kind), due)
+        job = _Job(number, WAITING, due, msgspec.Raw(data), kind, trace_id=trace_id)
+        self._write(id_, None, job, due)
         self._evict_results(-inf)
 
     def take(
@@ -265,7 +278,14 @@ class JobQueue:
                 released = replace(released, at=now + ended.again_in_s)
             self._write(ended.id, job, released, now)
         elif ended.why:
-            self._fail(ended.id, job, ended.why, now, again_in_s=ended.again_in_s)
+            self._fail(
+                ended.id,
+                job,
+                ended.why,
+                now,
+                again_in_s=ended.again_in_s,
+                traceback=ended.traceback,
+            )
         else:
             result = encode(ended.result)
             if len(result) > JOB_BYTES_MAX:
@@ -367,7 +387,18 @@ class JobQueue:
         if job.phase <= RUNNING and id_ not in self._leases:
             state = "planned" if job.at > now else "waiting"
         wall = (job.since if state == "running" else job.at) - ahead_s
-        return JobRow(id_, state, wall, job.kind, job.tries, job.consumer, job.why, job.data)
+        return JobRow(
+            id_,
+            state,
+            wall,
+            job.kind,
+            job.tries,
+            job.consumer,
+            job.why,
+            job.data,
+            job.trace_id,
+            job.traceback,
+        )
 
     def view(self, state: str, limit: int, now: float, ahead_s: float) -> QueueView:
         """The queue at this moment, with up to `limit` jobs in this state, or in any."""
@@ -417,7 +448,9 @@ class JobQueue:
         return _JOBS.decode(self._entries[id_])
 
     def _taken(self, id_: str, job: _Job) -> TakenJob:
-        return TakenJob(id_, job.tries, job.data, job.kind, self._rules.lease_s, job.token)
+        return TakenJob(
+            id_, job.tries, job.data, job.kind, self._rules.lease_s, job.token, job.trace_id
+        )
 
     def _taken_by(self, call: str) -> list[TakenJob]:
         """The running jobs that an earlier run of this call got."""
@@ -455,6 +488,7 @@ class JobQueue:
             call=call,
             since=now,
             why="",
+            traceback="",
         )
         self._write(id_, job, begun, now)
         return self._taken(id_, begun)
@@ -467,7 +501,14 @@ class JobQueue:
         return (waiting[kind] for kind in dict.fromkeys(kinds) if kind in waiting)
 
     def _fail(
-        self, id_: str, job: _Job, why: str, now: float, *, again_in_s: float | None = None
+        self,
+        id_: str,
+        job: _Job,
+        why: str,
+        now: float,
+        *,
+        again_in_s: float | None = None,
+        traceback: str = "",
     ) -> None:
         failures = max(1, job.tries - job.uncounted)  # in a batch, this try was uncounted so far
         phase = FAILED
@@ -479,6 +520,10 @@ class JobQueue:
         failed = replace(
             job, phase=phase, at=now + delay_s, uncounted=uncounted, why=why[:TEXT_MAX]
         )
+        # Tracebacks must not fill the queue when all jobs fail.
+        if phase == FAILED and self.usage["bytes"][0] < self._rules.bytes_max / 2:
+            free_bytes = ERROR_BYTES_MAX - len(failed.why.encode())
+            failed = replace(failed, traceback=traces.shortened(traceback, free_bytes))
         self._write(id_, job, failed, now)
 
     def _write(self, id_: str, before: _Job | None, job: _Job | None, now: float) -> None:

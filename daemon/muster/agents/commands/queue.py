@@ -92,6 +92,7 @@ def _table(jobs: list[JobRow]) -> Table:
         "TRIES": [str(job.tries or "") for job in jobs],
         "CONSUMER": [job.worker for job in jobs],
         "ERROR": [job.why for job in jobs],
+        "CALL": [job.trace_id if job.why else "" for job in jobs],
         "DATA": ["" if job.state == "done" else _text(job.data) for job in jobs],
         "RESULT": [_text(job.data) if job.state == "done" else "" for job in jobs],
     }

@@ -15,8 +15,16 @@ from muster.client.errors import LeaseLost, TimedOut, Unreachable
 from muster.client.job_leases import Attempt, consumer_name
 from muster.client.loops import Position, is_explicit_call, position
 from muster.client.typed.store import RETRY_INTERVAL_S, TRANSIENT
+from muster_protocol.agents import traces
 from muster_protocol.agents.entries import CHANGES_BYTES_MAX, CHANGES_MAX
-from muster_protocol.agents.jobs import PREFETCH_MAX, EndedJob, JobRow, QueueView, TakenJob
+from muster_protocol.agents.jobs import (
+    ERROR_BYTES_MAX,
+    PREFETCH_MAX,
+    EndedJob,
+    JobRow,
+    QueueView,
+    TakenJob,
+)
 from muster_protocol.agents.link import CALL_S
 from muster_protocol.base.wire.framing import encoded
 from muster_protocol.control.queues import renewals
@@ -152,7 +160,9 @@ class AsyncQueue:
             if row.state == "done":
                 return row.data
             if row.state == "failed":
-                raise CallRefused(f"the job {job} has failed: {row.why}", "failed")
+                error = CallRefused(f"the job {job} has failed: {row.why}", "failed")
+                tracebacks = [(f"{self.name}/{job}", row.traceback)] if row.traceback else []
+                raise traces.attach(error, row.trace_id, tracebacks)
             left_s -= within_s
             if left_s <= 0:
                 raise TimedOut(f"the job {job} is not done yet: it is {row.state}")
@@ -192,7 +202,8 @@ class AsyncJob:
     """A job that this consumer has leased, as `queue.work()` yields it.
 
     `data` and `kind` are what was put, and `tries` counts the attempts from 1. A job may run more
-    than once. Its `id` stays the same, so use that as an idempotency key.
+    than once. Its `id` stays the same, so use that as an idempotency key. `trace_id` is that of the
+    call that put it: `muster logs --call` finds each line that contains it.
 
     An attempt ends once. Repeating the same end is harmless. Any other end that changes nothing
     raises `LeaseLost`, which gives the reason.
@@ -205,6 +216,7 @@ class AsyncJob:
         self.tries = job.tries
         self.kind = job.kind
         self.data = job.data
+        self.trace_id = job.trace_id
         self._queue = queue
         self._attempt = attempt
         self._work = work
@@ -227,7 +239,7 @@ class AsyncJob:
 
     async def failed(self, why: object, *, again_in_s: float | timedelta | None = None) -> None:
         """Mark this attempt as failed. `why` is a string or an exception, which `muster queue`
-        shows.
+        shows. The queue logs an exception's traceback, and keeps that of the last try.
 
         Unless this was the last try, the queue retries the job after its backoff, or after
         `again_in_s` seconds. Call this before the loop's next iteration, which marks the job as
@@ -240,7 +252,10 @@ class AsyncJob:
         text = text.encode(errors="backslashreplace").decode() or "failed"
         self._attempt.failure = text
         delay_s = None if again_in_s is None else _seconds(again_in_s)
-        end = self._attempt.ending(why=text, again_in_s=delay_s)
+        traceback = ""
+        if isinstance(why, Exception) and why.__traceback__ is not None:
+            traceback = traces.shortened(traces.format_error(why)[0], ERROR_BYTES_MAX)
+        end = self._attempt.ending(why=text, again_in_s=delay_s, traceback=traceback)
         await self._end(end, f"it has failed already: {end.why}")
 
     async def requeue(self) -> None:
@@ -254,7 +269,7 @@ class AsyncJob:
 
     async def _end(self, end: EndedJob, outcome: str) -> None:
         attempt = self._attempt
-        if attempt.ended_by and end != attempt.end:
+        if attempt.ended_by and not end.repeats(attempt.end):
             hint = "end each job once, inside its loop, and do not hand it to a pool"
             raise LeaseLost(f"the job {self.id} cannot end this way: {attempt.ended_by}", hint)
         if attempt.has_ended:
