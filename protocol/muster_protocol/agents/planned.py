@@ -111,7 +111,8 @@ class PlannedAction(msgspec.Struct, frozen=True):
     def size(self) -> int:
         """Its bytes in the saved state. The field for the trace does not count, not even the one
         byte of an empty one: all that an earlier release has saved must still fit."""
-        return len(encode(self.in_trace("").saved())) - 1
+        saved = self.in_trace("").saved()
+        return len(encode(saved)) - (2 if saved.action == TRIED else 1)
 
     def begun(self) -> PlannedAction:
         """It begins now, and may not be repeated."""

@@ -89,7 +89,9 @@ class Cluster:
 
 
 def as_node(cluster: Cluster) -> Any:
-    return SimpleNamespace(clock=TrioClock(), bus=Bus(), store=lambda: cluster)
+    return SimpleNamespace(
+        clock=TrioClock(), bus=Bus(), store=lambda: cluster, cluster_version=lambda: 0
+    )
 
 
 def link_of(node: Any, writer: Any, submit: Any, sender: Any, nursery: Any) -> AgentProcessLink:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import ANY
 
 from muster.agents.handlers.calls import AgentHandlers
+from muster_protocol.access.rights import ADMIN
 from muster_protocol.control.programs import AgentCallParams, CallResult
 from muster_protocol.errors import OutcomeUnknown
 
@@ -23,7 +25,11 @@ async def test_a_call_without_an_answer_in_time_ends_for_its_client_too() -> Non
     node: Any = SimpleNamespace(clock=SimpleNamespace(now=lambda: 0.0))
     node.caller = lambda: calling
     params = AgentCallParams(name="it", action="Slow", session="5" * 32, request=1, within_s=1.0)
-    ask: Any = SimpleNamespace(params=params, answer=answers.append)
+    ask: Any = SimpleNamespace(
+        caller=SimpleNamespace(rights=ADMIN), params=params, answer=answers.append
+    )
     AgentHandlers(node, Any).programs_call([ask])
     result = await answers[0]()
-    assert result == CallResult(refusal="unknown-outcome", why="it has not answered in time")
+    assert result == CallResult(
+        trace_id=ANY, refusal="unknown-outcome", why="it has not answered in time"
+    )

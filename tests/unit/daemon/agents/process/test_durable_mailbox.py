@@ -347,7 +347,7 @@ def test_the_traceback_of_a_bug_begins_in_the_agent_s_code() -> None:
     story.play("start", 0.0)
     call = Called(AgentCall(0, "keeper", "Add", encode({"item": "bug"}), "A", 1), lambda _: None)
     (notice, *_) = story._mailbox.handle(call, now=0.1)
-    head, where, *_ = notice.fields["error"].splitlines()
+    head, where, *_ = notice.effect.fields["error"].splitlines()
     assert head == "Traceback (most recent call last):"
     assert where.endswith("in add")
 
