@@ -206,7 +206,7 @@ class ActionContext:
     key: str = ""
     """The key of this agent, if its class is `keyed`."""
     entries: MutableMapping[str, Any] = field(default_factory=dict)
-    """The agent's entries, which `async` actions can only read. Methods use `self.entries`."""
+    """The agent's entries, which plain actions and turns change. Methods use `self.entries`."""
     instance: Any = field(default=None, repr=False, compare=False)
     """The agent itself, for its methods."""
     outlet: Outlet | None = field(default=None, repr=False, compare=False)
@@ -260,6 +260,8 @@ class Action:
     """It runs with asyncio (`asyncio_actions`), not with trio."""
     read_only: bool = False
     """It changes nothing, so nothing is saved, and any instance may repeat it."""
+    exclusive: bool = False
+    """It is a turn (`runtime.exclusive`)."""
     is_effectful: bool = field(init=False, repr=False, compare=False)
     """Its function is `async`."""
     is_stream: bool = False
@@ -330,6 +332,7 @@ class Options(TypedDict, total=False):
     retry_on: tuple[type[Exception], ...]
     ends_with_call: bool
     read_only: bool
+    exclusive: bool
 
 
 @overload
@@ -364,6 +367,7 @@ def action(
     ends_with_call: bool = False,
     asyncio: bool = False,
     read_only: bool = False,
+    exclusive: bool = False,
 ) -> Any:
     """Mark a method of an `Agent` as an action, which callers, signals and timers can run.
 
@@ -383,7 +387,7 @@ def action(
                 print("a mail to", to, "with the id", self.current.call_id)
 
     A plain action may change the state, and should not block. An `async` action runs on asyncio in
-    the background, and **cannot change the state**: use `Agent.outcomes`.
+    the background, and **cannot change the state**, unless it is `exclusive`.
 
     - `timeout_s`: seconds after which an attempt of an `async` action is cancelled. A plain action
       that blocks for 5 s longer ends its process.
@@ -397,14 +401,17 @@ def action(
       failure.
     - `read_only`: the action changes nothing. Its calls save nothing, and another instance repeats
       them if the host dies. A change of the state or the entries, a plan or a signal fails the
-      call.
+      call. It does not wait for a turn.
+    - `exclusive`: this `async` method is a *turn*. It may change state and entries, plan and emit
+      across `await`. All of that is saved when it ends, and dropped if it fails. Other calls wait.
     - `errors`: for the daemon's components, the exceptions that do not count as bugs.
 
     `name`, `params` and `asyncio` are for the older style, a function `(state, params, context)`
     that returns `(state, effects)`. `params` is the struct of its arguments. An `async` function
     returns only its result, and runs on trio unless `asyncio` is true.
 
-    Errors: UsageError if `params` is given without `name`.
+    Errors: UsageError if `params` is given without `name`, or if `exclusive` is given for anything
+    but an `async` method, or with `read_only`.
     """
     assert timeout_s > 0
     assert retries is None or retries >= 0
@@ -414,6 +421,8 @@ def action(
     def declare(function: Callable[..., Any]) -> Any:
         if not name and (params is not NoParams or not inspect.isfunction(function)):
             raise UsageError("@muster.action needs `name=...`, unless it stands before a method")
+        if exclusive:
+            _check_turn(function, name=name, read_only=read_only)
         declared = Action(
             name=name,
             function=function,
@@ -425,6 +434,7 @@ def action(
             retry_on=retry_on,
             may_repeat=bool(retries) or read_only,
             read_only=read_only,
+            exclusive=exclusive,
             ends_with_call=ends_with_call,
             asyncio=asyncio,
         )
@@ -434,6 +444,17 @@ def action(
         return function
 
     return declare if function is None else declare(function)
+
+
+def _check_turn(function: Callable[..., Any], *, name: str, read_only: bool) -> None:
+    """Errors: UsageError if this cannot be `exclusive`."""
+    if name:
+        raise UsageError(f"action {name}: only a method can be exclusive, without `name=...`")
+    place = function.__qualname__
+    if read_only:
+        raise UsageError(f"{place}: an action is either exclusive or read_only")
+    if not (inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)):
+        raise UsageError(f"{place}: a plain action runs alone anyway: remove exclusive=True")
 
 
 class PureActionInvalid(LocalError):
@@ -517,7 +538,7 @@ def _warn_of_lost_change(declared: Action, state: Any, before: bytes, result: An
     is_pair = isinstance(result, tuple) and isinstance(next(iter(result), None), kind)
     if not is_pair and encode(state) == before:
         return ""
-    hint = "return the result, and let the action that `outcomes` names change the state"
+    hint = "declare it with exclusive=True, or let the action that `outcomes` names change it"
     text = f"action {declared.name} is async, so its change of the state is lost: {hint}"
     warnings.warn(text, stacklevel=1)
     return text

@@ -53,6 +53,7 @@ from muster.runtime.directives import (
     Schedule,
     Sensed,
     Started,
+    TurnResult,
     call_id_of,
     cause_of,
     is_answer,
@@ -87,7 +88,9 @@ USER_MEMBERS: Final = frozenset({
 """The members of `Agent` that `dir()` lists. The other public ones serve the runtime and the
 daemon's components."""
 
-_SET_BY_RUNTIME: Final = frozenset({"method_actions", "own_entries", "surroundings"})
+_SET_BY_RUNTIME: Final = frozenset(
+    {"method_actions", "exclusive_actions", "own_entries", "surroundings"}
+)
 """Attributes that the runtime sets on each subclass or instance."""
 
 _NO_ROUTES: Final[Mapping[str, Targets]] = MappingProxyType({})
@@ -146,9 +149,9 @@ class Agent(Acting):
     of the voters. If one raises an exception, its changes are undone. Only `state`, `entries` and
     planned actions are saved, and no other attribute. Load a model with `@muster.resource`.
 
-    **An `async` action cannot change the state.** It runs in the background on a copy of the agent,
-    and is the place for I/O. Return the result, and store it in the plain action that `outcomes`
-    names:
+    An `async` action is the place for I/O. With `exclusive=True`, it may change the state, and
+    other calls wait for it. **Otherwise it cannot change the state.** It runs in the background on
+    a copy of the agent. Return the result, and store it in the plain action that `outcomes` names:
 
         class Seen(msgspec.Struct):
             total: int = 0
@@ -218,6 +221,8 @@ class Agent(Acting):
     """Whether a `Tape` records the events of its machine. Then the driver records none."""
     method_actions: ClassVar[Mapping[str, Action]] = {}
     """The actions among its methods."""
+    exclusive_actions: ClassVar[frozenset[str]] = frozenset()
+    """The names of its turns."""
 
     def __init_subclass__(cls, **options: Any) -> None:
         """Take the actions and the type of the state from the body of the class. Errors:
@@ -227,6 +232,8 @@ class Agent(Acting):
         frame = sys._getframe(1)  # noqa: SLF001 (documented)
         names = {**frame.f_globals, **frame.f_locals, **nested}
         cls.method_actions = method_actions.declared(cls, Agent, names)
+        methods = cls.method_actions.items()
+        cls.exclusive_actions = frozenset(name for name, each in methods if each.exclusive)
         resources.check_names(cls, Agent)
         if "state_schema" not in vars(cls):
             cls.state_schema = method_actions.state_type(cls, names) or cls.state_schema
@@ -443,8 +450,14 @@ class Agent(Acting):
 
     def _on_signal(self, signal: Signal, now: float) -> tuple[Effect, ...]:
         effects: tuple[Effect, ...] = ()
+        has_turn = False
         for declared in self._wiring.router.match(signal.type):
-            effects += self._run_unattended(declared, signal.data, self.context(signal, now))
+            started = self._run_unattended(declared, signal.data, self.context(signal, now))
+            if declared.exclusive and isinstance(turn := started[0], RunAction):
+                if has_turn:  # one at a time
+                    started = (Schedule(Invoke(turn.action, turn.params), 0.0),)
+                has_turn = True
+            effects += started
         return effects
 
     def _on_sensed(self, sensed: Sensed, now: float) -> tuple[Effect, ...]:
@@ -454,6 +467,8 @@ class Agent(Acting):
         return self._run_unattended(declared, sensed.value, self.context(sensed, now))
 
     def _on_succeeded(self, outcome: ActionSucceeded, now: float) -> tuple[Effect, ...]:
+        if isinstance(outcome.result, TurnResult):
+            return self._on_turn_ended(outcome.result, outcome.request)
         effects: tuple[Effect, ...] = ()
         declared = self.outcome_of(outcome.action)
         if declared is not None:
@@ -462,6 +477,11 @@ class Agent(Acting):
         if outcome.request is not None:
             effects += (Reply(outcome.request, outcome.result),)
         return effects
+
+    def _on_turn_ended(self, turn: TurnResult, request: int | None) -> tuple[Effect, ...]:
+        self.state = msgspec.msgpack.decode(turn.state, type=self.state_schema)
+        self.own_entries.encoded.apply(turn.entries)
+        return turn.effects if request is None else (*turn.effects, Reply(request, turn.answer))
 
     def _on_action_failed(self, failed: ActionFailed, now: float) -> tuple[Effect, ...]:
         if not self.is_step(failed.action):
@@ -604,6 +624,9 @@ class _Wiring:
         for name, target in self.failures.items():
             self._check_failure(name, target)
         for name in self.outcomes:
+            if name in agent.exclusive_actions:
+                why = "so it can have no `outcomes`: let it change the state, or plan an action"
+                raise UsageError(f"agent {agent.name}: {name} is exclusive, {why}")
             try:
                 self._check_step("outcomes", name)
             except UsageError as error:

@@ -37,6 +37,8 @@ class _Run:
         """How many of its calls `in_trio` are in flight."""
         self.raise_cancelled: Callable[[], Any] = lambda: None
         """Set if trio has cancelled it."""
+        self.is_unwinding = False
+        """It was cancelled, so it does not wait for the calls that it has made so far."""
 
 
 _RUN: Final[contextvars.ContextVar[_Run]] = contextvars.ContextVar("_RUN")
@@ -47,7 +49,7 @@ _RUNNING: Final[dict[_Run, None]] = {}
 
 def are_busy() -> bool:
     """Whether an action is working, and does not just wait for an agent."""
-    return any(not run.trio_calls for run in _RUNNING)
+    return any(run.is_unwinding or not run.trio_calls for run in _RUNNING)
 
 
 @functools.cache
@@ -110,6 +112,8 @@ async def run(function: Callable[..., Awaitable[T]], *args: Any) -> T:
 
     def cancel(raise_cancelled: Callable[[], Any]) -> trio.lowlevel.Abort:
         action_run.raise_cancelled = raise_cancelled
+        action_run.is_unwinding = True
+        action_run.trio.run_sync_soon(lambda: None)  # a virtual clock checks after each step
         loop.call_soon_threadsafe(lambda: tasks[0].cancel())
         return trio.lowlevel.Abort.FAILED  # `end` still comes
 
@@ -139,6 +143,7 @@ async def in_trio(function: Callable[..., Awaitable[T]], *args: Any) -> T:
 
     async def work() -> None:
         action_run.trio_calls += 1
+        action_run.is_unwinding = False
         with scope:
             done = await outcome.acapture(function, *args)
             loop.call_soon_threadsafe(ended.put_nowait, done)

@@ -170,8 +170,18 @@ class Sensed:
 
 
 @dataclass(frozen=True, slots=True)
+class TurnResult:
+    """The result of a turn (`exclusive`). `state`, `entries`: encoded; None deletes an entry."""
+
+    answer: Any
+    state: bytes
+    entries: Mapping[str, bytes | None]
+    effects: tuple[Effect, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class ActionSucceeded:
-    """An effectful action ended with `result`."""
+    """An effectful action ended with `result`. That of a turn is a `TurnResult`."""
 
     action: str
     result: Any

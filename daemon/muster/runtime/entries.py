@@ -36,6 +36,10 @@ class AgentEntries(MutableMapping[str, Any]):
         """The same entries for somebody who may not change them."""
         return AgentEntries(self.kind, self.encoded, why_not)
 
+    def fork(self) -> AgentEntries:
+        """An independent copy."""
+        return AgentEntries(self.kind, self.encoded.fork(), self.why_not)
+
     def __getitem__(self, key: str) -> Any:
         return self._decoder.decode(self.encoded[key])
 

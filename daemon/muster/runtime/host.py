@@ -461,4 +461,8 @@ class AgentHost:
         state = self.agent.view_for(declared)
         prepared = self._prepared(declared)
         full_context = self._surrounded(context)
+        if declared.read_only and self.agent.exclusive_actions:  # a turn may end meanwhile
+            why_not = f"action {declared.name} is read_only, so it cannot change entries"
+            snapshot = self.agent.own_entries.read_only(why_not).fork()
+            full_context = replace(full_context, entries=snapshot)
         return await attempt(prepared, state, params, full_context, clock=clock, rng=self._rng)

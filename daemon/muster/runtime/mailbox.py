@@ -9,6 +9,7 @@ time have different causes.
 
 from __future__ import annotations
 
+import collections
 import heapq
 import itertools
 from dataclasses import dataclass, field
@@ -16,6 +17,7 @@ from typing import Any, Final, Protocol
 
 from muster.runtime.agent import Agent
 from muster.runtime.directives import Cause, Caused, Fail, RequestId, Schedule, cause_of, with_cause
+from muster.runtime.exclusive import conflicts, ends_turn, started_turn
 from muster_protocol.effects import DeadlineReached, Effect, Notify, earliest
 from muster_protocol.errors import LocalError
 
@@ -105,6 +107,9 @@ class Mailbox:
     def __init__(self, agent: Agent) -> None:
         self.agent = agent
         self._timers = TimerHeap(agent)
+        self._has_turn = False
+        self._waiting: collections.deque[tuple[Any, Cause | None]] = collections.deque()
+        """The events that wait for the end of a turn, with their causes."""
 
     @property
     def timers(self) -> int:
@@ -113,19 +118,34 @@ class Mailbox:
 
     @property
     def deadline(self) -> float | None:
-        return earliest(self._timers.next_due, self.agent.deadline)
+        return earliest(self._timers.next_due, None if self._has_turn else self.agent.deadline)
 
     def handle(self, event: Any, *, now: float) -> tuple[Effect, ...]:
         """Handle one event. Errors: the agent's own, and TooManyTimers."""
         if not isinstance(event, DeadlineReached):
-            return self._pass_on(event, cause_of(event), now)
+            return self._offer(event, cause_of(event), now)
         # The deadline may be that of a timer, of the agent's own machine, or both.
         effects: tuple[Effect, ...] = ()
         for scheduled, cause in self._timers.pop_due(now):
-            effects += self._pass_on(scheduled, cause, now)
+            effects += self._offer(scheduled, cause, now)
         deadline = self.agent.deadline
         if deadline is not None and deadline <= now:
-            effects += self._pass_on(event, None, now)
+            effects += self._offer(event, None, now)
+        return effects
+
+    def _offer(self, event: Any, cause: Cause | None, now: float) -> tuple[Effect, ...]:
+        """Pass an event on, now or after the open turn."""
+        if not self.agent.exclusive_actions:
+            return self._pass_on(event, cause, now)
+        if self._has_turn and conflicts(self.agent, event):
+            self._waiting.append((event, cause))
+            return ()
+        effects = self._pass_on(event, cause, now)
+        if self._has_turn and not ends_turn(self.agent, event):
+            return effects
+        while self._waiting and started_turn(self.agent, effects) is None:
+            effects += self._pass_on(*self._waiting.popleft(), now)
+        self._has_turn = started_turn(self.agent, effects) is not None
         return effects
 
     def _pass_on(self, event: Any, cause: Cause | None, now: float) -> tuple[Effect, ...]:

@@ -31,10 +31,11 @@ from typing import Any
 import msgspec
 
 from muster.runtime import generators
-from muster.runtime.actions import Action, ActionContext, OtherAgents
-from muster.runtime.directives import Invoke, Reply, Schedule, is_answer
+from muster.runtime.actions import Action, ActionContext, OtherAgents, PureActionInvalid
+from muster.runtime.directives import Invoke, Reply, Schedule, TurnResult, is_answer
 from muster_protocol.agents import values
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE, Called, P, Plain
+from muster_protocol.base.wire.framing import CannotEncode, encode, encoded
 from muster_protocol.effects import Effect, Emit
 from muster_protocol.errors import UsageError
 
@@ -65,8 +66,8 @@ class Acting:
         state.
 
         An entry is written only when it changes, in the same commit as the state. A read returns a
-        copy, so assign a changed value again. `async` actions can only read entries. `entry_schema`
-        declares the type of the values.
+        copy, so assign a changed value again. `async` actions can only read entries, unless they
+        are `exclusive`. `entry_schema` declares the type of the values.
         """
         return self.current.entries
 
@@ -74,11 +75,11 @@ class Acting:
         """Carry out an effect once this action has succeeded. `emit`, `plan` and `forget` cover the
         usual ones; use this for an `Emit` with a `subject`, for example.
 
-        Errors: UsageError in an `async` action.
+        Errors: UsageError in an `async` action that is not `exclusive`.
         """
         effects: list[Effect] | None = vars(self).setdefault("_effects", [])
         if effects is None:
-            hint = "let the action that `outcomes` names do this"
+            hint = "declare it with exclusive=True, or let the action that `outcomes` names do this"
             raise UsageError(f"an async action only returns a result: {hint}")
         effects.append(effect)
 
@@ -92,7 +93,7 @@ class Acting:
 
             self.emit("door.lock.opened", {"door": 3})
 
-        Errors: UsageError in an `async` action.
+        Errors: UsageError in an `async` action that is not `exclusive`.
         """
         self.do(Emit(signal, data or {}))
 
@@ -107,7 +108,8 @@ class Acting:
 
             self.plan(60.0, Counter.add, amount=2)
 
-        Errors: UsageError in an `async` action, or if `action` has no `@muster.action`.
+        Errors: UsageError in an `async` action that is not `exclusive`, or if `action` has no
+        `@muster.action`.
         """
         called = Called(action, args, params)
         self.do(Schedule(Invoke(called.name, called.params), delay_s))
@@ -118,7 +120,7 @@ class Acting:
         The next call starts from the default state. A keyed agent leaves nothing in the store.
         Results of `async` actions that are still running are discarded.
 
-        Errors: UsageError in an `async` action.
+        Errors: UsageError in an `async` action that is not `exclusive`.
         """
         self.do(self.current.forget())
 
@@ -190,7 +192,9 @@ def _completed(action: Action, method: Any, place: str, names: Mapping[str, Any]
     return replace(
         action,
         name=method.__name__,
-        function=_as_effectful(method) if is_async else _as_pure(method),
+        function=_as_effectful(method, exclusive=action.exclusive)
+        if is_async
+        else _as_pure(method),
         params=params,
         answer=answer,
         asyncio=is_async,
@@ -232,23 +236,41 @@ def _as_pure(method: Callable[..., Any]) -> Callable[..., Any]:
     return decide
 
 
-def _as_effectful(method: Callable[..., Any]) -> Callable[..., Any]:
+def _as_effectful(method: Callable[..., Any], *, exclusive: bool) -> Callable[..., Any]:
     @functools.cache
     def warn_once(attribute: str) -> None:
         hint = "keep a model or a pool in a @muster.resource, and a count in the state"
         what = f"action {method.__name__} is async, so its change of self.{attribute} is lost"
         logging.getLogger("muster").warning("%s: %s", what, hint)
 
-    async def act(state: Any, params: Any, context: ActionContext) -> Any:
-        agent = copy.copy(context.instance)
-        _begin(agent, state, context, None)
+    async def call(agent: Any, params: Any) -> Any:
         before = {**vars(agent)}
         answer = await method(agent, **msgspec.structs.asdict(params))
         for name, value in vars(agent).items():
             if name != "state" and (name not in before or before[name] is not value):
                 warn_once(name)
+        return answer
+
+    async def act(state: Any, params: Any, context: ActionContext) -> Any:
+        agent = copy.copy(context.instance)
+        _begin(agent, state, context, None)
+        answer = await call(agent, params)
         for name, value in msgspec.structs.asdict(agent.state).items():
             msgspec.structs.force_setattr(state, name, value)  # `attempt` warns of lost changes
         return answer
 
-    return act
+    async def take_turn(state: Any, params: Any, context: ActionContext) -> TurnResult:
+        agent = copy.copy(context.instance)
+        entries = agent.own_entries.fork()
+        effects = list[Effect]()
+        # A retry gets the same `state`, and must not see what this try has done to it.
+        own_state = msgspec.msgpack.decode(encode(state), type=type(state))
+        _begin(agent, own_state, replace(context, entries=entries), effects)
+        answer = await call(agent, params)
+        try:
+            after = encoded(agent.state, "the state")
+        except CannotEncode as error:  # a mistake of the agent, not of its caller
+            raise PureActionInvalid(f"action {method.__name__}: {error}") from None
+        return TurnResult(answer, after, entries.encoded.changes(), tuple(effects))
+
+    return take_turn if exclusive else act

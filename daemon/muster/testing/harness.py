@@ -27,7 +27,7 @@ from muster.runtime import asyncio_actions
 from muster.runtime.actions import Action, ActionContext, OtherAgents, action
 from muster.runtime.agent import Agent
 from muster.runtime.bus import Bus
-from muster.runtime.directives import Asked, Cause, Fail, Forget, Invoke, Reply, Schedule
+from muster.runtime.directives import Asked, Cause, Caused, Fail, Forget, Invoke, Reply, Schedule
 from muster.runtime.executor import Executor, Services
 from muster.runtime.generators import Outlet
 from muster.runtime.host import AgentHost
@@ -238,9 +238,11 @@ class _Mailbox(Mailbox):
             entries.undo()
         entries.commit()
         entries.begin_save()  # nothing saves them here
+        if Caused(Forget(), cause) in effects:
+            self._forget()
         return effects
 
-    def forget(self, _effect: Forget) -> None:
+    def _forget(self) -> None:
         """Go back to the state with which each agent of this class begins."""
         self.agent.state = msgspec.convert({}, self.agent.state_schema)
         self.agent.own_entries.encoded.forget()
@@ -397,7 +399,7 @@ class AgentHarness(Scenario):
                 self.agent,
                 services,
                 with_shell=self._with_shell,
-                own_handlers={**self._recorders(), Forget: mailbox.forget},
+                own_handlers={**self._recorders(), Forget: _do_nothing},
                 mailbox=mailbox,
             )
             self.host.peers = peers

@@ -20,7 +20,7 @@ entries until the last of these saves. A host that dies meanwhile leaves the res
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Iterator, Mapping, MutableMapping
 
 from muster_protocol.limits import STORE_BYTES_MAX, TRANSACTION_BYTES_MAX, TRANSACTION_MAX
 
@@ -120,6 +120,23 @@ class Entries(MutableMapping[str, bytes]):
         self._all = {}
         self.size = 0
         self._event_bytes = 0
+
+    def fork(self) -> Entries:
+        """An independent copy of the present entries, which nobody saves."""
+        fork = Entries()
+        fork._all = self._all.copy()
+        fork.size = self.size
+        return fork
+
+    def changes(self) -> dict[str, bytes | None]:
+        """The entries that the present event has changed, for `apply`."""
+        return {key: self._all.get(key) for key in self._event}
+
+    def apply(self, changes: Mapping[str, bytes | None]) -> None:
+        """Set these entries in the present event. None deletes one."""
+        for key, value in changes.items():
+            if value != self._all.get(key):
+                self._change(key, self._all.get(key), value)
 
     def forget(self) -> None:
         """Delete all, however many there are."""

@@ -116,7 +116,8 @@ class Admission:
         except UsageError:  # this instance has another version of the code
             return False
         has_follow_up = self._agent.outcome_of(call.action) or self._agent.is_step(call.action)
-        return declared.is_effectful and declared.may_repeat and not has_follow_up
+        changes_state = declared.exclusive or has_follow_up
+        return declared.is_effectful and declared.may_repeat and not changes_state
 
 
 def call_id(call: AgentCall) -> str:

@@ -12,6 +12,7 @@ once, and nothing leaves the agent before the state that it may reveal is saved.
 Each part owns its state and keeps one invariant. It gets the parts that it uses, never the mailbox.
 
 * `OpenCalls`: a call that has no answer yet has one request, however often it is retried.
+* `TurnLock`: while a turn is open, no other event changes the agent.
 * `Admission`: a call reaches the agent only if it is neither open nor recorded in the gate.
 * `EventRunner`: a planned action stays until its outcome is known, and runs again only if that is
   safe.
@@ -42,10 +43,18 @@ from muster.agents.process.event_runner import ActionEnded, EventRunner
 from muster.agents.process.event_traces import with_tracebacks
 from muster.agents.process.in_flight import InFlightActions
 from muster.agents.process.large_values import LargeValues, is_large
-from muster.agents.process.open_calls import OpenCalls, Respond, SendAnswer
+from muster.agents.process.open_calls import (
+    CALLS_MAX,
+    OVERLOADED,
+    Called,
+    OpenCalls,
+    Respond,
+    SendAnswer,
+)
 from muster.agents.process.plans import ChangeTimers, Plans
 from muster.agents.process.schedules import Schedules
 from muster.agents.process.transactions import Transactions
+from muster.agents.process.turn_lock import TurnLock
 from muster.runtime.agent import Agent
 from muster.runtime.directives import (
     Asked,
@@ -82,9 +91,6 @@ from muster_protocol.types import Severity
 
 __all__ = ["CALLS_MAX", "OVERLOADED", "Called", "DurableMailbox", "Respond", "SendAnswer"]
 
-CALLS_MAX: Final = 1_024
-"""Calls that wait for their answer. One more is deferred."""
-
 REFUSED_SAVE_BACKOFF_S: Final = 1.0
 """After the store has refused a save, planned actions wait for this time. Otherwise, each refusal
 would run them again at once."""
@@ -94,23 +100,12 @@ CRASH_BACKOFF_S: Final = 64.0
 takes calls. Meanwhile, the failure is saved. After 60 s, an agent's earlier crashes no longer count
 (`scheduler.instances`), so it is not given up, however many planned actions crash it."""
 
-OVERLOADED: Final = CallOutcome(
-    refusal="overload", why="too many events wait for this agent", is_forgotten=True
-)
-
 ALONE_NOTICE: Final = {"text": "no quorum: its answers leave before they are saved"}
 
 WHY_MAX: Final = 10_000
 """Characters of an error in an answer. An error may quote all of a large value."""
 
 _Answer = Reply | Fail
-
-
-class Called(msgspec.Struct, frozen=True, eq=False):
-    """An event: a call has come."""
-
-    call: AgentCall
-    caller: Respond
 
 
 class DurableMailbox:
@@ -136,8 +131,9 @@ class DurableMailbox:
         self._state = EncodedState(agent)
         self._blank = self._state.value if blank is None else blank
         self._timers = TimerHeap(agent)
-        self._in_flight = InFlightActions(agent)
         calls = self._calls = OpenCalls()
+        self.turn = TurnLock(agent, calls, gate.look_up)
+        self._in_flight = InFlightActions(agent, self.turn)
         schedules = Schedules(agent, wall=wall)
         self._plans = Plans(
             agent,
@@ -222,8 +218,8 @@ class DurableMailbox:
 
     @property
     def deadline(self) -> float | None:
-        if self._entries.is_save_full:
-            return None  # the end of the save comes first
+        if self._entries.is_save_full or self.turn.holds_timers:
+            return None  # the end of the save, or of the turn, comes first
         due = self._backoff_until if self._has_unsaved_plans else self._next_due()
         return None if due is None else max(due, self._backoff_until)
 
@@ -326,6 +322,7 @@ class DurableMailbox:
         for event in self._backlog:
             if isinstance(event, Called):
                 event.caller(NotHere(0))
+        self.turn.close()
         self._calls.drop_all()
 
     # --- events -------------------------------------------------------------------------------
@@ -338,6 +335,9 @@ class DurableMailbox:
             self._add_to_backlog(event)
             return self._gate.save(wall=self._wall())
         effects = self._dispatch(event, now)
+        while not self._entries.is_save_full and (waiting := self.turn.pop()):
+            for each in waiting:
+                effects += self._dispatch(each, now)
         while self._backlog and not self._entries.is_save_full:
             effects += self._dispatch(self._backlog.popleft(), now)
         return effects + self._resume_saving(now)
@@ -350,6 +350,9 @@ class DurableMailbox:
             event.caller(CallAnswer(0, encode(OVERLOADED)))
 
     def _dispatch(self, event: Any, now: float) -> tuple[Effect, ...]:
+        if self.turn.blocks(event):
+            self.turn.hold(event)
+            return ()
         clock_change = self._plans.follow_clock(now)
         if clock_change is not None:
             self._gate.clock_was_set(clock_change)
@@ -370,7 +373,7 @@ class DurableMailbox:
         if isinstance(event, NotSaved):
             return self._roll_back(event.why, now)
         if isinstance(event, ActionEnded):
-            self._in_flight.count_end()
+            self._in_flight.count_end(event.action)
             self._calls.mark_done(event.request)
         if isinstance(event, Started):
             if self.ended_in:
@@ -408,6 +411,8 @@ class DurableMailbox:
         return self._gated((SendAnswer(admitted.request, _repeated_answer(admitted.recorded)),))
 
     def _run_call(self, call: AgentCall, request: int, now: float) -> tuple[Effect, ...]:
+        if (cycle := self.turn.cycle(call)) is not None:
+            return self._gated((Fail(request, cycle),))
         try:
             params: Any = self._large.arguments(call, self.agent, now)
             if isinstance(params, CallOutcome):
@@ -507,7 +512,7 @@ class DurableMailbox:
         self._state.restore(saved.state or self._blank)
         for effect in dropped:
             if isinstance(effect, RunAction):
-                self._in_flight.cancel(effect.call_id)
+                self._in_flight.cancel(effect)
         self._backoff_until = now + REFUSED_SAVE_BACKOFF_S
         self._plans.rebuild(saved.timers, now)
         self._has_unsaved_plans = self._plans.saved() != saved.timers

@@ -35,6 +35,7 @@ from muster.agents.process.open_calls import OpenCalls
 from muster.agents.process.plans import Plans, may_repeat, tries_of
 from muster.agents.process.schedules import Schedules
 from muster.agents.process.transactions import Transactions, action_name
+from muster.runtime.actions import PureActionInvalid
 from muster.runtime.agent import Agent, Tick
 from muster.runtime.directives import (
     ActionFailed,
@@ -45,6 +46,7 @@ from muster.runtime.directives import (
     Invoke,
     Reply,
     RunAction,
+    TurnResult,
     call_id_of,
     cause_of,
 )
@@ -97,14 +99,19 @@ class EventRunner:
             return self._run(event, cause_of(event), now)
         effects: tuple[Effect, ...] = ()
         for scheduled, cause in self._timers.pop_due(now):
-            if self._entries.is_save_full:  # it stays due, until after the next save
+            if self._is_blocked:  # it stays due
                 self._plans.postpone(scheduled, 0.0, cause, now)
             else:
                 effects += self._run(scheduled, cause, now)
         deadline = self._agent.deadline
-        if deadline is not None and deadline <= now and not self._entries.is_save_full:
+        if deadline is not None and deadline <= now and not self._is_blocked:
             effects += self._run(event, None, now)
         return effects
+
+    @property
+    def _is_blocked(self) -> bool:
+        """Further events wait for the next save, or for the end of a turn."""
+        return self._entries.is_save_full or self._in_flight.has_turn
 
     def join_step(self, call_id: str, action: str, request: int) -> bool:
         """Let a repeated call wait for its step, if that has gone on without it, perhaps after the
@@ -183,6 +190,8 @@ class EventRunner:
         event = dataclasses.replace(event, request=request)
         if was_reset:  # the agent has a new state: only a caller learns of this end
             return _answer(event, self._calls)
+        if isinstance(event, ActionSucceeded) and isinstance(event.result, TurnResult):
+            return self._commit_turn(planned, event, cause, now)
         if event.request is None:
             self._schedules.record_result(event.action, getattr(event, "error", None))
         if isinstance(event, ActionSucceeded):
@@ -192,6 +201,25 @@ class EventRunner:
         if self._agent.is_step(event.action):
             return self._step_failed(planned, event, cause, now)
         return self._failed(planned, event, cause, now)
+
+    def _commit_turn(
+        self, planned: PlannedAction | None, event: ActionSucceeded, cause: Cause | None, now: float
+    ) -> tuple[Effect, ...]:
+        """A turn has returned. If its changes cannot be saved, it has failed."""
+        self._plans.remove(event.call_id)
+        effects, error = self._transactions.run(event, cause, now)
+        if event.request is None:
+            self._schedules.record_result(event.action, error)
+        if error is None:
+            return effects
+        if planned is None:
+            return after_error(error, event.request)
+        self._plans.put(planned)
+        # This is no refusal: the turn may have had effects outside.
+        unsaved = PureActionInvalid(f"its changes cannot be saved: {error}")
+        failed = ActionFailed(event.action, unsaved, request=event.request, call_id=event.call_id)
+        end = self._step_failed if self._agent.is_step(event.action) else self._failed
+        return end(planned, failed, cause, now)
 
     def _succeeded(
         self, planned: PlannedAction | None, event: ActionSucceeded, cause: Cause | None, now: float

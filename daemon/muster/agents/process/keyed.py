@@ -50,6 +50,11 @@ class KeyedHost(DurableAgentHost):
     def post(self, event: object) -> bool:
         return self.tell(event)
 
+    def close(self) -> None:
+        """Handle no more events. A turn that ends now must not be saved: its call is not open any
+        more, so nothing would record it, and a retry would run it again."""
+        self._driver.close()
+
     @property
     def is_acting(self) -> bool:
         """An `async` action runs."""
@@ -215,4 +220,6 @@ class KeyedRun(AgentRun):
         has never got."""
         if self._mailbox is not None:
             self._mailbox.end()
+        if self._host is not None:
+            self._host.close()
         return self._waiting

@@ -90,7 +90,7 @@ STORE_POLL_INTERVAL_S: Final = 1.0
 IDS_MAX: Final = 5
 """How many planned actions a refusal of a new version names."""
 
-READ_ONLY: Final = "an async action can only read entries: change them in one of `outcomes`"
+READ_ONLY: Final = "an async action can only read entries: declare it with exclusive=True"
 
 EPOCH: Final[contextvars.ContextVar[int]] = contextvars.ContextVar("EPOCH", default=0)
 """The epoch of the agent to which the present task belongs, for the tag in its output."""
@@ -194,6 +194,8 @@ class DurableAgentHost(AgentHost):
         above = self._mailbox.above(context.request)
         id_ = self._mailbox.own_id(context.call_id)
         entries = self.agent.own_entries.read_only(READ_ONLY)
+        if NAME.get() in self.agent.exclusive_actions:
+            above = (*above, self._mailbox.turn.mark)
         return replace(context, cluster=AgentClient(self.ports.ask, id_, above), entries=entries)
 
 
@@ -308,6 +310,8 @@ class AgentRun:
         """End the agent gracefully."""
         self._starting.cancel()
         self._stopping.set()
+        if self._mailbox is not None:
+            self._mailbox.turn.close()
 
     async def _watch(self, ownership: Ownership) -> None:
         """Wait until the agent must end."""
@@ -323,6 +327,9 @@ class AgentRun:
             while host.statistics().driver.inbox_length:
                 await self._clock.sleep(0)  # the calls in there find that the agent is closing
             await host.quiesce()
+            while not (mailbox.is_saved or self._lost):  # an action may wait for this save
+                await self._clock.sleep(SAVED_POLL_INTERVAL_S)
+                await host.quiesce()
         while not (mailbox.is_saved or self._lost):
             await self._clock.sleep(SAVED_POLL_INTERVAL_S)
 
@@ -356,7 +363,9 @@ class AgentRun:
             caller(CallAnswer(0, encode(OVERLOADED)))
 
     def caller_left(self, over: CallOver) -> bool:
-        """The caller of this call waits no longer. Returns whether the agent does it now."""
+        """The caller of this call waits no longer. Returns whether the agent has the call."""
+        if self._mailbox is not None and self._mailbox.turn.drop(over.session, over.request):
+            return True
         request = self._mailbox.caller_left(over) if self._mailbox is not None else None
         if request is not None and self._host is not None:
             self._host.end_action(request)

@@ -13,15 +13,36 @@ from typing import Final
 import msgspec
 
 from muster_protocol.agents.gate import CallId
-from muster_protocol.agents.link import AgentCall, CallAnswer, CallLost, CallOver, Ending
+from muster_protocol.agents.link import (
+    AgentCall,
+    CallAnswer,
+    CallLost,
+    CallOutcome,
+    CallOver,
+    Ending,
+)
 from muster_protocol.effects import Effect
 from muster_protocol.limits import CALL_BYTES_MAX, LARGE_CALL_BYTES_MAX
+
+CALLS_MAX: Final = 1_024
+"""Calls that wait for their answer. One more is deferred."""
+
+OVERLOADED: Final = CallOutcome(
+    refusal="overload", why="too many events wait for this agent", is_forgotten=True
+)
 
 WITH_SAVE_BYTES_MAX: Final = 256 * 1024
 """The answers that travel with one save, which has to fit a frame. The others follow it."""
 
 Respond = Callable[[Ending], object]
 """Sends a caller the end of its attempt."""
+
+
+class Called(msgspec.Struct, frozen=True, eq=False):
+    """An event: a call has come."""
+
+    call: AgentCall
+    caller: Respond
 
 
 class SendAnswer(Effect, msgspec.Struct, frozen=True):
@@ -60,6 +81,10 @@ class OpenCalls:
 
     def __len__(self) -> int:
         return len(self._calls)
+
+    def is_open(self, call: AgentCall) -> bool:
+        """Whether an earlier attempt of this call waits for its answer."""
+        return (call.session, call.request) in self._requests
 
     def join(self, call: AgentCall, caller: Respond) -> bool:
         """If the same call is open, let this caller wait for its answer, and return True."""

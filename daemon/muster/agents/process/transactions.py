@@ -42,6 +42,7 @@ from muster.runtime.directives import (
     Started,
     with_cause,
 )
+from muster.runtime.exclusive import started_turn
 from muster.runtime.mailbox import is_refused
 from muster_protocol.agents.planned import PlannedAction
 from muster_protocol.effects import Effect
@@ -94,7 +95,7 @@ class Transactions:
             return (), in_action(error, action_name(self._agent, event))
         for effect in effects:
             if isinstance(effect.effect, RunAction):
-                self._in_flight.count_start()
+                self._in_flight.count_start(effect.effect)
         has_changed = after != before or changed_entries
         if has_changed and is_refused(effects, _answered_request(event)):
             self._state.restore(before)
@@ -123,6 +124,7 @@ class Transactions:
             else:
                 others.append(effect)
         effects = tuple([checked(each, self._calls) for each in with_cause(tuple(others), cause)])
+        started_turn(self._agent, effects)  # refuses a second one
         if planned is not None and planned.follows:
             check_not_refused(effects)
         if planned is not None and not started_ids:
