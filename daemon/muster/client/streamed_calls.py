@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from muster.client.errors import AnswerLost, BadRequest, Unknown
 from muster.client.large_calls import ChunkedCall, Outcome, Step, arguments
-from muster_protocol.agents import streams
+from muster_protocol.agents import streams, traces
 from muster_protocol.agents.method_calls import Called
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import MusterError
@@ -33,13 +33,17 @@ class StreamedCall:
         answer: Callable[[Outcome], Any],
         now: Callable[[], float],
         session: str = "",
+        trace_id: str = "",
     ) -> None:
-        """`answer` returns the value of an outcome, or raises its error. Errors: UsageError."""
+        """`answer` returns the value of an outcome, or raises its error. `trace_id`: of the calling
+        agent. Errors: UsageError."""
         payload = arguments(agent, called.name, called.params)
         # The call stays open after its first batch, so later calls cannot share its session.
         session = session or os.urandom(16).hex()
         self._opening = ChunkedCall(agent, streams.OPEN + called.name, payload, session)
         self._reader = streams.StreamReader(agent)
+        self._trace_id = traces.trace_id(trace_id, f"{session}-1")
+        """That of the opening call (`link.trace_of`). Each pull has another one."""
         self._agent = agent
         self._called = called
         self._answer = answer
@@ -104,11 +108,16 @@ class StreamedCall:
         if outcome.refusal == "usage" and streams.OPEN in outcome.why:
             why = f"{self._agent} cannot stream: its process has an earlier release"
             raise BadRequest(why, "upgrade muster on its host, and restart muster-worker")
-        self._reader.receive(self._answer(outcome), now=self._now())
+        try:
+            batch = self._answer(outcome)
+        except MusterError as error:
+            traces.attach(error, self._trace_id, outcome.tracebacks)
+            raise
+        self._reader.receive(batch, now=self._now())
         while self._reader.has_item(now=self._now()):
             yield self._called.typed_item(self._reader.take())
 
     def _broken(self, why: str) -> MusterError:
         what = f"the stream of {self._agent} {self._called.name}"
         text = f"{what} broke off after item {self._reader.count}: {why}"
-        return Unknown(text, "ask the agent for its state")
+        return traces.attach(Unknown(text, "ask the agent for its state"), self._trace_id, ())

@@ -108,7 +108,7 @@ def _stream(
     args: argparse.Namespace, context: Context, params: dict[str, Any], wait_s: float
 ) -> int:
     """Print the items of an action: texts one after the other, anything else as lines of JSON."""
-    from muster.client.agents import stream_blocking
+    from muster.client.agents import CallRefused, stream_blocking
     from muster_protocol.agents.arrays import readable
     from muster_protocol.agents.method_calls import Called
 
@@ -125,6 +125,14 @@ def _stream(
                     text = "\n".join(map(render.clean, text.expandtabs().split("\n")))
                 terminal.write_data(text)
                 line_end = "" if text.endswith("\n") else "\n"
+    except CallRefused as error:
+        if error.remote_traceback or error.reason == "failed":
+            error.hint = f"muster logs --call {error.trace_id}"
+        terminal.write_data(line_end)
+        line_end = ""
+        for line in error.remote_traceback.splitlines():
+            terminal.note(line)
+        raise
     finally:
         items.close()
         terminal.write_data(line_end)

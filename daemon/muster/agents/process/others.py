@@ -136,7 +136,14 @@ class AgentClient(OtherAgents):
                 scope.shield = True
                 await send(step)
 
-        call = StreamedCall(name, called, answer=_answer, now=time.monotonic, session=session)
+        call = StreamedCall(
+            name,
+            called,
+            answer=_answer,
+            now=time.monotonic,
+            session=session,
+            trace_id=self._trace_id,
+        )
         return call.async_items(request, functools.partial(in_trio, leave))
 
     def _begin(

@@ -30,6 +30,7 @@ def test_a_consumer_waits_for_a_job_and_somebody_for_its_result() -> None:
         async def work() -> None:
             [job] = await queue.call("take", within_s=20.0, worker="w")
             assert job.pop("token")
+            del job["trace_id"]
             assert job == {"id": "1", "tries": 1, "data": 7, "kind": "", "lease_s": 30.0}
             assert await _ended(queue, job, result=job["data"] * 2)
 
