@@ -57,6 +57,8 @@ from muster_protocol.errors import MusterError, UsageError
 from muster_protocol.programs.agent_names import with_key
 
 if TYPE_CHECKING:
+    from concurrent.futures import Executor
+
     from muster.base.world import Clock
 
 
@@ -185,6 +187,20 @@ class AsyncClient(AsyncCluster):
         connection = await self._connect_in_time()
         connection.close()
         return connection.server
+
+    def executor(self, name: str) -> Executor:
+        """Return a `concurrent.futures.Executor` whose functions run on the pool `name`, which
+        `muster run --pool` has started (docs/batches.md).
+
+            with cluster.executor("pool") as pool:
+                power = await asyncio.get_running_loop().run_in_executor(pool, pow, 2, 10)
+
+        Neither this method nor `submit` waits for the cluster. So if the pool is missing or has
+        other code, the first futures fail with `BrokenExecutor`, which gives the reason.
+        """
+        from muster.client.batches.executor import PoolExecutor  # most programs do without it
+
+        return PoolExecutor(self._target, name)
 
     async def call(
         self,

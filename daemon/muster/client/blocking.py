@@ -24,6 +24,8 @@ from muster.client.typed.blocking.programs import Programs
 from muster.client.typed.blocking.store import Kv
 
 if TYPE_CHECKING:
+    from concurrent.futures import Executor
+
     from muster.client.putting import Putter
     from muster.client.renewal import Renewal
     from muster.client.target import Target
@@ -101,6 +103,25 @@ class Client(BaseClient, Cluster):
         from muster.client.typed.blocking.shared import Shared  # most commands do without it
 
         return Shared(self)
+
+    def executor(self, name: str) -> Executor:
+        """Return a `concurrent.futures.Executor` whose functions run on the pool `name`, which
+        `muster run --pool` has started (docs/batches.md).
+
+            with cluster.executor("pool") as pool:
+                squares = list(pool.map(lambda x: x * x, range(1000)))
+
+        A call runs at least once, and its future is set once, also if hosts die. A pickled call may
+        have 50 KiB, and so may its result.
+
+        Errors: NotFound if there is no such pool; UsageError if it has another version of a Python
+        file than this process; those of a call to an agent.
+        """
+        from muster.client.batches.executor import PoolExecutor  # most commands do without it
+
+        executor = PoolExecutor(self._target, name)
+        executor.connect()
+        return executor
 
     @contextlib.contextmanager
     def _until_lost(self) -> Generator[Renewal]:

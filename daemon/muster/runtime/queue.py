@@ -73,7 +73,7 @@ class QueueState(msgspec.Struct):
     wall: float = 0.0
 
 
-class _Waiter(msgspec.Struct, frozen=True):
+class Waiter(msgspec.Struct, frozen=True):
     """A call that waits for jobs, or with an `id` for the end of that job. `call`: as in
     `ActionContext`."""
 
@@ -145,7 +145,7 @@ class Queue(Agent):
         self._id_prefix = ""
         self._newest = 0
         """The number of the newest job. Both it and the prefix belong to this run."""
-        self._waiters: dict[int, _Waiter] = {}
+        self._waiters: dict[int, Waiter] = {}
         self._groups: dict[Group, dict[int, None]] = {}
         """The same calls by what they wait for."""
         self._deadlines: list[tuple[float, int]] = []
@@ -249,7 +249,7 @@ class Queue(Agent):
         self.end(ended)
         until = self._now + within_s
         call = self.current.call_id
-        wait = _Waiter(until, tuple(kinds), count, worker, call, prefetch=prefetch)
+        wait = Waiter(until, tuple(kinds), count, worker, call, prefetch=prefetch)
         taken: list[TakenJob] = self._reply_later(wait)
         return taken
 
@@ -293,7 +293,7 @@ class Queue(Agent):
         """
         if id not in self._entries:
             raise _unknown(id)
-        row: JobRow = self._reply_later(_Waiter(self._now + within_s, id=id))
+        row: JobRow = self._reply_later(Waiter(self._now + within_s, id=id))
         return row
 
     @action
@@ -414,7 +414,7 @@ class Queue(Agent):
             return self._jobs.has_ended(group)
         return self._jobs.due(group) <= at
 
-    def _answer(self, request: int, wait: _Waiter, at: float) -> Effect:
+    def _answer(self, request: int, wait: Waiter, at: float) -> Effect:
         if not wait.id:
             return Reply(request, self._lease(wait, at), is_kept=False)
         row = self._jobs.row(wait.id, at, at - self._wall(at - self._clock_offset))
@@ -422,7 +422,7 @@ class Queue(Agent):
             Fail(request, _unknown(wait.id)) if row is None else Reply(request, row, is_kept=False)
         )
 
-    def _lease(self, wait: _Waiter, at: float) -> list[TakenJob]:
+    def _lease(self, wait: Waiter, at: float) -> list[TakenJob]:
         kinds = wait.kinds
         worker = wait.worker
         call = wait.call
@@ -476,7 +476,7 @@ class Queue(Agent):
             self.plan(0.0, then, [] if is_all else more)
         return len(ids)
 
-    def _reply_later(self, wait: _Waiter) -> Any:
+    def _reply_later(self, wait: Waiter) -> Any:
         """Answer the caller of this action as soon as there is an answer. If nobody waits, return
         the one of this moment."""
         if (request := self.current.request) is None:

@@ -10,6 +10,7 @@ import contextlib
 import functools
 import traceback
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from concurrent.futures import Executor
 from types import SimpleNamespace
 from typing import Any, Final, cast
 
@@ -213,6 +214,13 @@ class Cluster(Scenario):
         """Return a handle to the queue `name`, like that of a real client. Leases are not renewed
         here, so a consumer loses its job after `lease_s`. Consumers do not prefetch."""
         return AsyncQueue(cast("Any", self), name)
+
+    def executor(self, name: str) -> Executor:  # noqa: ARG002 (as that of a real client)
+        """Return an executor, for any `name`. It runs each call at once, in this process. Calls,
+        results and exceptions are pickled as for a real pool, with the same limits."""
+        from muster.testing.executor import InlineExecutor  # it needs cloudpickle
+
+        return InlineExecutor()
 
     @property
     def _renewer(self) -> SimpleNamespace:

@@ -356,6 +356,11 @@ class JobQueue:
         """When a consumer can take the next job of these kinds; `inf` if there is none."""
         return min((sort_keys[0][0] for sort_keys in self._waiting_of(kinds)), default=inf)
 
+    @property
+    def ended(self) -> Iterable[str]:
+        """The ids of the jobs that are done, or have failed for good."""
+        return chain(self.failed, self._done)
+
     def has_ended(self, id_: str) -> bool:
         """Whether nothing more happens to this job by itself."""
         return id_ in self._done or id_ in self.failed or id_ not in self._entries

@@ -15,6 +15,7 @@ from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Misused
 from muster.scheduler.commands import program_views as views
 from muster.scheduler.commands.declaring import declared, from_table, warn_of_zone
+from muster.scheduler.commands.pools import queues_of
 from muster_protocol.errors import MusterError, UsageError
 from muster_protocol.programs.records import PROGRAMS_MAX
 
@@ -200,6 +201,10 @@ def _read(file: str, context: Context) -> dict[str, dict[str, Any]]:
                 context.warn_of_repeats(each, f"{file}: [{name}]: ")
             wanted[name] = declared(name, options, context, directory=os.path.dirname(file))
             warn_of_zone(name, options, context)
+            for queue, fields in queues_of(wanted[name], context).items():
+                if queue in tables:
+                    raise UsageError(f"the pool's queue needs the name {queue}: rename that table")
+                wanted[queue] = fields
     faults.refuse()
     return wanted
 

@@ -16,6 +16,7 @@ from muster.agents.commands import packing
 from muster.scheduler.commands.local_files import LocalFiles
 from muster.scheduler.commands.option_tables import from_table
 from muster.scheduler.commands.option_values import shell
+from muster.scheduler.commands.pools import pool_task
 from muster.scheduler.commands.run_options import CONTAINER_KEYS, OLD_KEYS, add_options
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import GPU, NAME, Container, DataRules, Health, Program, Task
@@ -53,15 +54,15 @@ def declared(
     local = LocalFiles(directory, context)
     members = getattr(args, "members", ())
     task = _group(args, local) if members else _task(args, local)
-    task, files = _with_code(replace(task, command=tuple(command)), args, context, directory)
+    task, files = _with_code(name, replace(task, command=tuple(command)), args, context, directory)
     given = (args.data_every, args.data_replicas, args.max_loss, args.data_from)
     fields = zip(DataRules.__struct_fields__, given, strict=False)  # the last one is no option
     rules = {name: value for name, value in fields if value is not None}
     program = Program(
         task=task,
         data=DataRules(**rules) if rules else None,
-        replicas=args.replicas,
-        everywhere=args.everywhere,
+        replicas=args.replicas or 1,
+        everywhere=args.everywhere or bool(args.pool and not args.replicas),
         on=tuple(args.on),
         prefer=tuple(args.prefer),
         labels=dict(args.label),
@@ -84,9 +85,11 @@ def declared(
 
 
 def _with_code(
-    task: Task, args: argparse.Namespace, context: Context, directory: str
+    name: str, task: Task, args: argparse.Namespace, context: Context, directory: str
 ) -> tuple[Task, dict[str, bytes]]:
     """The task with its agent and dependencies, and the parameters that carry their files."""
+    if args.pool or args.processes:
+        return pool_task(name, task, args, context, directory)
     if args.deps or args.project:
         from muster.scheduler.commands.deps.bundle import bundled
 

@@ -89,6 +89,7 @@ def _stop(args: argparse.Namespace, context: Context) -> int:
 def _rm(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.volume_status import data_of
     from muster.scheduler.commands.waiting import end_each
+    from muster_protocol.programs.pools import is_pool_queue, queue_name
 
     listed = context.ask("programs.list")
     units = {row.name: row.program.task.units for row in listed.programs if row.program is not None}
@@ -108,7 +109,12 @@ def _rm(args: argparse.Namespace, context: Context) -> int:
             message += f"; its data stay in {', '.join(row.directories)}{where}"
         return message
 
-    return end_each(context, "programs.remove", args.names, done)
+    queues = [
+        row.name for row in listed.programs if row.program and is_pool_queue(row.program.task)
+    ]
+    theirs = [name for name in queues if name in map(queue_name, args.names)]
+    names = args.names + [name for name in theirs if name not in args.names]
+    return end_each(context, "programs.remove", names, done)
 
 
 # --- muster hold, muster resume -------------------------------------------------------------------

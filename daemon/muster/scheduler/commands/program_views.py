@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age, duration
 from muster_protocol.agents.traces import without_label
+from muster_protocol.programs.pools import is_pool, is_pool_queue
 
 if TYPE_CHECKING:
     from muster.control.cli.render import Terminal
@@ -159,6 +160,8 @@ def what(program: Program | None) -> str:
         return "(removed)"
     task = program.task
     agent = f"agent {task.agent.module}" if task.agent is not None else ""
+    if is_pool(task) or is_pool_queue(task):
+        return "pool" if is_pool(task) else "queue of a pool"
     names = ", ".join(task.member_names)
     image = (task.container.image,) if task.container is not None else ()
     text = shlex.join((*image, *task.command)) or task.unit or names or agent or task.address

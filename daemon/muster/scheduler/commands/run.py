@@ -16,6 +16,7 @@ from muster.scheduler.commands.declaring import (
     from_table,
     warn_of_zone,
 )
+from muster.scheduler.commands.pools import queues_of
 from muster.scheduler.commands.run_options import NEWER_KEYS
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.options import option_of
@@ -37,6 +38,7 @@ muster run --unit postgresql@15-main.service --address 192.0.2.100/24
 muster run --name shop --image registry.example.org/shop:7 --port http=8080
 muster run counter.py                                       # a Python agent: docs/agents.md
 muster run --deps --project . -- uvicorn web:app            # with packages: docs/dependencies.md
+muster run --pool . --name pool                             # for map: docs/batches.md
 muster run --name wiki --data /srv/wiki -- /usr/local/bin/wiki  # with a volume: docs/data.md
 muster run --name backup --cron '0 3 * * *' -- /usr/local/bin/backup
 muster run --name import --once -- /usr/local/bin/import    # prints its output; its exit code
@@ -106,6 +108,8 @@ def _take_late_options(args: argparse.Namespace, context: Context) -> None:
 def _agent_name(args: argparse.Namespace) -> str:
     """The name of an agent's file, directory or class. With `--deps`, also of a script or a
     project."""
+    if args.pool:
+        return packing.name_of(args.pool)
     first = next((word for word in args.command if word != "--"), "")
     if args.deps and first.endswith(".py"):
         return packing.name_of(first)
@@ -175,18 +179,23 @@ def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any])
     """Store a program, and wait until it runs. `args`: `replace` and `detach`."""
     from muster.client.errors import Conflict
     from muster.scheduler.commands import repeats
-    from muster.scheduler.commands.verdicts import rollout_number
+    from muster.scheduler.commands.verdicts import rollout_number, until_up
     from muster.scheduler.commands.waiting import ask_hosts, ask_patiently
 
     name = fields["name"]
     program = fields["program"]
     # The packages or the module of an agent may have changed on the hosts.
     restart = program.task.once or program.task.agent is not None
+    queues = queues_of(fields, context)
     try:
         result = repeats.put(context, replace=args.replace, restart=restart, **fields)
     except Conflict as error:
         error.hint = f"muster explain {name} shows it; --replace changes it"
         raise
+    for queue, declaration in queues.items():
+        stored = repeats.put(context, replace=True, **declaration)
+        if not args.detach:
+            until_up(context, queue, number=rollout_number(stored))
     if result.note:
         context.terminal.note(result.note)
     _note_dropped(context, program, result.changes)

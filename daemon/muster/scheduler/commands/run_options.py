@@ -60,7 +60,7 @@ NEWER_KEYS: Final = frozenset(
     (
         *CONTAINER_KEYS,
         *("file", "env-file", "health-start-period", "healthy-within", "on-failure", "may"),
-        *("gpus", "target", "deps", "project"),
+        *("gpus", "target", "deps", "project", "pool", "processes"),
     )
 ) - {"volume", "network"}
 """After the command, these options are the command's own, also without `--`: releases that did not
@@ -98,6 +98,9 @@ def _add_what(parser: Parser) -> None:
          ("send a Python agent, script or --project, and let the hosts install the packages of its "
          "PEP 723 header, uv.lock, pyproject.toml or requirements.txt")),
         ("--project", "DIR", str, "", "with --deps: send this directory, and run COMMAND in it"),
+        ("--pool", "DIR", str, "",
+         "send this directory or Python file to each host, and run the calls of cluster.executor"),
+        ("--processes", "N", positive, 0, "of a pool, on each host (default: one for each core)"),
         ("--keyed", "", bool, False,
          "the agent's class has `keyed = True`; needed if it is installed on the hosts"),
         ("-u --user", "U", str, "", "run the command as this user"),
@@ -184,7 +187,7 @@ def _add_where_and_when(parser: Parser) -> None:
         ("--prefer", "NODE,...", names, [], "here if possible, in this order"),
         ("-l --label", "K=V", pair, [], "only on nodes with this label"),
         ("--needs-mount", "PATH", str, [], "only where this is mounted"),
-        ("--replicas", "N", instance_count, 1, "N instances on different hosts"),
+        ("--replicas", "N", instance_count, None, "N instances on different hosts"),
         ("--everywhere", "", bool, False, "one instance on every host"),
         ("--fence", "", bool, False,
          "if its host stops responding, power it off ([fencing]) before it starts elsewhere"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import os
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -44,23 +45,31 @@ def bundled(
     if task.unit or task.container or task.members or task.where:
         raise UsageError("only a command or an agent has `deps`")
     source = _source(task.command, args, Path(directory))
-    if source.path.is_dir():
-        wanted = requirements.of_directory(source.path, source.main)
-    else:
-        wanted = requirements.of_script(source.path)
-    python = requirements.python_version(wanted, args.python)
     agent, code = _packed(source, args)
     if warning := packing.private_files(str(source.path)):
         context.terminal.note(warning)
+    lock = locked(source.path, source.main, args.python, context)
+    task = replace(task, command=source.command, agent=agent, deps=Dependencies())
+    return task, {"code": code, "lock": lock}
+
+
+def locked(
+    path: Path, main: Path | None, python: str, context: Context, *, more: Sequence[str] = ()
+) -> bytes:
+    """The lock of a file or directory. `main`: as in `_Source`. `python`: the option. `more`:
+    requirements beside the user's. Errors: UsageError, LocalError."""
+    wanted = (
+        requirements.of_directory(path, main) if path.is_dir() else requirements.of_script(path)
+    )
+    python = requirements.python_version(wanted, python)
     context.terminal.progress(f"resolving the packages of {wanted.file}")
     try:
-        lock = resolve(wanted, python, context.environ)
+        lock = resolve(wanted, python, context.environ, more)
     finally:
         context.terminal.progress("")
     if names := ", ".join(requirements.unlocked(wanted)):
         context.terminal.note(f"uv.lock lacks {names}, so the hosts get the newest: run `uv lock`")
-    task = replace(task, command=source.command, agent=agent, deps=Dependencies())
-    return task, {"code": code, "lock": lock}
+    return lock
 
 
 def is_script(path: str) -> bool:

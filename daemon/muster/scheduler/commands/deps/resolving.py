@@ -7,7 +7,7 @@ import re
 import sys
 import tempfile
 import urllib.parse
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -33,12 +33,14 @@ _NO_SOLUTION: Final = "No solution found"
 _PLAIN_OUTPUT: Final = ("--no-header", "--no-annotate", "--output-file")
 
 
-def resolve(requirements: Requirements, python: str, environ: Mapping[str, str]) -> bytes:
+def resolve(
+    requirements: Requirements, python: str, environ: Mapping[str, str], more: Sequence[str] = ()
+) -> bytes:
     """The lock. The same packages give the same bytes. Errors: UsageError, LocalError."""
     with tempfile.TemporaryDirectory(prefix="muster-deps-") as temporary:
         work = Path(temporary)
         try:
-            entries = _compile(requirements, python, environ, work)
+            entries = _compile(requirements, python, environ, work, more)
         except UvFailed as error:
             why = f"{requirements.file}: {error}"
             for name, version in MINIMUM_VERSIONS.items():
@@ -53,7 +55,11 @@ def resolve(requirements: Requirements, python: str, environ: Mapping[str, str])
 
 
 def _compile(
-    requirements: Requirements, python: str, environ: Mapping[str, str], work: Path
+    requirements: Requirements,
+    python: str,
+    environ: Mapping[str, str],
+    work: Path,
+    more: Sequence[str],
 ) -> list[str]:
     """One entry for each package. Errors: UvFailed."""
     directory = requirements.root or requirements.file.parent
@@ -68,7 +74,7 @@ def _compile(
         inputs += _locked_inputs(requirements.file.absolute(), environ, output)
     command: tuple[str | Path, ...] = (
         *("pip", "compile", *inputs),
-        _write(work / "runtime.in", [*RUNTIME_REQUIREMENTS]),
+        _write(work / "runtime.in", [*RUNTIME_REQUIREMENTS, *more]),
         *("--excludes", _write(work / "excludes.txt", [DISTRIBUTION])),
         *("--python", sys.executable, "--python-version", python, "--generate-hashes"),
         "--strip-extras",

@@ -1,0 +1,1 @@
+"""The agents that `muster run --pool` starts."""

@@ -1,0 +1,158 @@
+"""The agent of a pool on one host: it takes jobs, and gives each to a child process.
+
+It imports none of the user's code and loads no pickle. So it renews the leases whatever a function
+does. A job that it has lost, or that its executor has abandoned, is killed.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import trio
+
+from muster.agents.pool.cores import usable_cores, with_thread_limits
+from muster.agents.pool.runner import Runner
+from muster.agents.process.others import AgentClient
+from muster.agents.process.services import ServiceAgent
+from muster.client.batches.project import code_in
+from muster.runtime.actions import action
+from muster_protocol.agents.batches import Chunk, ChunkResult, PoolCode
+from muster_protocol.agents.jobs import EndedJob, TakenJob
+from muster_protocol.errors import OutcomeUnknown, Refused
+from muster_protocol.programs.pools import NAME_VARIABLE, PROCESSES_VARIABLE, queue_name
+
+HEARTBEAT_INTERVAL_S: Final = 2.0
+"""Several fit into a lease."""
+
+TAKE_TIMEOUT_S: Final = 20.0
+"""How long an idle host waits for a job before it asks again: less than the timeout of a call."""
+
+RETRY_INTERVAL_S: Final = 0.5
+
+REPORT_AFTER_S: Final = 30.0
+"""A queue that refuses for longer than a failover is a problem."""
+
+RELEASE_TIMEOUT_S: Final = 0.5
+"""A host that stops has a second after `drain`. If it cannot release a job, the lease expires."""
+
+
+class Pool(ServiceAgent):
+    """Runs the functions that executors submit."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self._pool = os.environ[NAME_VARIABLE]
+        self._host = os.environ["MUSTER_NODE"]
+        self._directory = Path(sys.path[0])  # see `loading.make_importable`
+        self._code = code_in(self._directory)
+        self._held: dict[str, tuple[TakenJob, trio.CancelScope]] = {}
+        """The jobs that run, by token."""
+        self._one_poll = trio.Lock()
+        """Only one idle process of a host waits at the queue, which has a limit of callers."""
+        self._poll = trio.CancelScope()
+        self._is_draining = False
+        self._is_drained = trio.Event()
+        self._problem = ""
+
+    @action(read_only=True)
+    def code(self) -> PoolCode:
+        """Return the digests of the project's Python files."""
+        return self._code
+
+    @property
+    def own_trouble(self) -> str:
+        """A queue that cannot be used."""
+        return self._problem
+
+    async def serve(self) -> None:
+        cores = usable_cores()
+        processes = int(os.environ.get(PROCESSES_VARIABLE, cores))
+        environ = with_thread_limits(os.environ, max(1, cores // processes))
+        logging.getLogger("muster").info("processes: %d, cores: %d", processes, cores)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._send_heartbeats, processes)
+            async with trio.open_nursery() as consumers:
+                for _ in range(processes):
+                    consumers.start_soon(self._consume, Runner(nursery, self._directory, environ))
+            self._is_drained.set()
+
+    async def drain(self) -> None:
+        self._is_draining = True
+        self._poll.cancel()
+        await self._is_drained.wait()
+
+    async def _consume(self, runner: Runner) -> None:
+        ended = list[EndedJob]()
+        try:
+            while not self._is_draining:
+                jobs = await self._take(ended=ended) if ended else await self._wait_for_job()
+                ended = []
+                for job in jobs:
+                    ended = [EndedJob(job.id, job.tries, token=job.token, is_back=True)]
+                    if (result := await self._run_job(runner, job)) is not None:
+                        ended = [EndedJob(job.id, job.tries, result, token=job.token)]
+        finally:
+            runner.close()
+            if ended:
+                with trio.move_on_after(RELEASE_TIMEOUT_S, shield=True):
+                    await self._call("end", ended=ended)
+
+    async def _wait_for_job(self) -> list[TakenJob]:
+        async with self._one_poll:
+            with trio.CancelScope() as self._poll:
+                if not self._is_draining:
+                    return await self._take(within_s=TAKE_TIMEOUT_S)
+        return []
+
+    async def _take(self, **params: Any) -> list[TakenJob]:
+        taken = await self._call("take", worker=self._host, **params)
+        return msgspec.convert(taken, list[TakenJob])
+
+    async def _run_job(self, runner: Runner, job: TakenJob) -> ChunkResult | None:
+        """None if the job is lost."""
+        try:
+            chunk = msgspec.convert(job.data, Chunk)
+        except msgspec.ValidationError as error:
+            return ChunkResult(refusal=f"{self._pool} cannot read this job: {error}")
+        if chunk.digest != self._code.digest:
+            why = f"the code of {self._pool} on {self._host} was replaced"
+            return ChunkResult(refusal=f"{why}: open a new executor once the rollout has ended")
+        result = None
+        with trio.CancelScope() as scope:
+            self._held[job.token] = job, scope
+            result = await runner.run(chunk)
+        del self._held[job.token]
+        if result is not None and result.crash:
+            logging.getLogger("muster").warning("a process has died %s", result.crash)
+        return result
+
+    async def _send_heartbeats(self, processes: int) -> None:
+        while True:
+            jobs = [(job.id, job.tries) for job, _ in self._held.values()]
+            lost = await self._call(
+                "heartbeat", host=self._host, processes=processes, jobs=jobs, tokens=[*self._held]
+            )
+            for token in lost:
+                if token in self._held:
+                    self._held[token][1].cancel()
+            await trio.sleep(HEARTBEAT_INTERVAL_S)
+
+    async def _call(self, action: str, **params: Any) -> Any:
+        """Call the queue until it answers. It may start later than this agent, or fail over."""
+        began_at = trio.current_time()
+        while True:
+            try:
+                client = AgentClient(self.send_call, "")
+                answer = await client.call(queue_name(self._pool), action, params)
+            except (Refused, OutcomeUnknown) as error:
+                if trio.current_time() - began_at > REPORT_AFTER_S:
+                    self._problem = f"it cannot use its queue: {error}"
+                await trio.sleep(RETRY_INTERVAL_S)
+            else:
+                self._problem = ""
+                return answer

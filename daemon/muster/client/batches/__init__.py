@@ -1,0 +1,1 @@
+"""`cluster.executor`: function calls on a pool. docs/batches.md is the manual."""

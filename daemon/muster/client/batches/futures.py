@@ -1,0 +1,86 @@
+"""The side of an executor that faces its user. `muster.testing` shares it."""
+
+from __future__ import annotations
+
+import abc
+import functools
+import inspect
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Executor, Future
+from typing import Any, ParamSpec, TypeVar, cast
+
+from muster.client.batches.backlog import CHUNK_CALLS_MAX, Call, End, Function
+from muster.client.batches.pickling import pickled, unpickled
+from muster_protocol.errors import UsageError
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class PicklingExecutor(Executor, abc.ABC):
+    """Turns `submit` and `map` into pickled calls."""
+
+    _is_shut_down = False
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        """Schedule `fn(*args, **kwargs)`, and return its future at once. If the call cannot be
+        pickled, or is too large, the future has that error.
+
+        Errors: RuntimeError after `shutdown`; BrokenExecutor if the pool is gone.
+        """
+        self._check_open()
+        future = Future[T]()
+        try:
+            function = self._prepared(fn)
+            what = f"the call of {function.name}"
+            arguments = pickled((args, kwargs), what, beside=len(function.data))
+        except Exception as error:  # noqa: BLE001 (the user's classes; the future gets it)
+            future.set_exception(error)
+        else:
+            self._add(Call(future, function, arguments))
+        return future
+
+    def map(
+        self,
+        fn: Callable[..., T],
+        *iterables: Iterable[Any],
+        timeout: float | None = None,
+        chunksize: int = CHUNK_CALLS_MAX,
+        **options: Any,
+    ) -> Iterator[T]:
+        """As `Executor.map`. Chunks adapt to the function, and `chunksize` is only their limit."""
+        if chunksize < 1:
+            raise ValueError("chunksize must be at least 1")
+        function = self._prepared(fn, min(chunksize, CHUNK_CALLS_MAX))  # pickled once for all
+        return super().map(cast("Any", function), *iterables, timeout=timeout, **options)
+
+    def _prepared(self, function: object, calls_max: int = CHUNK_CALLS_MAX) -> Function:
+        if isinstance(function, Function):
+            return function
+        inner = function.func if isinstance(function, functools.partial) else function
+        name = getattr(inner, "__qualname__", type(inner).__qualname__)
+        if inspect.iscoroutinefunction(inner):
+            raise UsageError(f"{name} is async: submit a plain function that calls asyncio.run")
+        self._check_module(getattr(inner, "__module__", ""))
+        return Function(name, pickled(function, f"{name}, with the data that it uses,"), calls_max)
+
+    def _check_open(self) -> None:
+        if self._is_shut_down:
+            raise RuntimeError("cannot schedule new futures after shutdown")
+
+    def _check_module(self, name: str) -> None:
+        """Errors: UsageError if the pool has other code than this process."""
+
+    @abc.abstractmethod
+    def _add(self, call: Call) -> None:
+        """See to it that the call runs."""
+
+
+def resolve(ends: Iterable[End]) -> None:
+    """Set the futures of these calls, which runs their callbacks."""
+    for call, end in ends:
+        value, error = (None, end) if isinstance(end, Exception) else unpickled(end)
+        if error is None:
+            call.future.set_result(value)
+        else:
+            call.future.set_exception(error)

@@ -1,0 +1,169 @@
+"""Pickles calls, runs them, and unpickles their ends. No other module of muster loads a pickle.
+
+cloudpickle sends whatever can be imported by its name. Lambdas, closures and all of `__main__` go
+as bytecode, which crashes another minor version of Python.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import marshal
+import pickle
+import sys
+import time
+import traceback
+from collections.abc import Iterator
+from types import CodeType
+from typing import Any, Final
+
+import cloudpickle
+
+from muster_protocol.agents.batches import (
+    CHUNK_S_MAX,
+    PICKLE_BYTES_MAX,
+    RESULTS_BYTES,
+    Chunk,
+    Returned,
+)
+from muster_protocol.base.wire.framing import encode
+from muster_protocol.errors import UsageError
+
+PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
+
+PROTOCOL: Final = 5
+"""Of pickle. Each supported version of Python reads it."""
+
+TEXT_BYTES_MAX: Final = 8 * 1024
+"""A traceback, or the message of an exception that is too large. Both fit one result."""
+
+
+class PoolTraceback(Exception):
+    """The `__cause__` of a function's exception. Its text is the traceback in the pool."""
+
+
+class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
+    """Keeps the file names in bytecode, for tracebacks. cloudpickle drops them."""
+
+    def reducer_override(self, value: object) -> Any:
+        if isinstance(value, CodeType):
+            return marshal.loads, (marshal.dumps(value),)
+        return super().reducer_override(value)
+
+
+class _NamesOnly(pickle.Unpickler):
+    """Refuses bytecode, for a client with another version of Python."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        if module.partition(".")[0] in ("cloudpickle", "marshal"):
+            raise UsageError(
+                f"the pool has Python {PYTHON}, and the client another version, so lambdas and "
+                "code of the main script cannot travel: move them to a module of the pool"
+            )
+        return super().find_class(module, name)
+
+
+class _Bare:
+    """Pickles as an exception that is rebuilt without its constructor."""
+
+    def __init__(self, kind: type, args: tuple[Any, ...], attributes: dict[str, Any]) -> None:
+        self._parts = kind, args, attributes
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _rebuilt, self._parts
+
+
+def _rebuilt(kind: type[Exception], args: tuple[Any, ...], attributes: dict[str, Any]) -> Exception:
+    error = kind.__new__(kind)
+    error.args = args
+    vars(error).update(attributes)
+    return error
+
+
+def pickled(value: object, what: str, *, beside: int = 0) -> bytes:
+    """`beside`: bytes that count against the same limit. Errors: UsageError if it is too large;
+    whatever pickling raises."""
+    file = io.BytesIO()
+    _Pickler(file, PROTOCOL).dump(value)
+    data = file.getvalue()
+    if (size := len(data) + beside) > PICKLE_BYTES_MAX:
+        raise UsageError(
+            f"{what} has {size} bytes when pickled, and {PICKLE_BYTES_MAX} fit: "
+            "keep large data in files, and pass their paths"
+        )
+    return data
+
+
+def unpickled(returned: Returned) -> tuple[Any, BaseException | None]:
+    """The result of a call, and its exception."""
+    try:
+        value = _loads(returned.value)
+    except Exception as unreadable:  # noqa: BLE001 (the user's classes; the future gets it)
+        unreadable.add_note("the function has run, but the client cannot unpickle its outcome")
+        value = unreadable
+    else:
+        if not returned.traceback:
+            return value, None
+    if returned.traceback:  # not an assignment, which a frozen dataclass would refuse
+        BaseException.__setattr__(value, "__cause__", PoolTraceback(returned.traceback))
+    return None, value
+
+
+def run_chunk(chunk: Chunk, node: str) -> Iterator[Returned]:
+    """Run the first call of a chunk, and more while time and space last."""
+    deadline = time.monotonic() + CHUNK_S_MAX
+    size = 0
+    for index, arguments in chunk.calls:
+        try:
+            function = _load_input(chunk.functions[index], chunk.python)
+            args, kwargs = _load_input(arguments, chunk.python)
+            returned = Returned(pickled(function(*args, **kwargs), "the result"))
+        except BaseException as error:  # noqa: BLE001 (the user's function; the future gets it)
+            returned = _raised(error, node)
+        yield returned
+        size += len(encode(returned))
+        if size >= RESULTS_BYTES or time.monotonic() >= deadline:
+            return
+
+
+def _loads(data: bytes) -> Any:
+    return pickle.loads(data)  # noqa: S301 (a pool and its clients trust each other: SECURITY.md)
+
+
+def _load_input(data: bytes, python: str) -> Any:
+    try:
+        return _loads(data) if python == PYTHON else _NamesOnly(io.BytesIO(data)).load()
+    except (ImportError, AttributeError) as error:
+        error.add_note(
+            "hint: the pool cannot import this. Put it into a module of the project, or its "
+            "package into the dependencies, and repeat muster run --pool with --replace"
+        )
+        raise
+
+
+def _raised(error: BaseException, node: str) -> Returned:
+    """Keep as much of an exception as survives pickling. Many have a constructor that does not take
+    their own `args`, or an attribute such as a socket."""
+    assert error.__traceback__ is not None
+    lines = traceback.format_exception(type(error), error, error.__traceback__.tb_next)
+    text = _shortened(f"on {node}\n{''.join(lines).rstrip()}")
+    kind = type(error)
+    size = len(text.encode())
+    for form in (error, _Bare(kind, error.args, vars(error))):
+        with contextlib.suppress(Exception):  # the next form asks for less
+            data = pickled(form, "the exception", beside=size)
+            copy = _loads(data)
+            if type(copy) is kind and (form is not error or str(copy) == str(error)):
+                return Returned(data, text)
+    with contextlib.suppress(Exception):  # not even its class travels; the traceback names it
+        data = pickled(_Bare(kind, (_shortened(str(error)),), {}), "the exception", beside=size)
+        _loads(data)
+        return Returned(data, text)
+    return Returned(pickled(RuntimeError(_shortened(lines[-1].strip())), "the exception"), text)
+
+
+def _shortened(text: str) -> str:
+    data = text.encode(errors="backslashreplace")
+    if len(data) > TEXT_BYTES_MAX:
+        data = data[: TEXT_BYTES_MAX // 2] + b" ... " + data[-TEXT_BYTES_MAX // 2 :]
+    return data.decode(errors="ignore")
