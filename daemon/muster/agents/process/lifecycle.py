@@ -33,6 +33,7 @@ from muster.agents.process.event_traces import log_notice
 from muster.agents.process.large_values import LargeValues
 from muster.agents.process.open_streams import OpenStreams
 from muster.agents.process.others import AgentClient, SendCall, StateHandover
+from muster.agents.process.services import ServiceAgent
 from muster.base.world import Clock, SystemEntropy, TrioClock
 from muster.runtime.actions import Action, ActionContext, Outcome
 from muster.runtime.agent import Agent
@@ -207,6 +208,8 @@ class AgentRun:
     def __init__(self, start: StartAgent, agent: Agent, ports: Ports) -> None:
         agent.name = called_name(start.agent)
         agent.key = key_of(start.agent)
+        if isinstance(agent, ServiceAgent):
+            agent.send_call = ports.ask
         self.start = start
         self._agent = agent
         self._ports = ports
@@ -326,6 +329,8 @@ class AgentRun:
         with self._clock.move_on_after(actions_grace_s(self.start)):
             while host.statistics().driver.inbox_length:
                 await self._clock.sleep(0)  # the calls in there find that the agent is closing
+            if isinstance(self._agent, ServiceAgent):
+                await self._agent.drain()
             await host.quiesce()
             while not (mailbox.is_saved or self._lost):  # an action may wait for this save
                 await self._clock.sleep(SAVED_POLL_INTERVAL_S)
