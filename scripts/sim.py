@@ -34,6 +34,8 @@ from muster_simulator.machines.raft_swarm import RaftRun
 from muster_simulator.machines.raft_swarm import generate_options as generate_raft
 from muster_simulator.machines.rollouts_swarm import RolloutsRun
 from muster_simulator.machines.rollouts_swarm import generate_options as generate_rollouts
+from muster_simulator.machines.turns_swarm import TurnsRun
+from muster_simulator.machines.turns_swarm import generate_options as generate_turns
 from muster_simulator.machines.volumes_swarm import VolumesRun
 from muster_simulator.machines.volumes_swarm import generate_options as generate_data
 from muster_simulator.simulation import Simulation
@@ -42,7 +44,7 @@ from testkit.queue_swarm import QueueRun
 from testkit.shared_swarm import SharedRun
 
 PROCESSES = 2
-EVERY = {"balance": 10, "nodes": 20}
+EVERY = {"turns": 2, "balance": 10, "nodes": 20}
 """These runs take longer than the others. A run of whole nodes takes about ten times as long, so
 they take a third of the time."""
 
@@ -68,6 +70,7 @@ MACHINES: tuple[tuple[str, Callable[[int], Any], Callable[[Any], Any]], ...] = (
     ("data", generate_data, VolumesRun),
     ("rollouts", generate_rollouts, RolloutsRun),
     ("agents", generate_agents, AgentsRun),
+    ("turns", generate_turns, TurnsRun),
     ("shared", int, SharedRun),
     ("queue", int, QueueRun),
     ("balance", generate_balance, BalanceRun),

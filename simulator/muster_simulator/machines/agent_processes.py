@@ -1,25 +1,32 @@
 """The agent of one simulated process, or the shard with its agents.
 
 They are the real ones. But nothing here waits, so they handle each event at once, and have no
-tasks.
+tasks. Only `async` methods run as coroutines, whose `sleep` is an event of the simulation.
 """
 
 from __future__ import annotations
 
+import contextlib
+import contextvars
 import dataclasses
 import math
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, Protocol
+import types
+from collections.abc import Callable, Coroutine, Generator
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+
+from msgspec.structs import replace
 
 from muster.agents.process.durable_mailbox import DurableMailbox, Respond
 from muster.agents.process.keyed import KeyedHost, KeyedRun
 from muster.agents.process.lifecycle import AgentRun, DurableAgentHost, Ports, TakenOver
+from muster.agents.process.open_streams import OpenStreams
 from muster.agents.process.shard import ShardRun
 from muster.base.world import TrioClock
+from muster.runtime.actions import Action
 from muster.runtime.agent import Agent
 from muster.runtime.directives import ActionFailed, ActionSucceeded, Cause, RunAction
 from muster.runtime.executor import Services
-from muster_protocol.agents import link
+from muster_protocol.agents import link, streams
 from muster_protocol.agents.gate import Gate
 from muster_protocol.agents.linger import LingerEnds
 from muster_protocol.agents.ownership import SUPERSEDED, GiveUp, Ownership
@@ -28,7 +35,7 @@ from muster_protocol.agents.shard import AwakeAgents
 from muster_protocol.agents.state import SavedState
 from muster_protocol.errors import LocalError, Refused
 from muster_protocol.worker.machine import WorkerMachine
-from muster_simulator.machines.agents_checker import STEPS, KeyedLister, Lister, check_entries
+from muster_simulator.machines.agents_checker import STEPS, Lister, check_entries
 from muster_simulator.machines.programs import HostProcess, WorkerHost
 
 if TYPE_CHECKING:
@@ -58,6 +65,8 @@ class ProcessCluster(Protocol):
     rng: random.Random
     checkers: dict[str, AgentChecker]
     services_fail: bool
+    kinds: tuple[type[Lister], type[Lister]]
+    grace_s: float
 
     def wall(self, host: WorkerHost) -> float: ...
 
@@ -94,6 +103,7 @@ class AgentProcess:
         self.machine = machine
         self.callers: list[Respond] = []
         """Those whose answers have travelled with a save."""
+        self.streams = OpenStreams(_Clock(self), self._abandon)
         self.run = _Shard(self) if keyed else _Single(self)
         self._turn_at = math.inf
         """When `turn` is called next, by the clock of the cluster."""
@@ -120,6 +130,40 @@ class AgentProcess:
         if at < self._turn_at:
             self._turn_at = at
             self.cluster.in_process(self, at - heap.now, lambda: None)
+
+    def stop(self) -> None:
+        """End the agent gracefully."""
+        self.run.stop()
+        if self.cluster.grace_s < math.inf:
+            self.cluster.in_process(self, self.cluster.grace_s, self.run.end_grace)
+
+    def receive_call(self, call: link.AgentCall, caller: Respond) -> None:
+        """Take a call, as `RunningAgents` does."""
+        if call.action == streams.PULL:
+            self.streams.pull(call, caller)
+        elif call.action.startswith(streams.OPEN):
+            opening = replace(call, action=call.action.removeprefix(streams.OPEN))
+            self.streams.open(opening, caller, self.run.receive_call)
+        else:
+            self.run.receive_call(call, caller)
+
+    def caller_left(self, over: link.CallOver) -> None:
+        """The caller of this call waits no longer."""
+        if not self.streams.caller_left(over):
+            self._abandon(over)
+
+    def _abandon(self, over: link.CallOver) -> None:
+        self.run.caller_left(over)
+
+    def start_soon(self, function: Callable[..., Coroutine[float, None, None]], *args: Any) -> None:
+        """As that of a nursery."""
+        context = contextvars.copy_context()
+        self.cluster.in_process(self, 0.0, lambda: self._step(function(*args), context))
+
+    def _step(self, task: Coroutine[float, None, None], context: contextvars.Context) -> None:
+        with contextlib.suppress(StopIteration):
+            delay_s = context.run(task.send, None)
+            self.cluster.in_process(self, delay_s, self._step, task, context)
 
     def send(self, message: link.Message) -> None:
         """Send a message to the daemon."""
@@ -173,6 +217,17 @@ class _Clock(TrioClock):
     def wall(self) -> float:
         return self.process.cluster.wall(self.process.host)
 
+    async def sleep(self, seconds: float) -> None:
+        await _suspend(seconds)
+
+    def move_on_after(self, _seconds: float) -> Any:
+        return contextlib.nullcontext()  # no simulated action takes as long as its timeout
+
+
+@types.coroutine
+def _suspend(seconds: float) -> Generator[float]:
+    yield seconds
+
 
 class _Host(KeyedHost):
     """Runs `async` actions without tasks."""
@@ -187,9 +242,16 @@ class _Host(KeyedHost):
             clock.process, max(0.0, timer.at - clock.now()), self.tell, timer
         )
 
-    def _start_action(self, effect: RunAction, _cause: Cause | None) -> None:
+    def _prepared(self, declared: Action) -> Action:
+        return dataclasses.replace(super()._prepared(declared), asyncio=False)
+
+    def _start_action(self, effect: RunAction, cause: Cause | None) -> None:
         clock = self._services.clock
         assert isinstance(clock, _Clock)
+        if effect.action in self.agent.method_actions:
+            self._nursery = cast("Any", clock.process)
+            super()._start_action(effect, cause)
+            return
         self._actions_running += 1
         clock.process.act(self, effect)
 
@@ -224,7 +286,7 @@ class _Single(_Run):
     def __init__(self, process: AgentProcess) -> None:
         super().__init__(
             process.start,
-            Lister(),
+            process.cluster.kinds[0](),
             _ports(process),
             nursery=None,  # type: ignore[arg-type]  # nothing here starts a task
             acted=lambda: None,
@@ -233,6 +295,11 @@ class _Single(_Run):
         )
         self._process = process
         self._rests = True  # it never sleeps
+        self._is_late = False
+
+    def end_grace(self) -> None:
+        """As `ShardRun.end_grace`."""
+        self._is_late = True
 
     def _make_gate(self, saved: SavedState, opened: link.AgentOpened) -> Gate:
         entries = self._agent.own_entries.encoded
@@ -253,7 +320,7 @@ class _Single(_Run):
         """Do what is due. Returns the next deadline, or None if the agent has ended."""
         if self.deadline is not None and self.deadline <= self._clock.now():
             self.deadline_reached()
-        if self.has_ended(is_late=False):
+        if self.has_ended(is_late=self._is_late):
             if self._lost == SUPERSEDED.why:
                 self._process.cluster.check_superseded(self._process)
             self.end()
@@ -269,7 +336,7 @@ class _Shard(ShardRun):
     exit_code = 0
 
     def __init__(self, process: AgentProcess) -> None:
-        super().__init__(process.start, KeyedLister, _ports(process))
+        super().__init__(process.start, process.cluster.kinds[1], _ports(process))
         self._agents = AwakeAgents(awake_max=AWAKE_MAX)
 
     def turn(self) -> float | None:
@@ -291,7 +358,9 @@ class _Shard(ShardRun):
 
 
 def _ports(process: AgentProcess) -> Ports:
-    return Ports(process.send, _nobody, _Clock(process), number_of=process.number_of)
+    return Ports(
+        process.send, _nobody, _Clock(process), number_of=process.number_of, streams=process.streams
+    )
 
 
 async def _nobody(_: link.AgentCall) -> link.Ending:

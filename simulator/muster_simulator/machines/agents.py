@@ -15,6 +15,7 @@ A daemon that restarts forgets all. What it has proposed may reach the store lat
 from __future__ import annotations
 
 import collections
+import math
 import random
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -51,7 +52,13 @@ from muster_protocol.types import NodeId
 from muster_protocol.worker.machine import WorkerMachine
 from muster_simulator.checkers.violated import Violated
 from muster_simulator.machines.agent_processes import AgentProcess
-from muster_simulator.machines.agents_checker import AgentChecker, Ledger, check_entries
+from muster_simulator.machines.agents_checker import (
+    AgentChecker,
+    KeyedLister,
+    Ledger,
+    Lister,
+    check_entries,
+)
 from muster_simulator.machines.programs import HostProcess, Leader, ProgramCluster, WorkerHost
 
 RETRY_INTERVAL_S: Final = 0.1
@@ -93,6 +100,10 @@ class AgentCluster(ProgramCluster):
         """`options`: as `ProgramCluster`."""
         super().__init__(rng, **options)
         self.ledger = Ledger()
+        self.kinds: tuple[type[Lister], type[Lister]] = Lister, KeyedLister
+        """The classes of the agents without and with keys."""
+        self.grace_s = math.inf
+        """How long an agent that stops waits for its `async` actions."""
         self.checkers = {name: AgentChecker(name, self.ledger) for name in agents}
         self.is_full = False
         """Whether the store has no space for larger states."""
@@ -376,7 +387,7 @@ class AgentCluster(ProgramCluster):
             return
         process = self._processes[effect.epoch]
         if not process.host_process.ignores_term:
-            self.in_process(process, LOCAL_DELAY_S, process.run.stop)
+            self.in_process(process, LOCAL_DELAY_S, process.stop)
 
     def ended(self, process: AgentProcess, code: int) -> None:
         """A process has ended by itself."""
@@ -402,7 +413,7 @@ class AgentCluster(ProgramCluster):
             self.in_process(
                 process,
                 self.rng.uniform(0.0, LOCAL_DELAY_S),
-                process.run.receive_call,
+                process.receive_call,
                 call,
                 _once(reply),
             )

@@ -59,7 +59,7 @@ def note(state: Items, params: ItemParams, context: ActionContext) -> Any:
     return state, ()
 
 
-@action(name="Count")
+@action(name="Count", params=ItemParams)
 def count(state: Items, _: Any, context: ActionContext) -> Any:
     return state, (context.reply(len(state.items)),)
 
@@ -181,6 +181,8 @@ class Ledger:
         """The item of each payment and each step, by its id."""
         self.tries: collections.Counter[str] = collections.Counter()
         """The tries of each step that have begun."""
+        self.talks: collections.Counter[str] = collections.Counter()
+        """The same for the turns without `retries`."""
         self.effects: dict[str, None] = {}
         """The items of the steps that may have taken effect."""
         self.ending: set[str] = set()

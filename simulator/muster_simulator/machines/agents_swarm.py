@@ -160,14 +160,19 @@ class PendingCall:
         self._end(outcome)
 
     def _end(self, outcome: link.CallOutcome) -> None:
+        self._check(outcome)
+        self._done(outcome)
+
+    def _check(self, outcome: link.CallOutcome) -> None:
         item = link.PARAMS.decode(self._call.params).get("item", "")
         checker = self._cluster.checkers[self._agent]
         checker.answered(self._call.action, item, outcome, self._began[self._agent])
-        self._done(outcome)
 
 
 class SimCaller:
     """A client of one host's daemon. It makes one call after the other."""
+
+    actions: Sequence[str] = ACTIONS
 
     def __init__(
         self, name: str, cluster: AgentCluster, host: WorkerHost, *, gap_s: float, fresh: float
@@ -180,7 +185,6 @@ class SimCaller:
         """How many calls an agent has answered."""
         self.agents = sorted({called_name(name) for name in cluster.checkers})
         """Those that it calls, as users call them."""
-        self.actions: Sequence[str] = ACTIONS
         self._cluster = cluster
         self._host = host
         self._fresh = fresh
@@ -205,7 +209,9 @@ class SimCaller:
         if action == "End":
             session = f"{rng.getrandbits(128):032x}"
             self._cluster.ledger.ending.add(session)
-        call = link.AgentCall(0, agent, action, encode(params), session, number)
+        self._send(link.AgentCall(0, agent, action, encode(params), session, number))
+
+    def _send(self, call: link.AgentCall) -> None:
         PendingCall(self._cluster, self._host, call, self._end)
 
     def _end(self, outcome: link.CallOutcome) -> None:
@@ -301,6 +307,7 @@ class AgentsRun(ProgramsRun):
     }
     changes: tuple[str, ...] = ("toggle", "version", "move", "move", "drain", "undrain")
     calm_s = 20.0
+    caller_kind = SimCaller
     cluster: AgentCluster
 
     def __init__(self, options: AgentsOptions) -> None:
@@ -313,7 +320,7 @@ class AgentsRun(ProgramsRun):
         }
         hosts = self.cluster.hosts
         self.callers = [
-            SimCaller(
+            self.caller_kind(
                 chr(ord("a") + n),
                 self.cluster,
                 hosts[n % len(hosts)],

@@ -95,15 +95,19 @@ class ShardRun:
                 self._handle_events()
                 if self._clock.now() >= until:
                     until = math.inf
-                    self._is_past_grace = True
-                    for key in list(self._awake):
-                        self._after_event(key)
+                    self.end_grace()
             self._nursery.cancel_scope.cancel()
 
     def stop(self) -> None:
         """End all agents gracefully."""
         self._is_stopping = True
         self._wakeup.set()
+
+    def end_grace(self) -> None:
+        """After `stop`, wait no longer for `async` actions."""
+        self._is_past_grace = True
+        for key in list(self._awake):
+            self._after_event(key)
 
     @property
     def problem(self) -> str:
