@@ -3,8 +3,10 @@
 Each seed gives a run of Raft voters, one of membership state machines, one of hosts that run
 programs and clients of the store, one of a program that takes its volume along, one of rollouts,
 one of users' agents with their callers, one of hosts that share data, and one of a queue with its
-consumers. Some seeds also give a run of agents that move to even out the load, or one of whole
-nodes (`EVERY`). `--only` limits the runs to one kind, with every seed. Two processes share the
+consumers. Some seeds also give a run of turns, of agents that move to even out the load, or of
+whole nodes (`EVERY`).
+
+`--only` limits the runs to one kind, with every seed. Two processes share the
 seeds. Each failure is printed with the command that repeats it. With `--json`, which `make
 sim-mutants` uses, the search ends with the first failure, and the result is one line of JSON.
 """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from muster_simulator.machines import turns_swarm
 from muster_simulator.machines.agents_swarm import FAULTS, AgentsRun, generate_options
 
 
@@ -33,4 +34,15 @@ def test_a_run_of_one_seed_is_the_same_again() -> None:
     runs = [AgentsRun(generate_options(2)) for _ in range(2)]
     for run in runs:
         run.run()
+    assert runs[0].cluster.registry.digest() == runs[1].cluster.registry.digest()
+
+
+def test_a_run_with_turns_holds_and_is_the_same_again() -> None:
+    options = map(turns_swarm.generate_options, range(100))
+    first = next(each for each in options if each.programs == ("one",))
+    runs = [turns_swarm.TurnsRun(first) for _ in range(2)]
+    for run in runs:
+        run.run()
+    ledger = runs[0].cluster.ledger
+    assert any(item in ledger.places for item in ledger.talks)
     assert runs[0].cluster.registry.digest() == runs[1].cluster.registry.digest()

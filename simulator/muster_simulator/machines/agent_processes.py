@@ -23,9 +23,7 @@ from muster.agents.process.open_streams import OpenStreams
 from muster.agents.process.shard import ShardRun
 from muster.base.world import TrioClock
 from muster.runtime.actions import Action
-from muster.runtime.agent import Agent
 from muster.runtime.directives import ActionFailed, ActionSucceeded, Cause, RunAction
-from muster.runtime.executor import Services
 from muster_protocol.agents import link, streams
 from muster_protocol.agents.gate import Gate
 from muster_protocol.agents.linger import LingerEnds
@@ -33,6 +31,7 @@ from muster_protocol.agents.ownership import SUPERSEDED, GiveUp, Ownership
 from muster_protocol.agents.process_control import StartAgent
 from muster_protocol.agents.shard import AwakeAgents
 from muster_protocol.agents.state import SavedState
+from muster_protocol.effects import Notify
 from muster_protocol.errors import LocalError, Refused
 from muster_protocol.worker.machine import WorkerMachine
 from muster_simulator.machines.agents_checker import STEPS, Lister, check_entries
@@ -232,9 +231,8 @@ def _suspend(seconds: float) -> Generator[float]:
 class _Host(KeyedHost):
     """Runs `async` actions without tasks."""
 
-    def __init__(self, agent: Agent, services: Services, **options: Any) -> None:
-        quiet = dataclasses.replace(services, log=lambda _, __: None)
-        super().__init__(agent, quiet, **options)
+    def _log(self, _notice: Notify, _cause: Cause | None) -> None:
+        """Simulated failures are no news."""
 
     def _set_timer(self, timer: LingerEnds, _cause: Cause | None) -> None:
         clock: Any = self.ports.clock

@@ -108,6 +108,9 @@ class TurnsRun(AgentsRun):
         cluster.grace_s = self._rng.choice((0.05, 0.5, 4.0))
         return cluster
 
+    def _check_ends(self) -> None:
+        """The runs of `agents_swarm` check that, and it takes long."""
+
     def _partition(self) -> None:
         """One host reaches no other one, for a time. A leader there loses its majority."""
         alone = self._host()
