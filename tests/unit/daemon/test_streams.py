@@ -224,3 +224,39 @@ def test_a_reader_gets_a_prefix_and_all_items_if_saved_whatever_is_lost_or_late(
             saved += 1
             assert (reader.count, type(ending)) == (count, CallAnswer), seed
     assert saved > 100
+
+
+class Notes(muster.Agent):
+    @muster.action(exclusive=True, timeout_s=600.0)
+    async def write(self, key: str) -> AsyncIterator[bytes]:
+        self.entries[key] = True
+        for _ in range(5):
+            yield bytes(FILLS)
+
+    @muster.action(exclusive=True)
+    async def circle(self) -> AsyncIterator[bytes]:
+        async for item in self.cluster.agent("notes").stream(Notes.write, "inner"):
+            yield item
+
+    @muster.action(read_only=True)
+    async def read(self) -> AsyncIterator[str]:
+        for key in list(self.entries):
+            yield key
+
+
+async def test_a_stream_that_waits_behind_a_turn_is_dropped_with_its_caller(autojump_clock):
+    async with Cluster(Notes) as cluster:
+        notes = cluster.agent("notes")
+        first = notes.stream(Notes.write, "first")
+        await anext(first)
+        assert await all_of(notes.stream(Notes.read)) == []
+        with trio.move_on_after(1):
+            await anext(notes.stream(Notes.write, "second"))
+        await cluster.settle()
+        await all_of(first)
+        with pytest.raises(muster.Refused) as refused:
+            await all_of(notes.stream(Notes.circle))
+        assert refused.value.reason == "circle"
+        assert await all_of(notes.stream(Notes.read)) == ["first"]
+        await cluster.advance(2 * streams.RETENTION_S)
+        assert not cluster._agents.ports.streams._by_id
