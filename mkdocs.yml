@@ -60,6 +60,7 @@ nav:
       - Write an agent: docs/agents.md
       - State: docs/agents/state.md
       - Keys and instances: docs/agents/keys.md
+      - Streams: docs/agents/streams.md
       - Turns: docs/agents/turns.md
       - Workflows: docs/agents/workflows.md
       - Deployment: docs/agents/deployment.md

@@ -263,6 +263,15 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             daemon("worker.agent_processes:RESTARTED_MAX")],
         "parameters of a call, or its result": [limits.LARGE_CALL_BYTES_MAX - 4096],  # for names
         "the same over HTTP or with `call_all`": [limits.CALL_BYTES_MAX],
+        "one item of a stream": [protocol("agents.streams:ITEM_BYTES_MAX")],
+        "unread items of a stream": [
+            protocol("agents.streams:BUFFER_ITEMS"), protocol("agents.streams:BUFFER_BYTES")],
+        "pause of a stream's reader": [
+            protocol("agents.streams:IDLE_TIMEOUT_S") - protocol("agents.streams:PULL_INTERVAL_S"),
+            protocol("agents.streams:IDLE_TIMEOUT_S")],
+        "ended streams in one process": [
+            daemon("agents.process.open_streams:ENDED_BYTES_MAX"),
+            protocol("agents.streams:RETENTION_S")],
         "large values in transit in one process": [
             protocol("agents.chunk_store:HELD_BYTES_MAX") - 4 * 4096,
             protocol("agents.chunk_store:RETENTION_S")],
