@@ -194,6 +194,7 @@ async def cluster(tmp_path, nursery):
 
 
 SAMPLES = {
+    "call": "0" * 16,
     "lease": "0" * 32,
     "addresses": ["web2"],
     "program": {"task": {"command": ["true"]}},
