@@ -21,8 +21,8 @@ def test_a_failure_is_followed_by_its_id(make_cluster: Callable[..., LocalCluste
     node = with_workers(make_cluster())
     tokens = {role: new_token(node, role, role, "chat") for role in ("use", "deploy")}
     for kind, host in (("Chat", "n1"), ("Tools", "n2"), ("Mails", "n3")):
-        file = f"{traced_agents.__file__}:{kind}"
-        muster(node, "run", "--name", kind.lower(), "--on", host, file)
+        options = ("--name", kind.lower(), "--on", host, "--module", f"traced_agents:{kind}")
+        muster(node, "run", *options, traced_agents.__file__)
 
     def fail(client: Client) -> Refused:
         with pytest.raises(Refused) as raised:
@@ -65,7 +65,6 @@ def test_a_failure_is_followed_by_its_id(make_cluster: Callable[..., LocalCluste
     assert all(id_ in item["text"] for item in items)
     assert "looking for saw" in logs(id_, "tools", "-q").splitlines()
     assert "16 hex digits" in muster(node, "logs", "--call", "anna", code=2)
-    print(printed, streamed, logs(id_), muster(node, "queue", "mails"))  # DBG
 
     with Client(str(node.socket), token=tokens["use"], timeout_s=IN_TIME_S) as user:
         error = fail(user)
@@ -73,4 +72,4 @@ def test_a_failure_is_followed_by_its_id(make_cluster: Callable[..., LocalCluste
     with Client(str(node.socket), token=tokens["deploy"], timeout_s=IN_TIME_S) as deployer:
         shown = fail(deployer).remote_traceback
         assert ("in say" in shown, "in run" in shown) == (True, False)
-        assert {item.program for item in deployer.stream("programs.trace", call=id_)} == {"chat"}
+        assert {item.program for item in deployer.programs.trace(id_)} == {"chat"}

@@ -22,8 +22,7 @@ if TYPE_CHECKING:
     from traceback import TracebackException
 
 ID_CHARS: Final = 16
-ID_PATTERN: Final = rf"^[0-9a-f]{{{ID_CHARS}}}\Z"
-_ID: Final = re.compile(ID_PATTERN)
+_ID: Final = re.compile(rf"[0-9a-f]{{{ID_CHARS}}}\Z")
 _LABEL: Final = re.compile(rf"^\[(key=.+?|call=[0-9a-f]{{{ID_CHARS}}})\] ")
 
 STORED_SINCE: Final = 5

@@ -13,7 +13,6 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from muster_protocol.agents.link import CALL_S
-from muster_protocol.agents.traces import ID_PATTERN
 from muster_protocol.control.bases import (
     ADMIN,
     DEPLOY_ALL,
@@ -33,6 +32,7 @@ from muster_protocol.control.bases import (
 )
 from muster_protocol.programs.agent_names import CalledName
 from muster_protocol.programs.records import (
+    NAME,
     NO_MARK,
     AgentCode,
     ConfigFile,
@@ -178,8 +178,8 @@ class CallLogsParams(Params, frozen=True, kw_only=True):
     """The newest `last` lines with the trace id `call`, of all programs whose logs the caller may
     read, or only of `name`. `since`: wall seconds."""
 
-    call: Annotated[str, msgspec.Meta(pattern=ID_PATTERN)]
-    name: ProgramName | None = None
+    call: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{16}\Z")]
+    name: Annotated[str, msgspec.Meta(pattern=rf"^\Z|{NAME}")] = ""
     last: Annotated[int, msgspec.Meta(ge=1, le=100_000)] = 1_000
     since: Wall = 0.0
 
@@ -691,7 +691,7 @@ class NamesResult(Result, frozen=True, kw_only=True):
 
 class ProgramLogItem(Result, frozen=True, kw_only=True):
     """One line that a program wrote, or that its host says about it (`is_note`). `program`: its
-    name, if the lines may be of several."""
+    name among the lines of a call; otherwise ""."""
 
     wall: float
     node: str
@@ -699,7 +699,7 @@ class ProgramLogItem(Result, frozen=True, kw_only=True):
     epoch: int
     text: str
     is_note: bool = False
-    program: str | msgspec.UnsetType = msgspec.UNSET
+    program: str = ""
 
 
 class OutputResult(Result, frozen=True, kw_only=True):

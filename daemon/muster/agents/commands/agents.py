@@ -12,7 +12,6 @@ from muster.control.cli import render
 from muster.control.cli.context import Command, Exit, parse_json
 from muster.control.cli.parser import Verbs, pair
 from muster.control.cli.render import Block, Table
-from muster_protocol.agents import traces
 from muster_protocol.errors import LocalError, UsageError
 
 if TYPE_CHECKING:
@@ -65,6 +64,7 @@ def _call_agent(
     parameters of the request."""
     from muster.client.agents import call_blocking, request
     from muster.client.errors import Unknown
+    from muster_protocol.agents import traces
     from muster_protocol.agents.link import CALL_S
     from muster_protocol.agents.streams import YIELDS
     from muster_protocol.control.programs import CallResult

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import count
 from muster.scheduler.commands import program_views as views
-from muster_protocol.agents.traces import ID_CHARS, is_id
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import NAME
 
@@ -151,6 +150,7 @@ def _logs_arguments(parser: Parser) -> None:
 
 def _call_logs(args: argparse.Namespace, context: Context) -> int:
     from muster.client.errors import NotFound
+    from muster_protocol.agents.traces import ID_CHARS, is_id
 
     if not is_id(args.call):
         raise UsageError(f"--call takes the {ID_CHARS} hex digits after call=, not {args.call!r}")

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age, duration
-from muster_protocol.agents.traces import without_label
 from muster_protocol.programs.pools import is_pool, is_pool_queue
 
 if TYPE_CHECKING:
@@ -386,6 +385,7 @@ def log_line(item: ProgramLogItem) -> list[Block]:
 def log_text(terminal: Terminal) -> Callable[[ProgramLogItem], list[Block]]:
     """A view of what the program wrote. Only a terminal gets it without control characters. The
     names of hosts that do not answer go to standard error."""
+    from muster_protocol.agents.traces import without_label
 
     def view(item: ProgramLogItem) -> list[Block]:
         if item.is_note:

@@ -17,6 +17,7 @@ import pytest
 from muster.agents.handlers.calls import AgentHandlers
 from muster.base.config.text_files import parse_toml
 from muster.client.shared_values import Values
+from muster_protocol.access.rights import ADMIN
 from muster_protocol.agents.jobs import JobRow, QueueView
 from muster_protocol.base.wire.framing import encoded
 from muster_protocol.control.methods import DoneResult
@@ -48,7 +49,13 @@ def call(value: Any) -> None:
     calling.steps = contextlib.nullcontext()
     node = SimpleNamespace(clock=SimpleNamespace(now=lambda: 0.0), caller=lambda: calling)
     params = AgentCallParams(name="it", action="put", session="5" * 32, params={"data": value})
-    AgentHandlers(node, Any).programs_call([SimpleNamespace(params=params, answer=answers.append)])
+    AgentHandlers(node, Any).programs_call(
+        [
+            SimpleNamespace(
+                params=params, caller=SimpleNamespace(rights=ADMIN), answer=answers.append
+            )
+        ]
+    )
     if answers:
         raise answers[0]
 
