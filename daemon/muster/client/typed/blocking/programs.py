@@ -197,6 +197,13 @@ class Programs:
             "programs.logs", name=name, copy=instance or copy, last=last, since=since, follow=follow
         )
 
+    def trace(
+        self, trace_id: str, *, name: str = "", last: int = 1_000
+    ) -> Iterator[ProgramLogItem]:
+        """Iterate over the newest `last` lines with this id, as `muster logs --call` shows them.
+        Each item also has its `program`. `name`: search only this program."""
+        return self._client._items("programs.trace", call=trace_id, name=name, last=last)
+
     def output(self, name: str, *, node: str, epoch: int, at: int = 0) -> OutputResult:
         """Return the next part of a job's raw output, from byte `at` on. Take `node` and `epoch`
         from its instance in `get`. The job may block until you read on.
