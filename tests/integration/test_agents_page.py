@@ -22,7 +22,7 @@ pytestmark = pytest.mark.integration
 DOCS = Path(__file__).parents[2] / "docs"
 BLOCK = re.compile(r"([^\n]*)\n\n```(console|python)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
-TOPICS = ("state", "keys", "turns", "workflows", "deployment", "failures", "testing")
+TOPICS = ("state", "keys", "turns", "streams", "workflows", "deployment", "failures", "testing")
 """The pages that continue the tutorial, with its cluster and its files."""
 
 SLOW = re.compile(
