@@ -29,6 +29,9 @@ ARCHIVE_MODULES = {
 }  # fmt: skip
 ARCHIVE_FUNCTIONS = {"decompress", "decompressobj", "unpack_archive", "extract", "extractall"}
 ARCHIVE_COMMANDS = {"tar", "unzip", "gzip", "gunzip", "zcat", "xz", "unxz", "bzip2", "zstd", "cpio"}
+UNPICKLES = "client/batches/pickling.py"
+"""The one file that loads pickles and bytecode, for executors."""
+
 PACK_ONLY = {"health/commands/debug.py", "agents/commands/packing.py"}
 """Files that write archives and read none."""
 
@@ -125,14 +128,14 @@ def test_the_ports_are_the_defaults() -> None:
 
 def test_the_page_names_every_file_that_unpacks_or_starts_a_shell() -> None:
     found = (files_that(handles_archives) - PACK_ONLY) | files_that(starts_a_shell)
-    assert found == files_in(section("Code, archives and shells"))
+    assert found | {UNPICKLES} == files_in(section("Code, archives and shells"))
     assert files_that(unpacks).isdisjoint(PACK_ONLY)
 
 
 def test_nothing_evaluates_text() -> None:
     """PyYAML's loaders can make objects. The one module that imports it only takes its events."""
     reader = "scheduler/commands/compose/yaml_files.py"
-    assert files_that(evaluates) == {reader}
+    assert files_that(evaluates) == {reader, UNPICKLES}
     text = (ROOT / "daemon/muster" / reader).read_text(encoding="utf-8")
     assert [ast.unparse(node) for node in ast.walk(ast.parse(text)) if evaluates(node)] == [
         "import yaml"

@@ -175,10 +175,13 @@ def test_no_source_escapes_the_import_contracts() -> None:
 
 
 def test_nobody_pickles() -> None:
-    """Pickle appears in one place: where pysyncobj's own module of that name is rebound."""
-    pickles = re.compile(r"import pickle|\bpickle\.")
+    """Except the executor, and where pysyncobj's own module of that name is rebound."""
+    pickles = re.compile(r"(import|from) (cloud)?pickle\b|\bpickle\.")
     found = [relative(path) for path, text, _ in parsed() if pickles.search(text)]
-    assert found == ["daemon/muster/store/raft/rebound.py"]
+    assert found == [
+        "daemon/muster/client/batches/pickling.py",
+        "daemon/muster/store/raft/rebound.py",
+    ]
 
 
 @pytest.mark.parametrize("patch", MUTANTS, ids=lambda patch: patch.stem)

@@ -1,6 +1,6 @@
 """The agent of a pool on one host: it takes jobs, and gives each to a child process.
 
-It imports none of the user's code and loads no pickle. So it renews the leases whatever a function
+It imports none of the user's code and loads no pickles. So it renews the leases whatever a function
 does. A job that it has lost, or that its executor has abandoned, is killed.
 """
 
@@ -70,6 +70,8 @@ class Pool(ServiceAgent):
         return self._problem
 
     async def serve(self) -> None:
+        assert self.surroundings is not None
+        self._clock = self.surroundings.clock
         cores = usable_cores()
         processes = int(os.environ.get(PROCESSES_VARIABLE, cores))
         environ = with_thread_limits(os.environ, max(1, cores // processes))
@@ -99,7 +101,7 @@ class Pool(ServiceAgent):
         finally:
             runner.close()
             if ended:
-                with trio.move_on_after(RELEASE_TIMEOUT_S, shield=True):
+                with trio.CancelScope(shield=True), self._clock.move_on_after(RELEASE_TIMEOUT_S):
                     await self._call("end", ended=ended)
 
     async def _wait_for_job(self) -> list[TakenJob]:
@@ -140,19 +142,19 @@ class Pool(ServiceAgent):
             for token in lost:
                 if token in self._held:
                     self._held[token][1].cancel()
-            await trio.sleep(HEARTBEAT_INTERVAL_S)
+            await self._clock.sleep(HEARTBEAT_INTERVAL_S)
 
     async def _call(self, action: str, **params: Any) -> Any:
         """Call the queue until it answers. It may start later than this agent, or fail over."""
-        began_at = trio.current_time()
+        began_at = self._clock.now()
         while True:
             try:
                 client = AgentClient(self.send_call, "")
                 answer = await client.call(queue_name(self._pool), action, params)
             except (Refused, OutcomeUnknown) as error:
-                if trio.current_time() - began_at > REPORT_AFTER_S:
+                if self._clock.now() - began_at > REPORT_AFTER_S:
                     self._problem = f"it cannot use its queue: {error}"
-                await trio.sleep(RETRY_INTERVAL_S)
+                await self._clock.sleep(RETRY_INTERVAL_S)
             else:
                 self._problem = ""
                 return answer

@@ -36,7 +36,7 @@ def with_thread_limits(environ: Mapping[str, str], threads: int) -> dict[str, st
 def _quotas(root: Path) -> Iterator[float]:
     """In cores, for cgroups v2 and v1."""
     listed = root / "proc/self/cgroup"
-    for line in listed.read_text().splitlines() if listed.exists() else ():
+    for line in listed.read_text().strip().split("\n") if listed.exists() else ():
         _, controllers, name = line.split(":", 2)
         files = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if controllers else ("cpu.max",)
         own = Path(name.lstrip("/"))

@@ -19,9 +19,6 @@ from muster_protocol.agents.batches import Chunk, ChunkResult, Returned
 
 _FRAMES: Final = msgspec.msgpack.Decoder(Returned | float)
 
-_MAIN: Final = f"__import__('importlib').import_module('{child.__name__}').main()"
-"""Leaves `__main__` empty, so that no name of a client's script finds something of ours."""
-
 
 class Runner:
     """Starts its process for the first chunk, and again after it has died."""
@@ -69,7 +66,7 @@ class Runner:
         stream = trio.SocketStream(trio.socket.from_stdlib_socket(ours))
         with theirs:
             process = await trio.lowlevel.open_process(
-                [sys.executable, "-P", "-c", _MAIN, str(theirs.fileno())],
+                [sys.executable, "-P", "-m", "muster.agents.pool", str(theirs.fileno())],
                 stdin=subprocess.DEVNULL,
                 cwd=self._directory,
                 env=self._environ,

@@ -59,6 +59,8 @@ class PoolExecutor(PicklingExecutor):
         self._pid = os.getpid()
         self._served_at = time.monotonic()
         """When the pool last had a process."""
+        self._poll_s = 0.0
+        """The first request does not wait, because the window needs the size of the pool."""
         self._changed = threading.Condition()
         """Guards all below."""
         self._backlog = Backlog(self._id)
@@ -165,7 +167,8 @@ class PoolExecutor(PicklingExecutor):
                     break
                 expected = [id_ for id_ in self._backlog.jobs if id_ not in self._unsent]
             ids = {"executor": self._id, "fetched": fetched, "expected": expected}
-            news = msgspec.convert(self._call("collect", within_s=POLL_TIMEOUT_S, **ids), Collected)
+            news = msgspec.convert(self._call("collect", within_s=self._poll_s, **ids), Collected)
+            self._poll_s = POLL_TIMEOUT_S
             fetched = [*news.done, *news.failed]
             with self._changed:
                 ends = self._backlog.receive(news)

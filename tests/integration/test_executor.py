@@ -1,0 +1,196 @@
+"""Executors on one real pool. `make acceptance NAME=map` kills its hosts."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import BrokenExecutor, Executor, as_completed, wait
+from pathlib import Path
+
+import psutil
+import pytest
+
+import muster as library
+from integration.conftest import fresh_network
+from muster.node.commands.local_cluster import LocalCluster, LocalNode, wait_for
+from testkit.daemons import IN_TIME_S, muster, with_workers
+
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("executor")]
+
+SCRIPT = """
+import dataclasses, sys, muster
+
+@dataclasses.dataclass
+class Point:
+    x: int
+
+class Odd(Exception):
+    pass
+
+def halved(point):
+    if point.x % 2:
+        raise Odd(point.x)
+    return Point(point.x // 2)
+
+pool = muster.Client(sys.argv[1]).executor("pool")
+assert pool.submit(halved, Point(4)).result() == Point(2)
+assert type(pool.submit(halved, Point(3)).exception()) is Odd
+pool.submit(halved, Point(8)).add_done_callback(lambda future: print(future.result()))
+"""
+
+
+@pytest.fixture(autouse=True)
+def pickle_hits() -> None:
+    """Replaces the watch of `conftest`: a pool and its clients do load pickles."""
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalNode]:
+    project = tmp_path_factory.mktemp("project")
+    with LocalCluster(tmp_path_factory.mktemp("pool"), 1, network=fresh_network()) as cluster:
+        first = with_workers(cluster)
+        muster(first, "run", "--pool", str(project), "--name", "pool", "--processes", "2")
+        yield first
+
+
+@pytest.fixture
+def pool(node: LocalNode) -> Iterator[Executor]:
+    with node.client(IN_TIME_S) as client, client.executor("pool") as executor:
+        yield executor
+
+
+def gated(directory: Path) -> Callable[[], str]:
+    """A function that leaves a file with its pid as the name, and waits for the file `open`."""
+
+    def function() -> str:
+        (directory / f"{os.getpid()}.pid").touch()
+        while not (directory / "open").exists():
+            time.sleep(0.01)  # polls
+        return "through"
+
+    return function
+
+
+def pid_at(directory: Path) -> int:
+    return int(wait_for(lambda: [*directory.glob("*.pid")], IN_TIME_S, "no call began")[0].stem)
+
+
+def test_tiny_calls_share_jobs_and_leave_none(node: LocalNode, pool: Executor) -> None:
+    with node.client(IN_TIME_S) as client:
+        before = client.kv.put("mark", b"").revision
+        futures = {pool.submit(pow, number, exp=2): number for number in range(1500)}
+        assert list(pool.map(lambda a, b: a + b, range(1500), range(9999))) == [*range(0, 3000, 2)]
+        assert all(each.result() == futures[each] ** 2 for each in as_completed(futures))
+        assert client.kv.put("mark", b"").revision - before < 1000
+        wait_for(lambda: not client.queue("pool.queue").view().jobs, IN_TIME_S, "jobs are left")
+
+
+def test_a_bad_call_fails_only_its_own_future(pool: Executor, tmp_path: Path) -> None:
+    def function(number: int) -> bytes:
+        with (tmp_path / "ledger").open("a") as ledger:
+            print(number, file=ledger)
+        if number == 50:
+            os._exit(7)
+        return bytes(99_000 if number == 60 else 51_000 if number > 90 else 100 // number)
+
+    futures = [pool.submit(function, number) for number in range(100)]
+    errors = {number: each.exception() for number, each in enumerate(futures) if each.exception()}
+    assert [*errors] == [0, 50, 60]
+    assert type(errors[0]) is ZeroDivisionError
+    assert "100 // number" in str(errors[0].__cause__)
+    assert "died 3 times, last on n1 with exit code 7" in str(errors[50])
+    assert "the result has 990" in str(errors[60])
+    runs = sorted(map(int, (tmp_path / "ledger").read_text().split()))
+    assert runs == sorted([*range(100), 50, 50])
+    assert list(pool.map(len, [bytes(51_000)] * 9)) == [51_000] * 9
+
+
+def test_calls_that_wait_can_be_cancelled(pool: Executor, tmp_path: Path) -> None:
+    futures = [pool.submit(gated(tmp_path)) for _ in range(20)]
+    try:
+        pid_at(tmp_path)
+        assert not futures[0].cancel()
+        assert futures[-1].cancel()
+        with pytest.raises(TimeoutError):
+            next(pool.map(abs, [1], timeout=0.01))
+        pool.shutdown(wait=False, cancel_futures=True)
+    finally:
+        (tmp_path / "open").touch()
+    assert not wait(futures, IN_TIME_S).not_done
+    assert futures[0].result() == "through"
+    assert all(each.cancelled() for each in futures[4:])
+    with pytest.raises(RuntimeError, match="after shutdown"):
+        pool.submit(abs, 1)
+
+
+def test_an_interrupt_kills_the_running_calls(pool: Executor, tmp_path: Path) -> None:
+    future = pool.submit(gated(tmp_path))
+    pid = pid_at(tmp_path)
+    with pytest.raises(KeyboardInterrupt), pool:
+        raise KeyboardInterrupt
+    assert isinstance(future.exception(), BrokenExecutor)
+    wait_for(lambda: not psutil.pid_exists(pid), IN_TIME_S, "the call runs on")
+
+
+def test_a_script_sends_its_classes_and_waits_at_its_exit(node: LocalNode) -> None:
+    command = [sys.executable, "-c", SCRIPT, str(node.socket)]
+    assert subprocess.check_output(command, text=True, timeout=IN_TIME_S) == "Point(x=4)\n"
+
+
+def test_asyncio_runs_a_function_in_the_pool(node: LocalNode) -> None:
+    async def main(name: str) -> int:
+        async with library.connect(str(node.socket)) as cluster:
+            with cluster.executor(name) as pool:
+                return await asyncio.get_running_loop().run_in_executor(pool, pow, 2, 10)
+
+    assert asyncio.run(main("pool")) == 1024
+    with pytest.raises(BrokenExecutor, match="there is no pool other"):
+        asyncio.run(main("other"))
+
+
+@pytest.mark.thorough
+def test_a_pool_is_applied_stopped_replaced_and_removed(
+    node: LocalNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (project := tmp_path / "second").mkdir()
+    (file := project / "pooled.py").write_text("def answer(): return 1")
+    (table := tmp_path / "all.toml").write_text('[second]\npool = "second"\nstop-after = "1s"')
+    monkeypatch.syspath_prepend(project)
+    answer = importlib.import_module("pooled").answer
+    muster(node, "apply", str(table), "--yes")
+    with node.client(IN_TIME_S) as client, client.executor("second") as old:
+        assert old.submit(answer).result() == 1
+        cut_off = old.submit(gated(tmp_path))
+        pid_at(tmp_path)
+        muster(node, "stop", "second")
+        (tmp_path / "open").touch()
+        muster(node, "start", "second")
+        assert cut_off.result(IN_TIME_S) == "through"
+
+        file.write_text("def answer(): return 2")
+        with pytest.raises(library.UsageError, match=r"another version of .*pooled\.py"):
+            client.executor("second")
+        muster(node, "run", "--pool", str(project), "--replace")
+        assert "was replaced" in str(old.submit(answer).exception())
+        with client.executor("second") as new:
+            assert new.submit(answer).result() == 2
+            muster(node, "rm", "second")
+            assert isinstance(new.submit(answer).exception(), BrokenExecutor)
+    assert "second" not in muster(node, "ps")
+
+
+@pytest.mark.parametrize(
+    ("options", "why"),
+    [
+        ("--processes 2 -- true", "only a pool has `processes`"),
+        ("--pool . --once", "a pool has no `once`"),
+        ("--pool nowhere", "there is no such directory"),
+    ],
+)
+def test_a_wrong_option_is_refused(node: LocalNode, options: str, why: str) -> None:
+    assert why in muster(node, "run", "--name", "wrong", *options.split(), code=2)

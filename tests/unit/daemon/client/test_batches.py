@@ -1,0 +1,170 @@
+"""The parts of an executor and of its pool that need no processes."""
+
+from __future__ import annotations
+
+import os
+import random
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from pathlib import Path
+
+import pytest
+
+from muster.agents.pool.cores import usable_cores, with_thread_limits
+from muster.agents.pool.queue import SWEEP_INTERVAL_S, PoolQueue
+from muster.client.batches.backlog import CHUNK_CALLS_MAX, Backlog, Call, Function
+from muster.client.batches.pickling import pickled, run_chunk, unpickled
+from muster.testing import Cluster, simulate
+from muster.testing.executor import InlineExecutor
+from muster_protocol.agents.batches import (
+    ABANDONED_AFTER_S,
+    PICKLE_BYTES_MAX,
+    Chunk,
+    ChunkResult,
+    Collected,
+    Returned,
+)
+from muster_protocol.agents.queue import JOB_BYTES_MAX
+from muster_protocol.base.wire.framing import encode
+from muster_protocol.errors import UsageError
+
+
+def random_news(rng: random.Random, id_: str, chunk: Chunk) -> Collected:
+    """A call returns its function and its arguments, or crashes if these are b"kills"."""
+    if rng.random() < 0.1:
+        return Collected(missing=[id_])
+    if rng.random() < 0.02 and len(chunk.calls) > 1:
+        return Collected(failed={id_: "hosts have died"})
+    returned = list[Returned]()
+    for index, arguments in chunk.calls[: rng.randint(1, 2 * len(chunk.calls))]:
+        if arguments == b"kills":
+            return Collected({id_: ChunkResult(returned, crash="here")})
+        returned.append(Returned(chunk.functions[index][:1] + arguments[:8]))
+    return Collected({id_: ChunkResult(returned, rng.random() ** 9)}, processes=rng.randrange(5))
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_each_call_ends_once_with_its_own_result(seed: int) -> None:
+    rng = random.Random(seed)
+    functions = [Function("f", b"f"), Function("g", b"g" * 9_000, calls_max=50)]
+    sizes = rng.choices([8, 100, PICKLE_BYTES_MAX - 9_000], [50, 50, 1], k=1_000)
+    inputs = [b"kills" if rng.random() < 0.01 else rng.randbytes(size) for size in sizes]
+    calls = [Call(Future(), rng.choice(functions), each) for each in inputs]
+    backlog = Backlog("e")
+    backlog.waiting.extend(calls)
+    jobs = dict[str, Chunk]()
+    ends = []
+    while jobs := jobs | backlog.new_jobs(""):
+        rng.choice(calls).future.cancel()
+        chunk = jobs.pop(id_ := rng.choice([*jobs]))
+        assert len(encode(chunk)) <= JOB_BYTES_MAX
+        for _ in range(rng.randint(1, 2)):  # a job may run again
+            ends += backlog.receive(random_news(rng, id_, chunk))
+    wanted = [id(call) for call in calls if not call.future.cancelled()]
+    assert sorted(id(call) for call, _ in ends) == sorted(wanted)
+    for call, end in ends:
+        if call.arguments == b"kills":
+            assert "died 3 times" in str(end)
+        else:
+            assert end == Returned(call.function.data[:1] + call.arguments[:8])
+
+
+@pytest.mark.parametrize(("seconds", "size"), [(1.0, 1), (0.03, 3), (1e-6, CHUNK_CALLS_MAX)])
+def test_the_first_result_decides_the_size_of_chunks(seconds: float, size: int) -> None:
+    backlog = Backlog("e")
+    backlog.waiting.extend(Call(Future(), Function("f", b"f"), b"") for _ in range(1_000))
+    assert [len(chunk.calls) for chunk in backlog.new_jobs("").values()] == [1, 1]
+    backlog.receive(Collected({"e-1": ChunkResult([Returned(b"")], seconds)}))
+    assert [len(chunk.calls) for chunk in backlog.new_jobs("").values()] == [size]
+
+
+def test_the_queue_drops_only_the_jobs_of_a_silent_executor() -> None:
+    async def scenario() -> None:
+        async with Cluster(queue=PoolQueue) as cluster:
+            queue = cluster.agent("queue")
+            for first in (0, 50, 100):
+                await queue.call("add", jobs={f"dead-{first + n}": n for n in range(50)})
+            await queue.call("add", jobs={"alive-1": 0})
+            await cluster.kill_host()
+            for _ in range(int(ABANDONED_AFTER_S / SWEEP_INTERVAL_S) + 2):
+                await queue.call("collect", executor="alive", fetched=[], within_s=SWEEP_INTERVAL_S)
+            assert [job.id for job in (await cluster.queue("queue").view()).jobs] == ["alive-1"]
+            await cluster.clock.sleep(2 * ABANDONED_AFTER_S)
+            news = await queue.call("collect", executor="alive", fetched=[], expected=["alive-1"])
+            assert news["missing"] == ["alive-1"]
+
+    simulate(scenario)
+
+
+def test_a_simulated_cluster_has_an_executor_with_the_real_limits() -> None:
+    async def scenario() -> None:
+        async with Cluster() as cluster:
+            with cluster.executor("pool") as pool:
+                assert list(pool.map(lambda x: -x, [1, 2])) == [-1, -2]
+                assert "the call of len has 990" in str(pool.submit(len, bytes(99_000)).exception())
+                assert "cannot pickle" in str(pool.submit(id, threading.Lock()).exception())
+                assert "cannot pickle" in str(pool.submit(threading.Lock).exception())
+                assert "is async" in str(pool.submit(scenario).exception())
+                assert type(pool.submit(sys.exit, 1).exception()) is SystemExit
+
+    simulate(scenario)
+
+
+class Worded(Exception):
+    def __init__(self, code: int, held: object = None) -> None:
+        super().__init__(f"code {code}")
+        self.held = held
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: FileNotFoundError(2, "gone", "a\udcff"),
+        lambda: Worded(4),
+        lambda: Worded(4, threading.Lock()),
+        lambda: ValueError("ä" * 100_000),
+    ],
+)
+def test_an_awkward_exception_keeps_its_type_and_message(make: Callable[[], Exception]) -> None:
+    def fail() -> None:
+        raise make()
+
+    error = InlineExecutor().submit(fail).exception()
+    assert type(error) is type(make())
+    assert str(error)[:100] == str(make())[:100]
+    assert "raise make()" in str(error.__cause__)
+
+
+def test_another_version_of_python_may_send_names_but_no_bytecode() -> None:
+    def run(function: object) -> tuple[object, BaseException | None]:
+        chunk = Chunk("", "3.99", [pickled(function, "")], [(0, pickled(((-1,), {}), ""))])
+        return unpickled(next(run_chunk(chunk, "n1")))
+
+    assert run(abs) == (1, None)
+    assert isinstance(run(lambda x: x)[1], UsageError)
+
+
+@pytest.mark.parametrize(
+    ("line", "files", "cores"),
+    [
+        ("0::/a/b", {"a/b/cpu.max": "max 100"}, 8),
+        ("0::/a/b", {"a/b/cpu.max": "600 100", "a/cpu.max": "250 100"}, 3),
+        ("3:cpu:/a", {"cpu/cpu.cfs_quota_us": "50", "cpu/cpu.cfs_period_us": "100"}, 1),
+    ],
+)
+def test_the_lowest_quota_limits_the_cores(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, files: dict[str, str], cores: int
+) -> None:
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(8)))
+    texts = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    for name, text in {"proc/self/cgroup": line, **texts}.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert usable_cores(tmp_path) == cores
+
+
+def test_the_users_thread_limit_applies_to_all_libraries() -> None:
+    assert with_thread_limits({}, 2)["OPENBLAS_NUM_THREADS"] == "2"
+    assert with_thread_limits({"OMP_NUM_THREADS": "4"}, 2)["OPENBLAS_NUM_THREADS"] == "4"
