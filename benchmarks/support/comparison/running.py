@@ -31,6 +31,7 @@ from support.turns import RELEASE, compiled_release, in_turn
 from testkit.releases import environment
 
 WARM_UP_S: Final = 0.3
+FIXED_WORK_TIMEOUT_S: Final = 3_600.0
 INTERRUPTED: Final = 130
 
 
@@ -50,16 +51,17 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def add_options(
-    parser: argparse.ArgumentParser, peers: Sequence[str], *, rounds: int, seconds: float
+    parser: argparse.ArgumentParser, peers: Sequence[str], *, rounds: int, seconds: float | None
 ) -> None:
-    """Add the options that all comparisons have, except `--cells`."""
+    """Add the options that all comparisons have, except `--cells`. `seconds`: None if a turn is a
+    fixed amount of work."""
     parser.add_argument(
         "--peers", nargs="+", choices=[*peers, "none"], default=peers, help="default: all"
     )
     parser.add_argument("--rounds", type=int, default=rounds, help=f"default: {rounds}")
-    parser.add_argument(
-        "--seconds", type=float, default=seconds, help=f"of a turn; default: {seconds}"
-    )
+    parser.set_defaults(seconds=seconds or FIXED_WORK_TIMEOUT_S, is_timed=seconds is not None)
+    if seconds is not None:
+        parser.add_argument("--seconds", type=float, help=f"of a turn; default: {seconds}")
     parser.add_argument("--release", action="store_true", help=f"take turns with {RELEASE}")
     parser.add_argument("--roles", action="store_true", help="show CPU time by kind of process")
     parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
@@ -122,8 +124,9 @@ def _compare(
             for name, side in sides.items()
         }
         results = _measure(drivers, arguments)
+    length = f" of {arguments.seconds:g} s" if arguments.is_timed else ""
     print(
-        f"Medians of {arguments.rounds} rounds of {arguments.seconds:g} s, and the range of their "
+        f"Medians of {arguments.rounds} rounds{length}, and the range of their "
         f"ratios. {os.cpu_count()} cores with a load of {load:.1f}, "
         f"Python {sys.version.split()[0]}.\n"
     )

@@ -41,7 +41,7 @@ class Counter:
         return self.total
 
 
-def start_ray() -> None:
+def start_ray(cpus: int = 2) -> None:
     """Errors: LocalError outside of a network namespace."""
     require_only_loopback()
     os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
@@ -52,7 +52,7 @@ def start_ray() -> None:
     Node.start_api_server = lambda *_, **__: None
     ray.init(
         address="local",
-        num_cpus=2,
+        num_cpus=cpus,
         num_gpus=0,
         resources={"TPU": 0},
         include_dashboard=False,
