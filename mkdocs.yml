@@ -70,6 +70,7 @@ nav:
       - Python dependencies: docs/dependencies.md
       - Arguments and answers: docs/values.md
       - Queues: docs/queues.md
+      - Batches: docs/batches.md
       - Client library: docs/library.md
       - Locks and elections: docs/locks.md
       - Shared data: docs/shared.md

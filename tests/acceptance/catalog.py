@@ -37,6 +37,7 @@ TESTS: Final = {
     "chat": Acceptance(),
     "orders": Acceptance("--orders 30 --kills 3"),
     "jobs": Acceptance("--jobs 1500 --faults 2"),
+    "map": Acceptance("--tiny 10000 --slow 0"),
     "gpus": Acceptance("--faults 2"),
     "shared": Acceptance("--minutes 0.25 --idle 0", True, ("iproute2", "libfaketime")),
     "data": Acceptance(

@@ -320,6 +320,21 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "results are kept": [Queue.results_s],
         "`stop()` of an idle consumer": [daemon("client.typed.queue:TAKE_TIMEOUT_S")],
     },
+    "Pools": {
+        "pickled function with its arguments, or its result": [
+            protocol("agents.batches:PICKLE_BYTES_MAX")],
+        "calls in a chunk": [daemon("client.batches.backlog:CHUNK_CALLS_MAX"),
+                             daemon("client.batches.backlog:CHUNK_S")],
+        "a chunk runs, or its results grow": [protocol("agents.batches:CHUNK_S_MAX"),
+                                              protocol("agents.batches:RESULTS_BYTES")],
+        "chunks that an executor has under way": [
+            daemon("client.batches.backlog:JOBS_PER_PROCESS")],
+        "processes that die in one call": [daemon("client.batches.backlog:CRASHES_MAX")],
+        "hosts that die with one chunk": [daemon("agents.pool.queue:PoolQueue.tries")],
+        "lease of a chunk": [daemon("agents.pool.queue:PoolQueue.lease_s")],
+        "a client is silent": [protocol("agents.batches:ABANDONED_AFTER_S")],
+        "`--processes`": [daemon("scheduler.commands.pools:PROCESSES_MAX")],
+    },
     "Shared data": {
         "elements, fields and values of all keys": [protocol("shared.values:ENTRIES_MAX"),
                                                     protocol("shared.values:TOTAL_BYTES_MAX"),
