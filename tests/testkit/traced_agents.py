@@ -12,7 +12,7 @@ import muster
 class Tools(muster.Agent):
     @muster.action
     def run(self, tool: str) -> int:
-        print("looking for", tool[:10])  # noqa: T201 (for its log)
+        print("looking for", tool[:10])
         return {"clock": 12}[tool]
 
 
