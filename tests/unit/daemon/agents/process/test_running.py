@@ -129,7 +129,7 @@ async def running(kind):
 
 
 @pytest.fixture(autouse=True)
-def _time_passes_only_when_idle(autojump_clock, monkeypatch):
+def _no_load_reports(monkeypatch):
     monkeypatch.setattr("muster.agents.process.running.LOAD_REPORT_INTERVAL_S", 1e9)
 
 
@@ -141,7 +141,7 @@ def value(answer):
 
 
 @each_kind
-async def test_an_answer_travels_with_its_save_and_is_not_sent_again(kind):
+async def test_an_answer_travels_with_its_save_and_is_not_sent_again(autojump_clock, kind):
     async with running(kind) as daemon:
         call = daemon.call()
         (save,) = await daemon.exchange(call)
@@ -150,14 +150,14 @@ async def test_an_answer_travels_with_its_save_and_is_not_sent_again(kind):
 
 
 @each_kind
-async def test_the_process_answers_if_an_earlier_daemon_has_not(kind):
+async def test_the_process_answers_if_an_earlier_daemon_has_not(autojump_clock, kind):
     async with running(kind) as daemon:
         (save,) = await daemon.exchange(daemon.call())
         assert await daemon.exchange(daemon.saved(save)) == [*save.answers]
 
 
 @each_kind
-async def test_an_answer_does_not_overtake_a_signal(kind):
+async def test_an_answer_does_not_overtake_a_signal(autojump_clock, kind):
     async with running(kind) as daemon:
         (save,) = await daemon.exchange(daemon.call("announce"))
         assert not save.answers
@@ -165,7 +165,7 @@ async def test_an_answer_does_not_overtake_a_signal(kind):
         assert [type(each) for each in sent] == [link.PublishSignal, link.CallAnswer]
 
 
-async def test_large_answers_follow_their_save():
+async def test_large_answers_follow_their_save(autojump_clock):
     async with running(Counter) as daemon:
         calls = [daemon.call(), *(daemon.call(padding=100_000) for _ in range(4))]
         (first,) = await daemon.exchange(*calls)
@@ -176,7 +176,7 @@ async def test_large_answers_follow_their_save():
         assert [value(each)[0] for each in late] == [4, 5]
 
 
-async def test_no_answer_names_a_call_of_an_earlier_connection():
+async def test_no_answer_names_a_call_of_an_earlier_connection(autojump_clock):
     """Its number may be that of another call on the new one."""
     async with running(Counter) as daemon:
         (first,) = await daemon.exchange(daemon.call(), daemon.call())
@@ -190,7 +190,9 @@ async def test_no_answer_names_a_call_of_an_earlier_connection():
 
 
 @each_kind
-async def test_a_call_wakes_only_the_reader_and_keeps_the_context_of_its_agent(kind):
+async def test_a_call_wakes_only_the_reader_and_keeps_the_context_of_its_agent(
+    autojump_clock, kind
+):
     async with running(kind) as daemon:
         trio.lowlevel.add_instrument(steps := Steps())
         await daemon.frames.send(encode([daemon.call("third")]))
@@ -222,14 +224,14 @@ async def eager_callers(daemon, count):
 
 
 @each_kind
-async def test_callers_that_come_back_at_once_share_one_save(kind):
+async def test_callers_that_come_back_at_once_share_one_save(autojump_clock, kind):
     async with running(kind) as daemon:
         assert len((await eager_callers(daemon, 8)).answers) == 8
 
 
 @each_kind
 @pytest.mark.parametrize("is_stopping", [False, True])
-async def test_a_save_does_not_wait_for_callers_that_have_left(kind, is_stopping):
+async def test_a_save_does_not_wait_for_callers_that_have_left(autojump_clock, kind, is_stopping):
     async with running(kind) as daemon:
         save = await eager_callers(daemon, 8)
         await daemon.frames.send(encode([daemon.saved(save), daemon.call()]))
@@ -241,7 +243,7 @@ async def test_a_save_does_not_wait_for_callers_that_have_left(kind, is_stopping
         assert [len(each.answers) for each in saves] == [1]
 
 
-async def test_the_jobs_of_one_save_go_to_one_consumer_as_a_batch():
+async def test_the_jobs_of_one_save_go_to_one_consumer_as_a_batch(autojump_clock):
     async with running(type("Mails", (muster.Queue,), {})) as daemon:
         takes = [daemon.call("take", within_s=60.0, prefetch=30) for _ in range(4)]
         (first,) = await daemon.exchange(*takes, *(daemon.call("put") for _ in range(6)))
@@ -251,7 +253,7 @@ async def test_the_jobs_of_one_save_go_to_one_consumer_as_a_batch():
         assert [len(each) for each in answers if isinstance(each, list)] == [1, 5]
 
 
-async def test_the_end_of_a_job_shares_the_save_of_the_next_put():
+async def test_the_end_of_a_job_shares_the_save_of_the_next_put(autojump_clock):
     async with running(type("Mails", (muster.Queue,), {})) as daemon:
         (save,) = await daemon.exchange(daemon.call("take", within_s=60.0), daemon.call("put"))
         (job,) = value(save.answers[-1])
