@@ -103,5 +103,5 @@ def test_a_dropped_change_and_a_signal_without_a_key_are_reported(make_cluster, 
     event = "the signal shop.item.delayed has reached no agent of chat"
     wait_for(lambda: event in muster(first, "events"), IN_TIME_S, "there is no event")
 
-    fix = "chat: action count is async, so its change of the state is lost: return the result"
+    fix = "chat: action count is async, so its change of the state is lost: declare it with"
     wait_for(lambda: fix in muster(first, "status"), IN_TIME_S, "the status does not name it")

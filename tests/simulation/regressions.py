@@ -145,4 +145,11 @@ REGRESSIONS = (
         scene="unit/daemon/agents/process/test_shard.py"
         "::test_a_clock_that_was_set_deletes_no_agent",
     ),
+    Regression(
+        tier="turns",
+        seed=2352,
+        why="on a host whose clock was behind, a begun action was repeated with another id",
+        scene="simulation/test_agents_swarm.py"
+        "::test_a_begun_action_keeps_its_id_on_a_host_whose_clock_is_behind",
+    ),
 )

@@ -46,3 +46,8 @@ def test_a_run_with_turns_holds_and_is_the_same_again() -> None:
     ledger = runs[0].cluster.ledger
     assert any(item in ledger.places for item in ledger.talks)
     assert runs[0].cluster.registry.digest() == runs[1].cluster.registry.digest()
+
+
+@pytest.mark.thorough
+def test_a_begun_action_keeps_its_id_on_a_host_whose_clock_is_behind() -> None:
+    turns_swarm.TurnsRun(turns_swarm.generate_options(2352)).run()

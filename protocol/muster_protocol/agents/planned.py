@@ -219,17 +219,26 @@ def opened(agent: str, timer: SavedTimer) -> PlannedAction:
 
 
 def after_clock_change(
-    agent: str, timers: tuple[SavedTimer, ...], *, was: float, wall: float
+    agent: str,
+    timers: tuple[SavedTimer, ...],
+    *,
+    was: float,
+    wall: float,
+    begun: Container[SavedTimer] = (),
 ) -> tuple[SavedTimer, ...]:
     """The timers of an agent after the wall clock was set from `was` to `wall`. Each stays due
-    after the same time. A small change is only a correction."""
+    after the same time. A small change is only a correction. `begun`: those that may have begun
+    although they were not due at `was`. They keep their ids, like all that were."""
     if abs(wall - was) < CLOCK_CHANGE_S:
         return timers
-    return tuple(_moved(agent, timer, was, wall - was) for timer in timers)
+    return tuple(
+        _moved(agent, timer, wall - was, keeps_id=timer.due_wall <= was or timer in begun)
+        for timer in timers
+    )
 
 
-def _moved(agent: str, timer: SavedTimer, was: float, by_s: float) -> SavedTimer:
-    if timer.action == TRIED or (not timer.period_s and timer.due_wall <= was):
+def _moved(agent: str, timer: SavedTimer, by_s: float, *, keeps_id: bool) -> SavedTimer:
+    if timer.action == TRIED or (keeps_id and not timer.period_s):
         planned = opened(agent, timer)  # others may know its id
         return replace(planned, next_wall=planned.due_wall + by_s).saved()
     return replace(timer, due_wall=timer.due_wall + by_s)

@@ -33,6 +33,7 @@ from muster.agents.process.event_traces import log_notice
 from muster.agents.process.large_values import LargeValues
 from muster.agents.process.open_streams import OpenStreams
 from muster.agents.process.others import AgentClient, SendCall, StateHandover
+from muster.agents.process.plans import may_have_begun
 from muster.agents.process.services import ServiceAgent
 from muster.base.world import Clock, SystemEntropy, TrioClock
 from muster.runtime.actions import Action, ActionContext, Outcome
@@ -458,8 +459,10 @@ def taken_over(opened: AgentOpened, start: StartAgent, agent: Agent, *, wall: fl
     saved = SAVED_STATES.decode(opened.value)
     was = opened.saved_wall
     # If the clock of the last host was ahead, this one would wait for as long.
-    timers = after_clock_change(agent.name, saved.timers, was=was, wall=min(was, wall))
-    saved = msgspec.structs.replace(saved, timers=timers)
+    if was > wall:
+        begun = may_have_begun(agent, saved)
+        timers = after_clock_change(agent.name, saved.timers, was=was, wall=wall, begun=begun)
+        saved = msgspec.structs.replace(saved, timers=timers)
     if saved.epoch > start.epoch:
         raise TakenOver("a newer holder has it")
     agent.state = restored(saved, agent)

@@ -33,9 +33,10 @@ from muster_protocol.agents.planned import (
     after_clock_change,
     opened,
     plan,
+    planned_in,
     problem,
 )
-from muster_protocol.agents.state import CLOCK_CHANGE_S, STATE_BYTES_MAX, SavedTimer
+from muster_protocol.agents.state import CLOCK_CHANGE_S, STATE_BYTES_MAX, SavedState, SavedTimer
 from muster_protocol.agents.traces import ID_CHARS
 from muster_protocol.errors import Refused, UsageError
 
@@ -268,6 +269,17 @@ def may_repeat(agent: Agent, planned: PlannedAction) -> bool:
     except UsageError:
         return False
     return declared.may_repeat or agent.is_for_failures(declared) or not declared.is_effectful
+
+
+def may_have_begun(agent: Agent, saved: SavedState) -> list[SavedTimer]:
+    """The planned actions that the last host may have started after this save. An `async` one that
+    may be repeated starts without a save, and other services know it by its id."""
+    timers = [
+        planned.timer
+        for planned in sorted(planned_in(agent.name, saved), key=lambda each: each.due_wall)
+        if may_repeat(agent, planned) and agent.action(planned.timer.action).is_effectful
+    ]
+    return timers[: agent.async_actions_max]
 
 
 def tries_of(agent: Agent, step: str) -> int:
