@@ -325,7 +325,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             protocol("agents.batches:PICKLE_BYTES_MAX")],
         "calls in a chunk": [daemon("client.batches.backlog:CHUNK_CALLS_MAX"),
                              daemon("client.batches.backlog:CHUNK_S")],
-        "a chunk runs, or its results grow": [protocol("agents.batches:CHUNK_S_MAX"),
+        "time and results of one chunk": [protocol("agents.batches:CHUNK_S_MAX"),
                                               protocol("agents.batches:RESULTS_BYTES")],
         "chunks that an executor has under way": [
             daemon("client.batches.backlog:JOBS_PER_PROCESS")],

@@ -519,6 +519,9 @@ async def attempt(
                 result = await begin(state, params, context)
                 if declared.read_only:
                     _check_unchanged(declared, before, state)
+                if declared.is_stream and encode(state) != before:  # its end would mean "saved"
+                    why = f"{declared.name} changes the state: declare it with exclusive=True"
+                    raise Refused("unsupported", why)
                 lost_change = _warn_of_lost_change(declared, state, before, result)
                 return Outcome(result, None, number + 1, lost_change)
             raise ActionTimedOut(f"action {declared.name}: took longer than {declared.timeout_s} s")

@@ -157,7 +157,8 @@ class Cluster(Scenario):
             self._is_stopping = False
             self._agents = RunningAgents(self.clock)
             self._has_ended = trio.Event()
-            self._agents.ports.note = self._begins
+            self._agents.ports.note = self._event_begins
+            self._agents.ports.action_begins = self._begins
             self._agents.ports.node = NODE
             stream, other_end = trio.testing.memory_stream_pair()
             connect.send_nowait(cast("ByteStream", _Stream(other_end)))
@@ -281,8 +282,10 @@ class Cluster(Scenario):
         await self.settle()
 
     def kill_host_during(self, action: str) -> None:
-        """Kill the host when an agent next starts the action with this name. The action runs until
-        it first waits, and its result is lost.
+        """Kill the host when an agent next starts the action with this name. Its result is lost.
+
+        A turn or a stream counts as begun, so without `retries`, its caller gets `OutcomeUnknown`.
+        Any other action dies before its start is saved, and runs on the next host.
 
         Errors: UsageError at the end of the block, if no agent started it.
         """
@@ -302,7 +305,14 @@ class Cluster(Scenario):
             self._store.is_host_dead = True
             self._scope.cancel()
 
-    def _begins(self, _planned: str, action: str) -> None:
+    def _event_begins(self, _planned: str, action: str) -> None:
+        """A turn or a stream dies later, when it runs. Now, its call would just be retried."""
+        if action == self._dies_in:
+            methods = (kind.method_actions.get(action) for kind in self._classes.values())
+            if not any(each and (each.exclusive or each.is_stream) for each in methods):
+                self._begins(action)
+
+    def _begins(self, action: str) -> None:
         if action == self._dies_in:
             self._dies_in = None
             self._die()

@@ -97,7 +97,8 @@ class Number(msgspec.Struct, frozen=True):
         if self.log and not 1 <= self.step < math.inf:
             raise UsageError(f"with log=True, step is a factor above 1, not {self.step}")
         if self.count == 1 and self.low < self.high:
-            raise UsageError(f"there is only one of the {self}: name a smaller step")
+            other = ", or log=True" if self.low > 0 and not self.log else ""
+            raise UsageError(f"there is only one of the {self}: name a smaller step{other}")
 
     def __str__(self) -> str:
         if self.log:

@@ -78,7 +78,7 @@ def attach(error: E, id_: str, tracebacks: Tracebacks) -> E:
     """Add the id and the tracebacks to a caller's error."""
     error.trace_id = id_
     error.remote_traceback = as_text(tracebacks)
-    if id_ or tracebacks:
+    if tracebacks or (id_ and not isinstance(error, UsageError)):  # no log has a wrong call
         hint = f"muster logs --call {id_}" if id_ else ""
         text = f"{hint}\n{error.remote_traceback}".rstrip()
         error.__cause__ = RemoteTraceback(text, tracebacks)

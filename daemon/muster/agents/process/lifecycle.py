@@ -120,6 +120,8 @@ class Ports(msgspec.Struct):
     clock: Clock = TrioClock()
     node: str = ""
     note: Callable[[str, str], object] = lambda *_: None
+    action_begins: Callable[[str], object] = lambda _: None
+    """Gets the name of each `async` action, after the save that its start has waited for."""
     over: dict[tuple[str, int], bool] = {}
     lost_changes: dict[str, str] = {}
     steps: InlineSteps = msgspec.field(default_factory=lambda: InlineSteps(TrioClock()))
@@ -191,6 +193,7 @@ class DurableAgentHost(AgentHost):
         TRACE.set(id_of(context.cause))
         ACTION.set(context.call_id if context.request is None else "")
         self.ports.note(ACTION.get(), NAME.get())  # its code may never yield
+        self.ports.action_begins(NAME.get())
         if outlet := self.ports.streams.outlet(context.agent, NAME.get(), context.call_id):
             context = replace(context, outlet=outlet)
         above = self._mailbox.above(context.request)

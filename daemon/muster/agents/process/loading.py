@@ -10,6 +10,7 @@ import zipfile
 from pathlib import Path
 from typing import Final
 
+import muster_protocol
 from muster.runtime.agent import Agent
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.programs.records import AgentCode
@@ -17,7 +18,7 @@ from muster_protocol.programs.records import AgentCode
 CODE_BYTES_MAX: Final = 20_000_000
 """The size of all files of one agent."""
 
-MUSTER_DIRECTORY: Final = str(Path(__file__).parents[2])
+OUR_DIRECTORIES: Final = (str(Path(__file__).parents[2]), *muster_protocol.__path__)
 """The files of muster, in which no author of an agent searches for an error."""
 
 
@@ -79,7 +80,7 @@ def _reason(error: BaseException) -> str:
     frames = [
         frame
         for frame in traceback.extract_tb(error.__traceback__)
-        if "importlib" not in frame.filename and not frame.filename.startswith(MUSTER_DIRECTORY)
+        if "importlib" not in frame.filename and not frame.filename.startswith(OUR_DIRECTORIES)
     ]
     location = f" ({Path(frames[-1].filename).name}, line {frames[-1].lineno})" if frames else ""
     what = str(error).lower() if isinstance(error, ModuleNotFoundError) else str(error)

@@ -65,7 +65,7 @@ class TurnLock:
         if not (self.action and self.mark in call.above and self._may_write(call)):
             return None
         what = f"{self._agent.name} {call.action} would wait for the turn {self.action}"
-        return Refused("circle", f"{what}, which has led to this call: only read_only ones can")
+        return Refused("circle", f"{what}: a turn can call only read_only actions of its own agent")
 
     def _may_write(self, call: AgentCall) -> bool:
         return call.action == RESET or may_write(self._agent, call.action)

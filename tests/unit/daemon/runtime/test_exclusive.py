@@ -268,6 +268,31 @@ async def test_a_dead_host_drops_the_turn_and_the_waiting_call_runs_on_the_next(
 
 
 @durable
+async def test_a_test_can_kill_the_host_during_a_turn(autojump_clock, kind):
+    async with scene(kind) as chat:
+        chat.world.kill_host_during("say")
+        with pytest.raises(muster.OutcomeUnknown):
+            await chat.call(Chat.say, text="a")
+        assert await chat.lines() == []
+
+
+async def test_a_stream_that_changes_the_state_must_be_a_turn(autojump_clock):
+    class Careless(muster.Agent):
+        state: Lines
+
+        @muster.action
+        async def say(self):
+            self.state.lines.append("a")
+            yield "a"
+
+    async with Cluster(Careless) as cluster:
+        words = cluster.agent("careless").stream(Careless.say)
+        assert await anext(words) == "a"
+        with pytest.raises(muster.Refused, match="declare it with exclusive=True"):
+            await anext(words)
+
+
+@durable
 @pytest.mark.parametrize("is_saved", [False, True])
 async def test_a_turn_with_retries_counts_once_if_its_host_dies_in_the_save(
     autojump_clock, kind, is_saved
