@@ -138,7 +138,7 @@ async def complete(
     url = f"{os.environ['CHAT_URL'].rstrip('/')}/chat/completions"
     body = {"model": os.environ["CHAT_MODEL"], "messages": messages, "tools": TOOLS, "stream": True}
     reply.update(role="assistant", content="")
-    calls: dict[int, Json] = {}
+    calls: list[Json] = []
     is_finished = False
     async with http.post(url, json=body) as response:
         if response.status != 200:
@@ -149,7 +149,7 @@ async def complete(
             chunk = json.loads(line[5:])
             if chunk.get("error"):
                 raise muster.Refused("model", f"the model has failed: {chunk['error']}")
-            for choice in chunk["choices"]:  # a chunk with the usage has none
+            for choice in chunk.get("choices") or ():  # a chunk with the usage has none
                 delta = choice.get("delta") or {}
                 is_finished |= bool(choice.get("finish_reason"))
                 for fragment in delta.get("tool_calls") or ():
@@ -160,13 +160,25 @@ async def complete(
     if not is_finished:
         raise muster.Refused("model", "the model's answer ends early")
     if calls:
-        reply["tool_calls"] = list(calls.values())
+        reply["tool_calls"] = [as_tool_call(call) for call in calls]
 
 
-def add_fragment(calls: dict[int, Json], fragment: Json) -> None:
-    """A tool call comes in fragments, of which only the first has its id and its name."""
-    empty = {"id": fragment.get("id"), "type": "function", "function": {}}
-    function = calls.setdefault(fragment["index"], empty)["function"]
+def add_fragment(calls: list[Json], fragment: Json) -> None:
+    """A tool call comes in fragments, of which the first has its id and its name. Some servers
+    leave out the index, or give all calls the same one."""
+    index = fragment.get("index")
+    id_ = fragment.get("id")
+    call = next((each for each in reversed(calls) if each["index"] == index), None)
     part = fragment.get("function") or {}
+    if call is None or (part.get("name") and call["name"] and id_ and id_ != call["id"]):
+        call = {"index": index, "id": "", "name": "", "arguments": ""}
+        calls.append(call)
+    call["id"] = call["id"] or id_
     for field in ("name", "arguments"):
-        function[field] = function.get(field, "") + (part.get(field) or "")
+        call[field] += part.get(field) or ""
+
+
+def as_tool_call(call: Json) -> Json:
+    """An approval needs an id, and the next request needs JSON as the arguments."""
+    function = {"name": call["name"], "arguments": call["arguments"] or "{}"}
+    return {"id": call["id"] or os.urandom(8).hex(), "type": "function", "function": function}

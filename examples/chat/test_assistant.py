@@ -4,7 +4,7 @@ import pytest
 
 import muster
 from assistant import Chat
-from mock_model import MockModel
+from mock_model import Handler, MockModel
 from muster.testing import Cluster, simulate
 from outbox import Mails
 
@@ -72,6 +72,33 @@ def test_an_approval_that_is_repeated_after_a_failure_sends_one_mail(model, monk
             assert await turn(anna, Chat.approve, call["id"]) == ["queued#1 "]
             assert len((await cluster.agent("mails").call("show"))["jobs"]) == 1
 
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    "heads",
+    [
+        [{"id": "a"}, {"id": "b"}],
+        [{"id": "a", "index": 0}, {"id": "b", "index": 0}],
+        [{"index": 0}, {"index": 1}],
+    ],
+)
+def test_tool_calls_may_lack_an_index_an_id_or_arguments(monkeypatch, heads):
+    def answer(handler, _messages):
+        for head in heads:
+            handler.delta(tool_calls=[head | {"function": {"name": "mail", "arguments": None}}])
+        handler.delta("stop")
+        handler.chunk(None)
+
+    async def scenario():
+        async with Cluster(Chat) as cluster:
+            anna = cluster.agent("chat", "anna")
+            (first,) = await turn(anna, Chat.say, "two mails")
+            (second,) = await turn(anna, Chat.approve, first["id"], False)
+            assert first["id"] != second["id"]
+            assert first["function"] == second["function"] == {"name": "mail", "arguments": "{}"}
+
+    monkeypatch.setattr(Handler, "answer", answer)
     simulate(scenario)
 
 
