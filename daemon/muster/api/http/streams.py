@@ -107,4 +107,6 @@ async def _send_line(item: Any, send: Send) -> None:
     if isinstance(item, MusterError):
         item = StreamError(describe(item))
     line = b"\n" if item is None else to_json(item) + b"\n"
+    for separator in "\x85\u2028\u2029":  # valid in JSON, but `str.splitlines` breaks there
+        line = line.replace(separator.encode(), b"\\u%04x" % ord(separator))
     await send({"type": "http.response.body", "body": line, "more_body": True})

@@ -367,6 +367,13 @@ async def test_a_busy_lock_is_a_conflict_whatever_the_text(api: Api, daemon: Fak
     assert [(await api.ask(call)).status for _ in range(2)] == [409, 503]
 
 
+async def test_an_item_stays_one_line_for_splitlines(api: Api, daemon: FakeDaemon) -> None:
+    item = ProgramLogItem(wall=0.0, node="n1", copy="0", epoch=1, text="a\x85Å\u2028\\\u2029")
+    daemon.answers("programs.logs", Stream([item]))
+    lines = (await api.ask("GET /v1/programs/web/logs/stream")).body.decode().splitlines()
+    assert json.loads(lines[0])["text"] == item.text
+
+
 async def test_a_line_of_output_names_its_instance(api: Api, daemon: FakeDaemon) -> None:
     item = ProgramLogItem(wall=0.0, node="n1", copy="0", epoch=1, text="copy")
     daemon.answers("programs.logs", Stream([item]))
