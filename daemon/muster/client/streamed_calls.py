@@ -102,7 +102,8 @@ class StreamedCall:
     def _unpack(self, outcome: Outcome) -> Iterator[Any]:
         self._has_failed = bool(outcome.refusal)
         if outcome.refusal == streams.ITEMS_LOST:
-            raise AnswerLost(f"{self._agent} {self._called.name} {outcome.why}")
+            lost = AnswerLost(f"{self._agent} {self._called.name} {outcome.why}")
+            raise traces.attach(lost, self._trace_id, ())
         if self._reader.count and outcome.refusal in _UNANSWERED:
             raise self._broken(outcome.why)
         if outcome.refusal == "usage" and streams.OPEN in outcome.why:

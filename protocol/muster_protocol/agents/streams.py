@@ -26,7 +26,7 @@ from typing import Any, Final
 
 import msgspec
 
-from muster_protocol.agents.link import AgentCall, CallAnswer, CallOutcome, Ending, has_failed
+from muster_protocol.agents.link import OUTCOMES, AgentCall, CallAnswer, CallOutcome, Ending
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import RemoteError
 from muster_protocol.limits import CHUNK_BYTES
@@ -150,7 +150,8 @@ class StreamBuffer:
 
     @property
     def _is_saved(self) -> bool:
-        return self._ending is not None and not has_failed(self._ending)
+        ending = self._ending
+        return isinstance(ending, CallAnswer) and not OUTCOMES.decode(ending.outcome).refusal
 
     def begin_try(self) -> bool:
         """The action is about to run. False: it must not, because an earlier try has yielded."""

@@ -61,7 +61,7 @@ class Source(muster.Agent):
         async for item in self.cluster.agent("source", "b").stream(Source.count, 3):
             yield item.number
 
-    @muster.action
+    @muster.action(retries=1)
     async def echo(self, data: bytes) -> AsyncIterator[int]:
         yield len(data)
 
@@ -83,6 +83,13 @@ async def test_items_are_typed_and_pulls_save_nothing(autojump_clock):
         assert await all_of(source.stream(Source.count, 0)) == []
         assert await all_of(source.stream(Source.relay)) == [0, 1, 2]
         assert await all_of(source.stream(Source.echo, bytes(3_000_000))) == [3_000_000]
+
+
+async def test_large_arguments_are_uploaded_again_after_a_failover(autojump_clock):
+    async with Cluster(Source) as cluster:
+        cluster.kill_host_during("echo")
+        items = cluster.agent("source", "a").stream(Source.echo, bytes(3_000_000))
+        assert await all_of(items) == [3_000_000]
 
 
 async def test_mistakes_are_refused(autojump_clock):
@@ -114,8 +121,9 @@ async def test_a_silent_caller_is_given_up_and_gets_an_error_instead_of_a_gap(au
         await anext(items)
         await cluster.advance(streams.IDLE_TIMEOUT_S + 2)
         assert len(LEDGER) == 9
-        with pytest.raises(muster.AnswerLost):
+        with pytest.raises(muster.AnswerLost) as lost:
             await anext(items)
+        assert lost.value.trace_id
         await cluster.advance(streams.RETENTION_S)
         assert not cluster._agents.ports.streams._by_call
 
