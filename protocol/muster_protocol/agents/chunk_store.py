@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections.abc import Container
 from typing import Final
 
 import msgspec
@@ -55,7 +56,7 @@ class _Upload(_Held):
         self.hash = hashlib.sha256()
 
     def is_evictable(self, now: float, /) -> bool:
-        return len(self.data) < self.size and now >= self.used_at + STALLED_S
+        return now >= self.used_at + (STALLED_S if len(self.data) < self.size else RETENTION_S)
 
 
 class _Reply(_Held):
@@ -160,12 +161,18 @@ class ChunkStore:
             for (owner, _), held in self._held.items()
         )
 
-    def expire(self, now: float) -> float:
-        """Drop old values. Returns when the next one is due."""
+    def expire(self, now: float, awaited: Container[tuple[str, str]] = ()) -> float:
+        """Drop old values. Returns when the next one is due. `awaited`: arguments whose calls wait
+        for a turn. They stay until others need the space."""
+        due = math.inf
         for key, held in list(self._held.items()):
-            if held.used_at + RETENTION_S <= now:
+            if now < held.used_at + RETENTION_S:
+                due = min(due, held.used_at + RETENTION_S)
+            elif key in awaited:
+                due = min(due, now + RETENTION_S)
+            else:
                 self._remove(key)
-        return min((held.used_at for held in self._held.values()), default=math.inf) + RETENTION_S
+        return due
 
     def _make_space(self, size: int, now: float) -> bool:
         while self.size + size > self._bytes_max:

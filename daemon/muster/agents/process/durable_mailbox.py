@@ -352,6 +352,8 @@ class DurableMailbox:
     def _dispatch(self, event: Any, now: float) -> tuple[Effect, ...]:
         if self.turn.blocks(event):
             self.turn.hold(event)
+            if isinstance(event, Called):
+                self._large.keep_while(event.call, self.turn.holds)
             return ()
         clock_change = self._plans.follow_clock(now)
         if clock_change is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
@@ -14,11 +15,14 @@ from muster.runtime.timer import DeadlineTimer
 from muster_protocol.agents import chunks
 from muster_protocol.agents.chunk_store import RETENTION_S, ChunkStore, missing
 from muster_protocol.agents.link import PARAMS, AgentCall, CallAnswer, CallOutcome
-from muster_protocol.base.wire.framing import check_depth, encode
+from muster_protocol.base.wire.framing import Decoder, check_depth, encode
+from muster_protocol.errors import RemoteError
 from muster_protocol.limits import CALL_BYTES_MAX
 
 FETCHED_POLL_INTERVAL_S: Final = 0.01
 """How often a stopping agent checks whether its callers have their replies."""
+
+_UPLOADED: Final[Decoder[dict[str, chunks.Ticket]]] = Decoder(dict[str, chunks.Ticket])
 
 
 class LargeValues:
@@ -27,7 +31,21 @@ class LargeValues:
     def __init__(self, clock: Clock | None = None) -> None:
         self._clock = clock or TrioClock()
         self.store = ChunkStore()
-        self.expiry = DeadlineTimer(self._clock, self.store.expire)
+        self.expiry = DeadlineTimer(self._clock, self._expire)
+        self._awaited: dict[tuple[str, str], Callable[[], bool]] = {}
+
+    def keep_while(self, call: AgentCall, is_waiting: Callable[[AgentCall], bool]) -> None:
+        """Keep the uploaded arguments of a waiting call. A second upload would cost its place."""
+        try:
+            ticket = _UPLOADED.decode(call.params)[chunks.ARGUMENT]
+        except (RemoteError, KeyError):  # its arguments are in the call itself
+            return
+        self._awaited[call.agent, ticket.id] = lambda: is_waiting(call)
+        self.expiry.at(self._clock.now() + RETENTION_S)
+
+    def _expire(self, now: float) -> float:
+        self._awaited = {key: waits for key, waits in self._awaited.items() if waits()}
+        return self.store.expire(now, self._awaited)
 
     def serve(self, call: AgentCall) -> CallAnswer:
         """Answer a call of one of `chunks.ACTIONS`."""

@@ -17,6 +17,8 @@ import os
 from collections.abc import Callable, Hashable
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from muster.agents.process.open_calls import CALLS_MAX, OVERLOADED, Called, OpenCalls
 from muster.runtime.agent import Agent
 from muster.runtime.directives import ActionFailed, ActionSucceeded, RunAction
@@ -28,6 +30,10 @@ from muster_protocol.agents.planned import RESET
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import DeadlineReached
 from muster_protocol.errors import Refused
+
+DEFER_FACTOR: Final = 3
+"""A deferred call loses its place. So one that waits for a turn is deferred only after half of its
+timeout, not a sixth (`link.defer_after_s`). A burst of equal turns still does not time out."""
 
 _TIMERS: Final = "timers"
 """The place of a `DeadlineReached`."""
@@ -81,7 +87,7 @@ class TurnLock:
         call = event.call
         if not self._may_write(call) or self._calls.is_open(call) or self.cycle(call):
             return False
-        if (call.session, call.request) in self._waiting:
+        if self.holds(call):
             return True
         return self._look_up(CallId(call.session, call.request, call.since)) is None
 
@@ -95,11 +101,16 @@ class TurnLock:
             elif is_full and place not in self._waiting:
                 event.caller(CallAnswer(0, encode(OVERLOADED)))
             else:
-                self._waiting.setdefault(place, []).append(event)
+                call = replace(event.call, defer_after_s=DEFER_FACTOR * event.call.defer_after_s)
+                self._waiting.setdefault(place, []).append(Called(call, event.caller))
         elif isinstance(event, DeadlineReached):
             self._waiting[_TIMERS] = [event]
         elif not is_full or isinstance(event, ActionSucceeded | ActionFailed):
             self._waiting[object()] = [event]
+
+    def holds(self, call: AgentCall) -> bool:
+        """Whether this call has a place."""
+        return (call.session, call.request) in self._waiting
 
     @property
     def holds_timers(self) -> bool:

@@ -92,6 +92,10 @@ class Chat(muster.Agent):
         self.state.lines.append(text)
 
     @muster.action
+    def weigh(self, data: bytes) -> None:
+        self.note(str(len(data)))
+
+    @muster.action
     def later(self, texts: list[str], delay_s: float = 0.5) -> None:
         for text in texts:
             self.plan(delay_s, Chat.say, text)
@@ -366,3 +370,23 @@ def test_exclusive_is_refused_where_it_has_no_meaning():
 
     with pytest.raises(muster.UsageError, match="say is exclusive, so it can have no `outcomes`"):
         Chained()
+
+
+@durable
+async def test_large_arguments_keep_their_place_behind_a_long_turn(autojump_clock, kind):
+    async with scene(kind) as chat:
+        for text in "abcd":
+            await chat.begin(Chat.say, text=text, for_s=19.0, timeout_s=200.0)
+        await chat.begin(Chat.weigh, data=bytes(2_000_000), timeout_s=200.0)
+        await chat.begin(Chat.note, timeout_s=200.0)
+        await chat.world.advance(60.0)
+        assert await chat.lines() == [*said(*"abcd"), "2000000", "note"]
+
+
+@pytest.mark.parametrize("for_s", [4.0, 14.0, 19.0])
+async def test_a_burst_of_turns_outlasts_the_timeout_of_its_calls(autojump_clock, for_s):
+    async with scene("keyed") as chat:
+        for number in range(10):
+            await chat.begin(Chat.say, text=str(number), for_s=for_s)
+        await chat.world.advance(200.0)
+        assert chat.results == [*range(2, 22, 2)]
