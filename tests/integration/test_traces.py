@@ -62,7 +62,8 @@ def test_a_failure_is_followed_by_its_id(make_cluster: Callable[..., LocalCluste
     wait_for(lambda: all(map(logs(id_).__contains__, expected)), IN_TIME_S, "lines are missing")
     items = [json.loads(line) for line in logs(id_, "--json").splitlines()]
     assert items == sorted(items, key=lambda item: item["wall"])
-    assert all(id_ in item["text"] for item in items)
+    fields = {(item["key"], item["trace_id"], item["text"]) for item in items}
+    assert {("anna", id_, "info: asking"), ("", id_, "looking for saw")} <= fields
     assert "looking for saw" in logs(id_, "tools", "-q").splitlines()
     assert "16 hex digits" in muster(node, "logs", "--call", "anna", code=2)
 

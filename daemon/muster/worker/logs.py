@@ -34,6 +34,7 @@ from trio.abc import ReceiveStream
 from muster.base.logs import Logger
 from muster.base.world import Clock, Offload
 from muster.worker.job_output import JobOutput
+from muster_protocol.agents.traces import STORED_LABEL
 from muster_protocol.programs.exchange import RunInstance
 from muster_protocol.worker.messages import LogLine
 
@@ -299,10 +300,12 @@ class _Buffer:
 
 
 def _split_long(line: bytes) -> list[bytes]:
-    """The line in pieces that are not too long."""
+    """The line in pieces that are not too long. Each has the line's label."""
     if len(line) <= LINE_BYTES_MAX:
         return [line]
-    return [line[at : at + LINE_BYTES_MAX] for at in range(0, len(line), LINE_BYTES_MAX)]
+    label = found[0] if (found := STORED_LABEL.match(line)) else b""
+    starts = range(len(label), len(line), LINE_BYTES_MAX)
+    return [label + line[at : at + LINE_BYTES_MAX] for at in starts]
 
 
 def _write(directory: Path, waiting: Mapping[str, _Buffer]) -> None:
@@ -371,7 +374,7 @@ class Tail:
             lines = self._next_block()
             if lines and is_late:
                 note = "lines are missing here: they came faster than they were read"
-                lines.insert(0, replace(lines[0], text=note, is_note=True))
+                lines.insert(0, replace(lines[0], text=note, is_note=True, key="", trace_id=""))
         return lines
 
     def close(self) -> None:
@@ -433,4 +436,4 @@ def _parsed(line: bytes) -> Iterator[LogLine]:
             epoch=int(epoch),
             text=text.decode(errors="replace"),
             is_note=marker == NOTE,
-        )
+        ).unlabelled()

@@ -17,13 +17,21 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from muster_protocol.errors import MusterError
+from muster_protocol.programs.agent_names import KEY_BYTES_MAX
 
 if TYPE_CHECKING:
     from traceback import TracebackException
 
 ID_CHARS: Final = 16
 _ID: Final = re.compile(rf"[0-9a-f]{{{ID_CHARS}}}\Z")
-_LABEL: Final = re.compile(rf"^\[(key=.+?|call=[0-9a-f]{{{ID_CHARS}}})\] ")
+
+LABEL_END: Final = "\x1f"
+"""Follows a label on its way to the log file, and in it. Keys and texts may look like labels."""
+
+STORED_LABEL: Final = re.compile(
+    rf"\[(?:key=([^{LABEL_END}]{{1,{KEY_BYTES_MAX}}}?))?"
+    rf"(?: ?call=([0-9a-f]{{{ID_CHARS}}}))?\] {LABEL_END}".encode()
+)
 
 STORED_SINCE: Final = 5
 """The cluster version from which planned actions and jobs are saved with their trace."""
@@ -62,11 +70,6 @@ def label(key: str, id_: str) -> str:
     """The beginning of an agent's log line, such as `[key=anna call=5f0c…] `."""
     fields = [f"{name}={value}" for name, value in (("key", key), ("call", id_)) if value]
     return f"[{' '.join(fields)}] " if fields else ""
-
-
-def without_label(line: str) -> str:
-    """A log line as the agent wrote it."""
-    return _LABEL.sub("", line)
 
 
 def as_text(tracebacks: Tracebacks) -> str:

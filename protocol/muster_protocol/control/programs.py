@@ -691,7 +691,8 @@ class NamesResult(Result, frozen=True, kw_only=True):
 
 class ProgramLogItem(Result, frozen=True, kw_only=True):
     """One line that a program wrote, or that its host says about it (`is_note`). `program`: its
-    name among the lines of a call; otherwise ""."""
+    name among the lines of a call; otherwise "". `key`, `trace_id`: of the agent and the call
+    that wrote it, if any."""
 
     wall: float
     node: str
@@ -700,6 +701,8 @@ class ProgramLogItem(Result, frozen=True, kw_only=True):
     text: str
     is_note: bool = False
     program: str = ""
+    key: str = ""
+    trace_id: str = ""
 
 
 class OutputResult(Result, frozen=True, kw_only=True):

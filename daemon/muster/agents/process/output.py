@@ -10,7 +10,7 @@ from typing import Final
 
 from muster.agents.process.lifecycle import EPOCH, KEY
 from muster.runtime.tracing import TRACE
-from muster_protocol.agents.traces import label
+from muster_protocol.agents.traces import LABEL_END, label
 
 EPOCH_TAG: Final = "\x1e"
 """Begins a line of output, before the epoch of its agent and a space."""
@@ -48,7 +48,7 @@ class TaggedOutput(io.TextIOBase):
         return len(text)
 
     def _write_line(self, epoch: int, line_label: str, line: str) -> None:
-        shown = line_label + line.removeprefix("\r")
+        shown = (line_label + LABEL_END if line_label else "") + line.removeprefix("\r")
         os.write(self._descriptor, f"{EPOCH_TAG}{epoch} {shown}\n".encode(errors="replace"))
 
     def reconfigure(self, **_options: object) -> None:

@@ -114,5 +114,5 @@ async def _last_lines(node: HealthContext, name: str, slot: str, end: InstanceEn
     # The worker's own notes are among the lines, and perhaps those of the next start.
     request = LogsWanted(name, slot, last=5 * LINES_MAX)
     async with aclosing(hosting.logs(NodeId(end.node), request)) as log:
-        lines = [line.text async for line in log if line.epoch == end.epoch and not line.is_note]
-    return lines[-LINES_MAX:]
+        lines = [line async for line in log if line.epoch == end.epoch and not line.is_note]
+    return [line.unlabelled().text for line in lines[-LINES_MAX:]]

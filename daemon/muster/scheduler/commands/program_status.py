@@ -126,7 +126,7 @@ until Ctrl-C (exit code 130) or until the daemon ends (3). Times are local.
 def _logs_arguments(parser: Parser) -> None:
     from muster.health.commands.events import moment
 
-    parser.add_argument("name", metavar="NAME", nargs="?", default="", help="a program")
+    parser.add_argument("name", metavar="NAME", nargs="?", help="a program")
     parser.add_argument(
         "--call", metavar="ID", help="the lines with this call's id, of all programs"
     )
@@ -176,7 +176,7 @@ def _logs(args: argparse.Namespace, context: Context) -> int:
 
     if args.call is not None:
         return _call_logs(args, context)
-    if not args.name:
+    if args.name is None:
         raise UsageError("give a program's NAME, or --call ID")
     args.tail = 100 if args.tail is None else args.tail
     if not (args.tail or args.follow):

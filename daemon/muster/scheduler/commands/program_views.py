@@ -375,26 +375,26 @@ def _changes(result: PutResult) -> str:
 
 
 def log_line(item: ProgramLogItem) -> list[Block]:
-    """A line with its time and host."""
+    """A line with its time, host, key and call."""
+    from muster_protocol.agents.traces import label
+
     when = time.strftime("%H:%M:%S", time.localtime(item.wall))
     where = f"{item.node} {item.program}" if item.program and item.epoch else item.node
-    line = f"{when} {where}  {item.text.expandtabs(8)}"
+    line = f"{when} {where}  {label(item.key, item.trace_id)}{item.text.expandtabs(8)}"
     return [Styled(line, "dim") if item.is_note else line]
 
 
 def log_text(terminal: Terminal) -> Callable[[ProgramLogItem], list[Block]]:
     """A view of what the program wrote. Only a terminal gets it without control characters. The
     names of hosts that do not answer go to standard error."""
-    from muster_protocol.agents.traces import without_label
 
     def view(item: ProgramLogItem) -> list[Block]:
         if item.is_note:
             terminal.note(f"{item.node}: {item.text}")
             return []
-        text = without_label(item.text)
         if terminal.is_terminal:
-            return [text.expandtabs(8)]
-        terminal.write_data(f"{text}\n")
+            return [item.text.expandtabs(8)]
+        terminal.write_data(f"{item.text}\n")
         return []
 
     return view

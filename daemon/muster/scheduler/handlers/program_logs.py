@@ -80,7 +80,8 @@ class ProgramLogs:
         found = list[ProgramLogItem]()
 
         async def take(item: ProgramLogItem) -> None:
-            if text in item.text or not item.epoch:  # an earlier release sends the others, too
+            # An earlier release sends the other lines, too.
+            if text == item.trace_id or text in item.text or not item.epoch:
                 found.append(item)
 
         await self._find_declaration()
@@ -189,7 +190,7 @@ class ProgramLogs:
                     self._failures.pop(node, None)
                     is_wanted = not (self._params.quiet and line.is_note)
                     if is_wanted and line.epoch >= self._first_epoch:
-                        await on_item(_item(name, line))
+                        await on_item(_item(name, line.unlabelled()))
         except Refused:
             pass  # this host runs no programs
         except MusterError as error:
@@ -211,4 +212,6 @@ def _item(node: str, line: LogLine) -> ProgramLogItem:
         epoch=line.epoch,
         text=line.text,
         is_note=line.is_note,
+        key=line.key,
+        trace_id=line.trace_id,
     )

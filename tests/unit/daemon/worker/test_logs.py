@@ -24,6 +24,7 @@ from muster.worker.logs import (
     Tail,
     _delete_old,
 )
+from muster_protocol.agents.traces import LABEL_END, label
 from muster_protocol.programs.exchange import RunInstance
 from muster_protocol.programs.records import Task
 from muster_protocol.worker.messages import LogLine
@@ -230,3 +231,16 @@ async def test_lost_output_is_reported_once(logs: Logs, log_text: io.StringIO) -
     await write(logs, b"hello")
     await write(logs, b"hello")
     assert log_text.getvalue().count("output.lost") == 1
+
+
+@pytest.mark.parametrize("key", ["", "a] b", "é call=0123456789abcdef"])
+async def test_a_label_is_no_part_of_the_text_and_each_piece_has_it(logs: Logs, key: str) -> None:
+    id_ = "5f0c2a9be1d47733"
+    texts = ["x" * LINE_BYTES_MAX, "rest", f"[call={id_}] the program's own"]
+    copy_of(logs).write(f"{label(key, id_)}{LABEL_END}{texts[0]}rest\n{texts[2]}".encode())
+    await logs.flushed()
+    tail = Tail(logs.directory, "web", 0, id_)
+    lines = tail.more() or []
+    tail.close()
+    assert [line.text for line in lines] == texts
+    assert [(line.key, line.trace_id) for line in lines] == [(key, id_), (key, id_), ("", "")]

@@ -79,6 +79,13 @@ async def test_the_newest_lines_of_all_hosts_are_merged_by_time() -> None:
     assert texts(await logs(hosts, since=3.0).past()) == ["n2 at 3", "n1 at 4"]
 
 
+async def test_a_label_that_an_older_worker_has_left_in_the_text_is_taken_out() -> None:
+    hosts = Hosts()
+    hosts.lines["n1"].append(LogLine(1.0, "0", 1, "[key=é call=5f0c2a9be1d47733] \x1f{}"))
+    (item,) = await logs(hosts).search("5f0c2a9be1d47733", {})
+    assert (item.key, item.text) == ("é", "{}")
+
+
 async def test_a_host_that_does_not_answer_is_named() -> None:
     hosts = Hosts()
     hosts.write("n1", 1.0)
