@@ -16,7 +16,7 @@ import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from muster_protocol.errors import MusterError
+from muster_protocol.errors import MusterError, UsageError
 from muster_protocol.programs.agent_names import KEY_BYTES_MAX
 
 if TYPE_CHECKING:
