@@ -17,13 +17,14 @@ import pytest
 
 import muster as library
 from integration.conftest import fresh_network
+from integration.test_agents_page import BLOCK, DOCS, a_reader
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, wait_for
 from testkit.daemons import IN_TIME_S, muster, with_workers
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("executor")]
 
 SCRIPT = """
-import dataclasses, sys, muster
+import dataclasses, sys, threading, muster
 
 @dataclasses.dataclass
 class Point:
@@ -40,7 +41,21 @@ def halved(point):
 pool = muster.Client(sys.argv[1]).executor("pool")
 assert pool.submit(halved, Point(4)).result() == Point(2)
 assert type(pool.submit(halved, Point(3)).exception()) is Odd
-pool.submit(halved, Point(8)).add_done_callback(lambda future: print(future.result()))
+
+def submit():
+    other = muster.Client(sys.argv[1]).executor("pool")
+    other.submit(halved, Point(8)).add_done_callback(lambda future: print(future.result()))
+
+pool.shutdown()
+thread = threading.Thread(target=submit, daemon=True)
+thread.start()
+thread.join()
+"""
+
+INTERRUPTED = """
+import signal, sys, muster
+muster.Client(sys.argv[1]).executor("pool").submit(signal.pause)
+raise KeyboardInterrupt
 """
 
 
@@ -142,6 +157,52 @@ def test_a_script_sends_its_classes_and_waits_at_its_exit(node: LocalNode) -> No
     assert subprocess.check_output(command, text=True, timeout=IN_TIME_S) == "Point(x=4)\n"
 
 
+def test_an_interrupt_ends_a_script_that_has_no_with_block(node: LocalNode) -> None:
+    command = [sys.executable, "-c", INTERRUPTED, str(node.socket)]
+    done = subprocess.run(command, capture_output=True, timeout=IN_TIME_S, check=False)
+    assert done.stderr.endswith(b"KeyboardInterrupt\n")
+    with node.client(IN_TIME_S) as client:
+        wait_for(lambda: not client.queue("pool.queue").view().jobs, IN_TIME_S, "jobs are left")
+
+
+def test_a_function_that_forks_answers_once(pool: Executor) -> None:
+    def function(code: int) -> int:
+        if pid := os.fork():
+            return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        return sys.exit(code) if code else -1
+
+    assert list(pool.map(function, range(4))) == [0, 1, 2, 3]
+
+
+def test_each_call_starts_in_the_project(pool: Executor) -> None:
+    def function(_: int) -> Path:
+        began_in = Path.cwd()
+        os.chdir("/")
+        return began_in
+
+    assert Path("/") not in list(pool.map(function, range(3)))
+
+
+def test_a_callback_may_shut_the_executor_down(pool: Executor, tmp_path: Path) -> None:
+    futures = [pool.submit(gated(tmp_path)) for _ in range(20)]
+    futures[0].add_done_callback(lambda _: pool.shutdown())
+    (tmp_path / "open").touch()
+    assert not wait(futures, IN_TIME_S).not_done
+
+
+def test_a_stopped_pool_is_refused_and_is_removed_with_its_queue(
+    node: LocalNode, tmp_path: Path
+) -> None:
+    muster(node, "run", "--pool", str(tmp_path), "--name", "third", "--detach")
+    with node.client(IN_TIME_S) as client:
+        client.programs.stop("third")
+        wait_for(lambda: "stop" in muster(node, "ps"), IN_TIME_S, "it does not stop")
+        with pytest.raises(library.Conflict, match="muster start third"):
+            client.executor("third")
+        client.programs.remove("third")
+    wait_for(lambda: "third" not in muster(node, "ps"), IN_TIME_S, "its queue is left")
+
+
 def test_asyncio_runs_a_function_in_the_pool(node: LocalNode) -> None:
     async def main(name: str) -> int:
         async with library.connect(str(node.socket)) as cluster:
@@ -182,6 +243,15 @@ def test_a_pool_is_applied_stopped_replaced_and_removed(
             muster(node, "rm", "second")
             assert isinstance(new.submit(answer).exception(), BrokenExecutor)
     assert "second" not in muster(node, "ps")
+
+
+@pytest.mark.thorough
+def test_the_page_leads_to_a_batch(tmp_path: Path, network: str) -> None:
+    """Its scripts for scikit-learn and Optuna are only written, because they need an index."""
+    (tmp_path / ".musterignore").write_text("demo\n")  # on the page, the cluster is elsewhere
+    with a_reader(tmp_path, network) as reader:
+        for block in BLOCK.findall((DOCS / "batches.md").read_text(encoding="utf-8")):
+            reader.read(*block)
 
 
 @pytest.mark.parametrize(

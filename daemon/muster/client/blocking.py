@@ -114,8 +114,8 @@ class Client(BaseClient, Cluster):
         A call runs at least once, and its future is set once, also if hosts die. A pickled call may
         have 50 KiB, and so may its result.
 
-        Errors: NotFound if there is no such pool; UsageError if it has another version of a Python
-        file than this process; those of a call to an agent.
+        Errors: NotFound if there is no such pool; Conflict if it is stopped; UsageError if it has
+        another version of a Python file than this process; those of a call to an agent.
         """
         from muster.client.batches.executor import PoolExecutor  # most commands do without it
 

@@ -35,7 +35,8 @@ def framed(value: object) -> bytes:
 def main() -> None:
     """Run chunks until the parent closes the socket, whose descriptor is the argument."""
     os.nice(NICENESS)
-    sys.path[:0] = [str(Path.cwd()), str(Path.cwd() / SOURCE_FOLDER)]
+    project = Path.cwd()
+    sys.path[:0] = [str(project), str(project / SOURCE_FOLDER)]
     node = os.environ["MUSTER_NODE"]
     with socket.socket(fileno=int(sys.argv.pop())) as parent, parent.makefile("rb") as incoming:
         parent.set_inheritable(False)
@@ -44,4 +45,5 @@ def main() -> None:
             began_at = time.monotonic()
             for returned in run_chunk(chunk, node):
                 parent.sendall(framed(returned))
+                os.chdir(project)  # the next call may be another client's
             parent.sendall(framed(time.monotonic() - began_at))

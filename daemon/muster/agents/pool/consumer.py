@@ -152,6 +152,8 @@ class Pool(ServiceAgent):
                 client = AgentClient(self.send_call, "")
                 answer = await client.call(queue_name(self._pool), action, params)
             except (Refused, OutcomeUnknown) as error:
+                if self._is_draining and isinstance(error, Refused) and error.reason == "not-found":
+                    return []  # the pool was removed, with its queue
                 if self._clock.now() - began_at > REPORT_AFTER_S:
                     self._problem = f"it cannot use its queue: {error}"
                 await self._clock.sleep(RETRY_INTERVAL_S)

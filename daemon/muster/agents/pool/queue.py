@@ -39,8 +39,15 @@ class PoolQueue(Queue):
 
     @action
     def add(self, jobs: dict[str, Any]) -> list[str]:
-        """Put these jobs, as far as they fit into one save. Returns their ids."""
-        return [self.put(data, id=id_) for id_, data in jobs.items() if self._jobs.has_capacity]
+        """Put these jobs, as far as they fit into one save and into the queue. Returns their ids.
+        Errors: as `put`, for the first job."""
+        added = []
+        for id_, data in jobs.items():
+            added.append(self.put(data, id=id_))
+            is_full = any(used >= limit for used, limit in self._jobs.usage.values())
+            if is_full or not self._jobs.has_capacity:
+                break
+        return added
 
     @action
     def collect(

@@ -25,7 +25,7 @@ from muster.client.batches.backlog import Backlog, Call
 from muster.client.batches.futures import PicklingExecutor, resolve
 from muster.client.batches.project import check_current
 from muster.client.blocking_base import BaseClient
-from muster.client.errors import NotFound, NotQuorate, TimedOut, Unreachable
+from muster.client.errors import Conflict, NotFound, NotQuorate, TimedOut, Unreachable
 from muster.client.target import Target
 from muster_protocol.agents.batches import Chunk, Collected, PoolCode
 from muster_protocol.agents.entries import CHANGES_BYTES_MAX, CHANGES_MAX
@@ -35,6 +35,9 @@ from muster_protocol.programs.pools import queue_name
 
 POLL_TIMEOUT_S: Final = 2.0
 """How long one request waits for results. The next one learns of new hosts and of lost jobs."""
+
+REQUEST_TIMEOUT_S: Final = 10.0
+"""A queue that is removed does not answer its open requests. Only the retry learns of that."""
 
 RETRY_INTERVAL_S: Final = 0.5
 
@@ -86,6 +89,8 @@ class PoolExecutor(PicklingExecutor):
             threads = [*self._threads.values()] if wait else []
         for call in cancelled:
             call.future.cancel()
+        if threading.current_thread() in threads:  # a callback would wait for itself
+            return
         try:
             for thread in threads:
                 thread.join()
@@ -120,6 +125,7 @@ class PoolExecutor(PicklingExecutor):
             for work in (self._send, self._collect):
                 if work not in self._threads:
                     thread = threading.Thread(target=self._run, args=[work], name="muster-executor")
+                    thread.daemon = False  # also if the caller is a daemon thread
                     thread.start()
                     self._threads[work] = thread
 
@@ -182,14 +188,19 @@ class PoolExecutor(PicklingExecutor):
         with contextlib.suppress(MusterError):  # the queue drops them later by itself
             queue = self._client.agent(queue_name(self._name))
             if self._why_broken:
+                if sender := self._threads.get(self._send):
+                    sender.join()  # a job that arrived later would stay
                 queue.call("abandon", timeout_s=POLL_TIMEOUT_S, executor=self._id)
             else:
                 queue.call("collect", timeout_s=POLL_TIMEOUT_S, executor=self._id, fetched=fetched)
 
     def _call(self, action: str, **params: Any) -> Any:
         while True:
+            if _exits_by_interrupt():
+                self._break(KeyboardInterrupt())
             try:
-                return self._client.agent(queue_name(self._name)).call(action, **params)
+                queue = self._client.agent(queue_name(self._name))
+                return queue.call(action, timeout_s=REQUEST_TIMEOUT_S, **params)
             except (Unreachable, NotQuorate, TimedOut, OutcomeUnknown, CallRefused) as error:
                 is_final = isinstance(error, CallRefused) and error.reason not in PASSING
                 if is_final or self._why_broken:
@@ -210,19 +221,34 @@ class PoolExecutor(PicklingExecutor):
             calls = self._backlog.clear()
             self._unsent.clear()
             self._changed.notify_all()
-        for call in calls:
-            error = BrokenExecutor(why)
+        ends = [(call, BrokenExecutor(why)) for call in calls]
+        for _, error in ends:
             error.__cause__ = cause
-            call.future.set_exception(error)
+        resolve(ends)
+
+
+def _exits_by_interrupt() -> bool:
+    """Whether Ctrl-C has ended the main thread, so that Python only waits for other threads."""
+    last = getattr(sys, "last_value", None)
+    return isinstance(last, KeyboardInterrupt) and not threading.main_thread().is_alive()
 
 
 def _code_of(client: BaseClient, name: str) -> PoolCode:
     try:
+        for each in (name, queue_name(name)):
+            _check_runs(client, each)
         client.agent(queue_name(name)).call("show", limit=0)
         return msgspec.convert(client.agent(name).call("code"), PoolCode)
     except NotFound:
         hint = f"muster run --pool . --name {name} starts one"
         raise NotFound(f"there is no pool {name}", hint) from None
+
+
+def _check_runs(client: BaseClient, name: str) -> None:
+    """Errors: Conflict if a call to this agent would wait in vain."""
+    for row in client.call("programs.list", name=name).programs:
+        if row.program is not None and not row.program.is_wanted:
+            raise Conflict(f"{name} is stopped: muster start {name}")
 
 
 def _first_jobs(jobs: dict[str, Chunk]) -> dict[str, Chunk]:

@@ -77,10 +77,17 @@ class PicklingExecutor(Executor, abc.ABC):
 
 
 def resolve(ends: Iterable[End]) -> None:
-    """Set the futures of these calls, which runs their callbacks."""
+    """Set the futures of these calls, which runs their callbacks. If one raises what `Future` does
+    not catch, such as SystemExit, the other futures are set first."""
+    escaped = None
     for call, end in ends:
         value, error = (None, end) if isinstance(end, Exception) else unpickled(end)
-        if error is None:
-            call.future.set_result(value)
-        else:
-            call.future.set_exception(error)
+        try:
+            if error is None:
+                call.future.set_result(value)
+            else:
+                call.future.set_exception(error)
+        except BaseException as raised:  # noqa: BLE001 (raised below)
+            escaped = raised
+    if escaped is not None:
+        raise escaped

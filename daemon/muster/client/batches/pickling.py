@@ -7,15 +7,19 @@ as bytecode, which crashes another minor version of Python.
 from __future__ import annotations
 
 import contextlib
+import dis
+import functools
 import io
 import marshal
+import os
 import pickle
 import sys
 import time
 import traceback
-from collections.abc import Iterator
-from types import CodeType
+from collections.abc import Callable, Iterator
+from types import CodeType, FunctionType
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 import cloudpickle
 
@@ -37,6 +41,10 @@ PROTOCOL: Final = 5
 TEXT_BYTES_MAX: Final = 8 * 1024
 """A traceback, or the message of an exception that is too large. Both fit one result."""
 
+_IS_OURS: Final = WeakKeyDictionary[type, bool]()
+"""For each class that has travelled as bytecode: whether this process has defined it. This is
+module state, because cloudpickle also tracks classes for the whole process."""
+
 
 class PoolTraceback(Exception):
     """The `__cause__` of a function's exception. Its text is the traceback in the pool."""
@@ -45,10 +53,29 @@ class PoolTraceback(Exception):
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
     """Keeps the file names in bytecode, for tracebacks. cloudpickle drops them."""
 
+    def __init__(self, file: io.BytesIO) -> None:
+        super().__init__(file, PROTOCOL)
+        self.functions = list[FunctionType]()
+        """Those that travel as bytecode, with their globals."""
+
     def reducer_override(self, value: object) -> Any:
         if isinstance(value, CodeType):
             return marshal.loads, (marshal.dumps(value),)
-        return super().reducer_override(value)
+        reduced = super().reducer_override(value)
+        match value, reduced:
+            case FunctionType() as function, tuple():
+                self.functions.append(function)
+            case type() as kind, (_, _, _, _, _, set_state):
+                _IS_OURS.setdefault(kind, True)
+                return (*reduced[:-1], functools.partial(_fill_class, set_state))
+        return reduced
+
+
+def _fill_class(set_state: Callable[[type, object], object], kind: type, state: object) -> None:
+    """Leave a class alone that comes home in a result. cloudpickle would replace its attributes
+    with copies, and its methods would no longer see the script's globals."""
+    if not _IS_OURS.setdefault(kind, False):
+        set_state(kind, state)
 
 
 class _NamesOnly(pickle.Unpickler):
@@ -84,21 +111,46 @@ def pickled(value: object, what: str, *, beside: int = 0) -> bytes:
     """`beside`: bytes that count against the same limit. Errors: UsageError if it is too large;
     whatever pickling raises."""
     file = io.BytesIO()
-    _Pickler(file, PROTOCOL).dump(value)
+    pickler = _Pickler(file)
+    pickler.dump(value)
     data = file.getvalue()
     if (size := len(data) + beside) > PICKLE_BYTES_MAX:
-        raise UsageError(
-            f"{what} has {size} bytes when pickled, and {PICKLE_BYTES_MAX} fit: "
-            "keep large data in files, and pass their paths"
-        )
+        why = f"{what} has {size} bytes when pickled, and {PICKLE_BYTES_MAX} fit"
+        for function, name in _large_variables(pickler.functions):
+            raise UsageError(
+                f"{why}: `{name}` travels with each call. Load it inside {function}, or move "
+                "both to a module of the project and repeat muster run --pool with --replace"
+            )
+        raise UsageError(f"{why}: let the function load and save large data, and pass only paths")
     return data
+
+
+def _large_variables(functions: list[FunctionType]) -> Iterator[tuple[str, str]]:
+    """The names of a function, and of large data that it takes from an outer scope."""
+    for function in functions:
+        code = function.__code__
+        outer = function.__globals__
+        cells = dict(zip(code.co_freevars, function.__closure__ or (), strict=True))
+        for name in (*cells, *_globals_of(code)):
+            with contextlib.suppress(ValueError):  # the cell has no value yet
+                value = cells[name].cell_contents if name in cells else outer.get(name)
+                is_code = isinstance(value, FunctionType | type)
+                if not is_code and len(cloudpickle.dumps(value)) > PICKLE_BYTES_MAX // 2:
+                    yield function.__name__, name
+
+
+def _globals_of(code: CodeType) -> Iterator[str]:
+    yield from (each.argval for each in dis.get_instructions(code) if each.opname == "LOAD_GLOBAL")
+    for inner in code.co_consts:
+        if isinstance(inner, CodeType):
+            yield from _globals_of(inner)
 
 
 def unpickled(returned: Returned) -> tuple[Any, BaseException | None]:
     """The result of a call, and its exception."""
     try:
         value = _loads(returned.value)
-    except Exception as unreadable:  # noqa: BLE001 (the user's classes; the future gets it)
+    except BaseException as unreadable:  # noqa: BLE001 (the user's classes; the future gets it)
         unreadable.add_note("the function has run, but the client cannot unpickle its outcome")
         value = unreadable
     else:
@@ -113,13 +165,18 @@ def run_chunk(chunk: Chunk, node: str) -> Iterator[Returned]:
     """Run the first call of a chunk, and more while time and space last."""
     deadline = time.monotonic() + CHUNK_S_MAX
     size = 0
+    pid = os.getpid()
     for index, arguments in chunk.calls:
         try:
             function = _load_input(chunk.functions[index], chunk.python)
             args, kwargs = _load_input(arguments, chunk.python)
             returned = Returned(pickled(function(*args, **kwargs), "the result"))
-        except BaseException as error:  # noqa: BLE001 (the user's function; the future gets it)
+        except BaseException as error:  # the user's function; the future gets it
+            if os.getpid() != pid:
+                raise
             returned = _raised(error, node)
+        if os.getpid() != pid:  # a fork of the function: its answer would count for the next call
+            sys.exit()
         yield returned
         size += len(encode(returned))
         if size >= RESULTS_BYTES or time.monotonic() >= deadline:

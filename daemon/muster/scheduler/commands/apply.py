@@ -110,8 +110,11 @@ def _change(context: Context, wanted: list[dict[str, Any]], removed: list[str]) 
     from muster.client.errors import Forbidden
     from muster.scheduler.commands import repeats
     from muster.scheduler.commands.verdicts import rollout_number
+    from muster_protocol.programs.pools import queue_name
 
     numbers = {}
+    queues = {queue_name(name) for name in removed}
+    removed = sorted(removed, key=lambda name: name not in queues)  # a pool takes its queue along
     missing = [fields["name"] for fields in wanted] + removed
     try:
         for fields in wanted:

@@ -113,7 +113,7 @@ def _rm(args: argparse.Namespace, context: Context) -> int:
         row.name for row in listed.programs if row.program and is_pool_queue(row.program.task)
     ]
     theirs = [name for name in queues if name in map(queue_name, args.names)]
-    names = args.names + [name for name in theirs if name not in args.names]
+    names = theirs + [name for name in args.names if name not in theirs]  # waits for both
     return end_each(context, "programs.remove", names, done)
 
 

@@ -36,6 +36,7 @@ from muster_protocol.membership.member import resolve_member
 from muster_protocol.programs import declare
 from muster_protocol.programs.exchange import VOLUMES_SINCE
 from muster_protocol.programs.history import history_key
+from muster_protocol.programs.pools import is_pool_queue, queue_name
 from muster_protocol.programs.records import (
     APART,
     BEFORE,
@@ -212,6 +213,9 @@ class ProgramHandlers(LeaderHandlers):
     async def programs_remove(self, params: p.ProgramParams, caller: Caller) -> DoneResult:
         name = params.name
         records = StoredRecords(self._node)
+        _, queue = await _read(records, queue_name(name))
+        if queue is not None and is_pool_queue(queue.task):  # first, so that a retry finds the pool
+            await self.programs_remove(replace(params, name=queue_name(name)), caller)
         self._audit.command(caller, "rm", {"program": name})
         versions = Versions(self._node, records, name)
         retained = await versions.retained()

@@ -15,6 +15,7 @@ import pytest
 from muster.agents.pool.cores import usable_cores, with_thread_limits
 from muster.agents.pool.queue import SWEEP_INTERVAL_S, PoolQueue
 from muster.client.batches.backlog import CHUNK_CALLS_MAX, Backlog, Call, Function
+from muster.client.batches.futures import resolve
 from muster.client.batches.pickling import pickled, run_chunk, unpickled
 from muster.testing import Cluster, simulate
 from muster.testing.executor import InlineExecutor
@@ -28,7 +29,7 @@ from muster_protocol.agents.batches import (
 )
 from muster_protocol.agents.queue import JOB_BYTES_MAX
 from muster_protocol.base.wire.framing import encode
-from muster_protocol.errors import UsageError
+from muster_protocol.errors import Refused, UsageError
 
 
 def random_news(rng: random.Random, id_: str, chunk: Chunk) -> Collected:
@@ -98,6 +99,21 @@ def test_the_queue_drops_only_the_jobs_of_a_silent_executor() -> None:
     simulate(scenario)
 
 
+class SmallQueue(PoolQueue):
+    jobs_max = 2
+
+
+def test_a_queue_takes_as_many_jobs_as_fit() -> None:
+    async def scenario() -> None:
+        async with Cluster(queue=SmallQueue) as cluster:
+            queue = cluster.agent("queue")
+            assert await queue.call("add", jobs={"e-1": 1, "e-2": 2, "e-3": 3}) == ["e-1", "e-2"]
+            with pytest.raises(Refused, match="is full"):
+                await queue.call("add", jobs={"e-3": 3})
+
+    simulate(scenario)
+
+
 def test_a_simulated_cluster_has_an_executor_with_the_real_limits() -> None:
     async def scenario() -> None:
         async with Cluster() as cluster:
@@ -110,6 +126,44 @@ def test_a_simulated_cluster_has_an_executor_with_the_real_limits() -> None:
                 assert type(pool.submit(sys.exit, 1).exception()) is SystemExit
 
     simulate(scenario)
+
+
+def test_a_result_leaves_the_clients_class_alone() -> None:
+    scale = 1
+
+    class Point:
+        def scale(self) -> int:
+            return scale
+
+    point = InlineExecutor().submit(Point).result()
+    scale = 2
+    assert point.scale() == Point().scale() == 2
+
+
+DATASET = bytes(900_000)
+
+
+def test_a_function_that_is_too_large_names_its_data() -> None:
+    def score() -> int:
+        return sum(DATASET[index] for index in range(3))
+
+    rows = bytes(60_000)
+    why = str(InlineExecutor().submit(lambda: -score()).exception())
+    assert "`DATASET` travels with each call. Load it inside score" in why
+    assert "`rows` travels" in str(InlineExecutor().submit(lambda: len(rows)).exception())
+
+
+def test_an_exit_in_a_result_or_a_callback_leaves_no_future_open() -> None:
+    class Exits:
+        def __reduce__(self) -> tuple[object, ...]:
+            return sys.exit, ()
+
+    calls = [Call(Future(), Function("f", b""), b"") for _ in range(3)]
+    calls[0].future.add_done_callback(lambda _: sys.exit())
+    with pytest.raises(SystemExit):
+        resolve(zip(calls, [Returned(pickled(each, "")) for each in (0, Exits(), 2)], strict=True))
+    assert type(calls[1].future.exception(0)) is SystemExit
+    assert calls[2].future.result(0) == 2
 
 
 class Worded(Exception):
