@@ -22,7 +22,7 @@ from muster_protocol.store import leases, reserve
 PAGE = (Path(__file__).parents[2] / "docs" / "limits.md").read_text(encoding="utf-8")
 UNITS = {
     "ms": 0.001, "s": 1, "min": 60, "h": 3_600, "day": 86_400, "days": 86_400,
-    "KiB": 2**10, "MiB": 2**20, "MB": 10**6, "GB": 10**9,
+    "KiB": 2**10, "MiB": 2**20, "KB": 10**3, "MB": 10**6, "GB": 10**9,
 }  # fmt: skip
 NUMBER = re.compile(rf"(?<![\w.])(\d+(?:,\d{{3}})*(?:\.\d+)?)(?: ({'|'.join(UNITS)})\b)?")
 
@@ -255,6 +255,9 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "entries that one action changes": [protocol("agents.entries:CHANGES_MAX"),
                                             protocol("agents.entries:CHANGES_BYTES_MAX")],
         "planned actions": [daemon("runtime.mailbox:TIMERS_MAX")],
+        "tracebacks in an error": [protocol("agents.traces:TRACEBACKS_MAX"),
+                                   protocol("agents.traces:TRACEBACK_BYTES_MAX"),
+                                   protocol("agents.jobs:ERROR_BYTES_MAX")],
         "key of an agent or an entry": [protocol("programs.agent_names:KEY_BYTES_MAX")],
         "code": [limits.VALUE_BYTES_MAX, daemon("agents.process.loading:CODE_BYTES_MAX")],
         "import of the code": [protocol("programs.records:IMPORT_TIMEOUT_S")],

@@ -34,6 +34,7 @@ from trio.abc import ReceiveStream
 from muster.base.logs import Logger
 from muster.base.world import Clock, Offload
 from muster.worker.job_output import JobOutput
+from muster_protocol.agents.log_labels import unlabelled
 from muster_protocol.agents.traces import STORED_LABEL
 from muster_protocol.programs.exchange import RunInstance
 from muster_protocol.worker.messages import LogLine
@@ -430,10 +431,11 @@ def _parsed(line: bytes) -> Iterator[LogLine]:
     """One line of a file. Nothing if it is damaged, as after a power failure."""
     with contextlib.suppress(ValueError):
         wall, epoch, slot, marker, text = line.split(b" ", 4)
-        yield LogLine(
+        parsed = LogLine(
             wall=float(wall),
             slot=slot.decode(),
             epoch=int(epoch),
             text=text.decode(errors="replace"),
             is_note=marker == NOTE,
-        ).unlabelled()
+        )
+        yield unlabelled(parsed)

@@ -27,7 +27,6 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from muster_protocol.agents.traces import LABEL_END, STORED_LABEL
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.programs.records import ProgramName, Wall
 from muster_protocol.types import NodeId, UInt
@@ -95,15 +94,6 @@ class LogLine(msgspec.Struct, frozen=True, array_like=True):
     is_note: bool = False
     key: str = ""
     trace_id: str = ""
-
-    def unlabelled(self) -> LogLine:
-        """Move an agent's label from the text to its fields. The worker does that, and the daemon
-        for a worker of an earlier release."""
-        if LABEL_END not in self.text or not (label := STORED_LABEL.match(self.text.encode())):
-            return self
-        key, trace_id = (field.decode() for field in label.groups(b""))
-        text = self.text.partition(LABEL_END)[2]
-        return msgspec.structs.replace(self, text=text, key=key, trace_id=trace_id)
 
 
 class Output(msgspec.Struct, frozen=True, array_like=True):

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from muster_protocol.agents.log_labels import unlabelled
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.errors import MusterError
 from muster_protocol.health.problems import HOST_DOWN_KEYS, LINES_MAX, News, ended, program_of
@@ -115,4 +116,4 @@ async def _last_lines(node: HealthContext, name: str, slot: str, end: InstanceEn
     request = LogsWanted(name, slot, last=5 * LINES_MAX)
     async with aclosing(hosting.logs(NodeId(end.node), request)) as log:
         lines = [line async for line in log if line.epoch == end.epoch and not line.is_note]
-    return [line.unlabelled().text for line in lines[-LINES_MAX:]]
+    return [unlabelled(line).text for line in lines[-LINES_MAX:]]

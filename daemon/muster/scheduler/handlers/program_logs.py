@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from muster.store.handlers.stored_records import StoredRecords
+from muster_protocol.agents.log_labels import unlabelled
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.control.programs import ProgramLogItem, ProgramLogsParams
 from muster_protocol.errors import MusterError, Refused
@@ -190,7 +191,7 @@ class ProgramLogs:
                     self._failures.pop(node, None)
                     is_wanted = not (self._params.quiet and line.is_note)
                     if is_wanted and line.epoch >= self._first_epoch:
-                        await on_item(_item(name, line.unlabelled()))
+                        await on_item(_item(name, unlabelled(line)))
         except Refused:
             pass  # this host runs no programs
         except MusterError as error:
