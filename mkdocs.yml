@@ -79,6 +79,7 @@ nav:
       - Variables: docs/variables.md
       - Examples: examples/README.md
       - Web shop: examples/webshop/README.md
+      - Chat: examples/chat/README.md
   - Operate:
       - Install: docs/operating/install.md
       - Roles and tokens: docs/access.md
