@@ -1,4 +1,4 @@
-"""examples/chat: time to the first token beside a direct call, and lines of code.
+"""examples/chat: time to the first token, and lines of code.
 
 Run by `make bench NAME=chat`. The model is a mock that answers at once, and holds back the rest
 until the first token has arrived. So the times are overhead. Caller and agent are on different

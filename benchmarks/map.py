@@ -1,4 +1,4 @@
-"""`map` over tiny and over slow inputs, beside ProcessPoolExecutor and Ray.
+"""`map` on a pool, beside ProcessPoolExecutor and Ray.
 
 Run by `make bench NAME=map`, as root, with the setup of the benchmark `calls`. The cell tiny/10000
 squares so many numbers. In second/200, each input also computes for one second of CPU time. A turn

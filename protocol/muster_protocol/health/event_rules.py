@@ -365,6 +365,7 @@ IGNORED: Final[Mapping[str, str]] = {
     "agent.not-saved": "the callers get the error, and the agent's own output",
     "agent.spawn.refused": "the caller gets the error",
     "agent.stop.refused": "the caller gets the error",
+    "job.failed": "in the queue's own output",
     "api.client.refused": "in the log of muster-api, which has no events",
     "api.internal-error": "in the log of muster-api, which has no events",
     "bootstrap.declined": "the proposer reports the outcome",

@@ -15,7 +15,6 @@ from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Misused
 from muster.scheduler.commands import program_views as views
 from muster.scheduler.commands.declaring import declared, from_table, warn_of_zone
-from muster.scheduler.commands.pools import queues_of
 from muster_protocol.errors import MusterError, UsageError
 from muster_protocol.programs.records import PROGRAMS_MAX
 
@@ -179,6 +178,7 @@ def _wait(
 def _read(file: str, context: Context) -> dict[str, dict[str, Any]]:
     """The parameters of `programs.put` for each program of the file. Errors: UsageError."""
     from muster.base.config.text_files import parse_toml, read_text, without_strings
+    from muster.scheduler.commands.pools import queues_of
 
     text = read_text(file, bytes_max=FILE_BYTES_MAX)
     try:

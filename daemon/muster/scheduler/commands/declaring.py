@@ -16,7 +16,6 @@ from muster.agents.commands import packing
 from muster.scheduler.commands.local_files import LocalFiles
 from muster.scheduler.commands.option_tables import from_table
 from muster.scheduler.commands.option_values import shell
-from muster.scheduler.commands.pools import pool_task
 from muster.scheduler.commands.run_options import CONTAINER_KEYS, OLD_KEYS, add_options
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import GPU, NAME, Container, DataRules, Health, Program, Task
@@ -88,6 +87,8 @@ def _with_code(
     name: str, task: Task, args: argparse.Namespace, context: Context, directory: str
 ) -> tuple[Task, dict[str, bytes]]:
     """The task with its agent and dependencies, and the parameters that carry their files."""
+    from muster.scheduler.commands.pools import pool_task
+
     if args.pool or args.processes:
         return pool_task(name, task, args, context, directory)
     if args.deps or args.project:

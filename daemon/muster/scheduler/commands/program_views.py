@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age, duration
-from muster_protocol.programs.pools import is_pool, is_pool_queue
 
 if TYPE_CHECKING:
     from muster.control.cli.render import Terminal
@@ -155,6 +154,8 @@ def _state(word: str) -> str:
 
 def what(program: Program | None) -> str:
     """The command, image, unit, members or address of a program, in a few words."""
+    from muster_protocol.programs.pools import is_pool, is_pool_queue
+
     if program is None:
         return "(removed)"
     task = program.task

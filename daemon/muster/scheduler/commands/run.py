@@ -16,7 +16,6 @@ from muster.scheduler.commands.declaring import (
     from_table,
     warn_of_zone,
 )
-from muster.scheduler.commands.pools import queues_of
 from muster.scheduler.commands.run_options import NEWER_KEYS
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.options import option_of
@@ -179,6 +178,7 @@ def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any])
     """Store a program, and wait until it runs. `args`: `replace` and `detach`."""
     from muster.client.errors import Conflict
     from muster.scheduler.commands import repeats
+    from muster.scheduler.commands.pools import queues_of
     from muster.scheduler.commands.verdicts import rollout_number, until_up
     from muster.scheduler.commands.waiting import ask_hosts, ask_patiently
 
