@@ -120,6 +120,7 @@ def test_a_consumer_works_a_queue(hosts: list[Api]) -> None:
     def take(host: Api, **headers: str) -> dict[str, str]:
         (taken,) = host.ok("POST /v1/queues/mails/take", **headers)["jobs"]
         assert taken["data"] == job["data"]
+        assert taken["trace_id"]
         return {"receipt": taken["receipt"]}
 
     released = take(first, idempotency_key="t")

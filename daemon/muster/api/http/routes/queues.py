@@ -73,7 +73,8 @@ class Take(Params, frozen=True, kw_only=True):
 
 class LeasedJob(Result, frozen=True, kw_only=True):
     """One attempt at a job. `tries`: its number, from 1. `receipt`: names it in later requests.
-    `lease_s`: another consumer gets the job unless it is ended or extended within this time."""
+    `lease_s`: another consumer gets the job unless it is ended or extended within this time.
+    `trace_id`: of the call that put it, for `muster logs --call`."""
 
     id: str
     data: Any
@@ -81,6 +82,7 @@ class LeasedJob(Result, frozen=True, kw_only=True):
     tries: int
     lease_s: float
     receipt: str
+    trace_id: str
 
 
 class LeasedJobs(Result, frozen=True, kw_only=True):
@@ -167,8 +169,15 @@ async def take_jobs(request: Incoming[Named, Take]) -> LeasedJobs:
 def _leased(job: TakenJob) -> LeasedJob:
     if not job.token:
         raise ApiError("unsupported", "the queue runs on a host of an earlier release")
-    fields = msgspec.structs.asdict(job)
-    return LeasedJob(receipt=f"{job.tries}-{fields.pop('token')}", **fields)
+    return LeasedJob(
+        id=job.id,
+        data=job.data,
+        kind=job.kind,
+        tries=job.tries,
+        lease_s=job.lease_s,
+        receipt=f"{job.tries}-{job.token}",
+        trace_id=job.trace_id,
+    )
 
 
 async def get_job(request: Incoming[JobQuery, None]) -> Job:
