@@ -111,7 +111,8 @@ nav:
       - Metrics: docs/metrics.md
       - Exit codes: docs/exit-codes.md
   - Why trust it:
-      - Guarantees: docs/consistency.md
+      - Guarantees: docs/guarantees.md
+      - Consistency of the store: docs/consistency.md
       - How it is tested: docs/testing.md
       - Simulation: docs/simulation.md
       - Benchmarks: docs/benchmarks.md

@@ -184,6 +184,30 @@ async def test_a_program_that_no_host_can_run_is_a_problem(autojump_clock: objec
         assert whys == {last.name: "it is drained"}
 
 
+@pytest.mark.parametrize("leads", [False, True])
+async def test_a_scheduled_run_starts_once_although_its_host_dies(
+    leads: bool, autojump_clock: object
+) -> None:
+    async with site() as here:
+        leader = here.cluster.leader()
+        victim = next(sim for sim in here.cluster.nodes if (sim is leader) == leads)
+        task = {"command": ("x",), "once": True}
+        program = {"task": task, "cron": "* * * * *", "zone": "UTC", "prefer": (victim.name,)}
+        await here.ask(victim, "programs.put", name="web", program=program)
+
+        def starts() -> int:
+            return sum(map(len, here.workers.lines.values()))
+
+        assert await here.runs(65.0) is victim
+        await here.cluster.power_off(victim)
+        await trio.sleep(2 * MOVED_S)
+        await here.cluster.start(victim)
+        await trio.sleep(2 * MOVED_S)
+        assert starts() == 1
+        await trio.sleep(30.0)
+        assert starts() == 2, "the next minute has its run"
+
+
 async def test_a_program_moves_when_its_host_dies(autojump_clock: object) -> None:
     async with site() as here:
         holder, leader = await holder_and_leader(here)
