@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import re
 import shlex
 from pathlib import Path
@@ -92,6 +93,33 @@ def test_the_contents_and_the_site_list_each_page_in_the_same_order() -> None:
 
 def test_no_example_kills_processes_by_a_pattern() -> None:
     assert [page for page in PAGES if re.search(r"\b(pkill|killall)\b", page.read_text())] == []
+
+
+def unknown_commands(pattern: str, files: list[Path]) -> set[str]:
+    """The commands that `muster` lacks. `pattern` matches the text before each."""
+    top = complete_parser()
+
+    def exists(words: list[str], parser: argparse.ArgumentParser) -> bool:
+        if not words or parser._subparsers is None:
+            return True
+        choices = parser._subparsers._group_actions[0].choices
+        return words[0] in choices and exists(words[1:], choices[words[0]])
+
+    text = "".join(path.read_text(encoding="utf-8") for path in files)
+    named = set(re.findall(pattern + r"muster ([a-z][a-z-]*(?: [a-z][a-z-]*)?)", text))
+    assert len(named) > 10
+    return {command for command in named if not exists(command.split(), top)}
+
+
+def test_the_commands_that_the_manual_names_exist() -> None:
+    assert unknown_commands("`", PAGES) == set()
+
+
+def test_the_commands_that_problems_recommend_exist() -> None:
+    patterns = ("daemon/**/*problem*.py", "protocol/**/*problem*.py", "protocol/*/health/*.py")
+    files = [path for pattern in patterns for path in ROOT.glob(pattern)]
+    prose = {"keeps it", "raft shows"}
+    assert unknown_commands(r'(?:[:,;] |["`])', files) <= prose
 
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")

@@ -41,7 +41,7 @@ CONNECTIONS: Final = {
     ),
     "stream": (
         "signals and shared data do not pass between {} and {}: their handshakes fail",
-        "check the load of {} and {}: muster health; if it is low: muster doctor",
+        "check the load of {} and {}: muster top; if it is low: muster doctor",
     ),
 }
 """The kinds of broken connections: the text, and what to do."""

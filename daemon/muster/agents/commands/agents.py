@@ -34,7 +34,7 @@ muster call jobs Add 'work={"path": "/srv/in/7.csv"}'
 
 CALL_HELP = """
 A value that begins with [ or { is JSON. The call waits while the agent moves or starts again: here,
---timeout is 30 by default. It runs exactly once, also if this command retries it after a failure.
+--timeout is 30 by default. It changes the state only once, also if this command retries it.
 If the action yields, its items are printed as they come, and --timeout applies to each.
 """
 

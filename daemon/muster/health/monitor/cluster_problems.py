@@ -301,7 +301,7 @@ def leader_problems(node: HealthContext) -> Iterator[Problem]:
         yield make_problem(node, "witness", text, "muster raft", host="")
     registry = store.voter.replica.registry
     usage = registry.store_bytes, registry.store_bytes_max
-    fix = "delete what nobody needs: muster kv rm, muster state reset, muster rm"
+    fix = "delete what nobody needs: muster kv del, muster state reset, muster rm"
     if reserve.is_full(*usage):
         yield make_problem(node, "store", reserve.FULL, fix, host="")
     elif text := nearly_full({"the store of all keys and agents": usage}):

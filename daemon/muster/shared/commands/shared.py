@@ -40,7 +40,7 @@ muster shared keep door shop1          # keep the value of this host
 
 USE: Final = """
 For what must never contradict itself, such as money, stock or who leads, use `muster kv`. It needs
-a majority of the hosts.
+a majority of the voters.
 """
 
 WATCH_HELP: Final = """

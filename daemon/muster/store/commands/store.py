@@ -18,7 +18,7 @@ from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Verbs
 from muster.control.cli.render import Block, Styled, size
 from muster.store.commands import recovery
-from muster.store.commands.contents import Contents, contents_of
+from muster.store.commands.contents import Contents, contents_of, counted
 from muster_protocol.errors import LocalError, UsageError
 
 if TYPE_CHECKING:
@@ -334,7 +334,7 @@ def _state_view(result: StateResult) -> list[Block]:
     log = f"log from entry {result.first_index} to {result.last_index}, term {result.term}"
     return [
         Styled(f"{result.directory}: sound", "good"),
-        f"{result.keys} keys at revision {result.revision}",
+        f"{counted(result.keys, 'key')} at revision {result.revision}",
         f"{log}; {snapshot}",
         f"node {result.node}, cluster {result.cluster}",
         f"digest of the state: {result.digest}",
