@@ -545,7 +545,7 @@ METHODS: Final[Mapping[str, Method]] = {
         SafeToStopParams,
         SafeToStopResult,
         "Check whether the cluster can do without this node now. `will_stop` reserves the stop "
-        "for a minute, so that no other node stops too. `vote` lets other hosts veto it.",
+        "for 30 s, so that no other node stops too. `vote` lets other hosts veto it.",
     ),
     "keys": Method(
         "read", VIEW_ALL, NoParams, KeyStatusResult, "List the ids of the cluster's secrets."

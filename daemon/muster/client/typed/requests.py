@@ -59,7 +59,7 @@ class AsyncRequests:
 
     async def safe_to_stop(self, *, will_stop: bool = False, vote: bool = True) -> SafeToStopResult:
         """Check whether the cluster can do without this node now. `will_stop` reserves the stop for
-        a minute, so that no other node stops too. `vote` lets other hosts veto it."""
+        30 s, so that no other node stops too. `vote` lets other hosts veto it."""
         result: SafeToStopResult = await self._client.call(
             "safe-to-stop", will_stop=will_stop, vote=vote
         )
