@@ -11,6 +11,8 @@ STAMP := $(VENV)/installed
 NAME :=
 ARGS :=
 FULL :=
+KEY :=
+PACKAGES :=
 
 TOOLS := PATH="$(CURDIR)/$(BIN):$$PATH"
 PYTEST := $(TOOLS) $(BIN)/python -m pytest
@@ -29,7 +31,7 @@ accept = $(if $(unused),$(error $(unused) has no effect on `make $@`. Pass optio
 
 .PHONY: help install demo tour demo-sabotage test test-all test-rest test-durability test-lowest \
 	lint acceptance sim sim-mutants nemesis test-systemd bench rolling soak docs recording deb \
-	deviations twin lock clean
+	release deviations twin lock clean
 
 help:
 	@awk -F ':.*## ' '/^##@ / { print substr($$0, 5) } \
@@ -91,8 +93,8 @@ acceptance: $(STAMP) ## real workloads under faults (root): NAME=data FULL=1
 	@$(call accept,NAME ARGS FULL)
 	@$(WITH_TESTKIT) -m acceptance "$(NAME)" "$(FULL)" $(ARGS)
 
-test-systemd: $(STAMP) ## the Debian package in containers with systemd (root)
-	@$(WITH_TESTKIT) -m systemd
+test-systemd: $(STAMP) ## the Debian package on booted hosts (root): ONLY=debian13
+	@$(WITH_TESTKIT) -m systemd $(call option,--only,ONLY)
 
 ##@ Measure
 
@@ -116,6 +118,10 @@ recording: $(STAMP)
 
 deb: $(STAMP) ## build a Debian package in dist/: REVISION=2
 	@$(BIN)/python packaging/deb.py $(call option,--revision,REVISION)
+
+release: $(STAMP) ## build and sign all files of a release: KEY=fingerprint
+	@$(BIN)/python packaging/release.py --key "$(KEY)" $(call option,--revision,REVISION) \
+		$(call option,--packages,PACKAGES)
 
 deviations: $(STAMP)
 	@$(BIN)/python scripts/deviations.py

@@ -2,7 +2,7 @@
 
     /usr/lib/muster            a private virtual environment: the packages of requirements.lock
     /usr/bin/muster, musterd, muster-worker, muster-api   into it
-    /etc/muster/muster.toml    a conffile
+    /usr/share/muster          the muster.toml that the first installation copies to /etc/muster
     /usr/lib/systemd, sysusers.d, tmpfiles.d, manual pages, completions, documents
 
 The environment is laid out by hand and not by `venv`, which would write this machine's paths into
@@ -20,35 +20,41 @@ from __future__ import annotations
 
 import argparse
 import compileall
-import contextlib
 import email.utils
 import gzip
 import hashlib
 import os
 import platform
 import py_compile
-import re
 import shutil
-import subprocess
 import sys
 import tempfile
-import tomllib
 from collections.abc import Sequence
-from importlib.metadata import requires
 from pathlib import Path
 from typing import Final
 
-from packaging.requirements import Requirement
-
+from building import (
+    ROOT,
+    BuildError,
+    commit,
+    pip,
+    reproducible_environ,
+    require_tools,
+    run,
+    source_date,
+)
+from distribution import PYTHON, require_system_python, this_distribution
 from manpages import pages
 from muster import __version__
 from muster.base.syncing import LIBRARY
+from python_dists import build_dists
+from runtime_lock import runtime_lock
+from sbom import bill_of_materials
 
-ROOT: Final = Path(__file__).resolve().parents[1]
 HERE: Final = ROOT / "packaging"
-PYTHON: Final = f"python{sys.version_info.major}.{sys.version_info.minor}"
 HOME: Final = "usr/lib/muster"
 SITE: Final = f"{HOME}/lib/{PYTHON}/site-packages"
+SBOM: Final = "usr/share/doc/muster/sbom.cdx.json"
 PROGRAMS: Final = {
     "muster": "muster.control.cli.entry",
     "musterd": "muster.node.entry",
@@ -58,11 +64,8 @@ PROGRAMS: Final = {
 SYSTEMD_MIN: Final = 252
 """Debian 12's, with which `make test-systemd` runs."""
 
-SOURCES: Final = ("daemon", "protocol", "simulator", "pyproject.toml", "README.md", "LICENSE")
-"""The files from which a wheel is built."""
-
 INSTALLED: Final = {
-    "packaging/muster.toml": "etc/muster/muster.toml",
+    "packaging/muster.toml": "usr/share/muster/muster.toml",
     "packaging/needrestart.conf": "etc/needrestart/conf.d/muster-worker.conf",
     "packaging/debian/copyright": "usr/share/doc/muster/copyright",
     "systemd/musterd.service": "usr/lib/systemd/system/musterd.service",
@@ -100,6 +103,8 @@ Priority: optional
 Depends: {python}, libc6 (>= {libc}), libgcc-s1, systemd (>= {systemd}), tzdata
 Recommends: default-dbus-system-bus | dbus-system-bus
 Installed-Size: {size_kib}
+Built-For: {suite}
+Commit: {commit}
 Description: high availability for 3 to 30 Linux hosts
  One daemon on each host runs services, cron jobs, containers and Python
  agents, and fails them over when a host dies. The daemons watch each other by
@@ -116,83 +121,54 @@ def main(argv: Sequence[str] | None = None) -> int:
         nargs="+",
         help="of the package, behind muster's version; several: as many packages of the same",
     )
-    parser.add_argument("--maintainer", default=_maintainer())
+    parser.add_argument("--maintainer", default="", help="default: $DEBFULLNAME <$DEBEMAIL>")
     args = parser.parse_args(argv)
-    if shutil.which("dpkg-deb") is None:
-        print("make deb: needs dpkg-deb, on Debian", file=sys.stderr)
+    try:
+        require_tools({"dpkg-deb": "dpkg"})
+        require_system_python(or_same_version=True)
+        packages = build(args.out.resolve(), revisions=args.revision, maintainer=args.maintainer)
+    except BuildError as error:
+        print(f"make deb: {error}", file=sys.stderr)
         return 2
-    versions = [f"{debian_version(__version__)}-{revision}" for revision in args.revision]
-    for package in build(args.out.resolve(), versions=versions, maintainer=args.maintainer):
-        print(package)
+    print(*packages, sep="\n")
     return 0
 
 
-def debian_version(version: str) -> str:
-    """`version` as dpkg orders it: 0.4.0~dev0 comes before 0.4.0, but 0.4.0.dev0 after it."""
-    return re.sub(r"\.?(dev|a|b|rc)(?=\d)", r"~\1", version)
-
-
-def build(out: Path, *, versions: Sequence[str], maintainer: str) -> list[Path]:
-    """The packages, in `out`. Errors: SystemExit with what a program said that failed."""
-    epoch = os.environ.get("SOURCE_DATE_EPOCH") or _commit_time()
-    environ = {**os.environ, "SOURCE_DATE_EPOCH": epoch}
+def build(out: Path, *, revisions: Sequence[str], maintainer: str = "") -> list[Path]:
+    """A package for each revision, in `out`. Errors: BuildError."""
+    environ = reproducible_environ()
     out.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="muster-deb-") as directory:
         work = Path(directory)
         root = work / "root"
-        _install_python(root, build_wheel(work, environ), work)
+        _install_python(root, work)
         _install_files(root)
         packages = []
-        for version in versions:
-            shutil.rmtree(root / "DEBIAN", ignore_errors=True)
-            _write_control(root, version=version, maintainer=maintainer)
-            _settle(root, float(epoch))
-            packages.append(out / f"muster_{version}_{_architecture()}.deb")
-            _run("dpkg-deb", "--root-owner-group", "--build", root, packages[-1], env=environ)
+        for revision in revisions:
+            version = this_distribution().package_version(__version__, revision=revision)
+            _write(root / SBOM, bill_of_materials(root, site=SITE, version=version).encode())
+            _write_control(root, version=version, maintainer=maintainer or _maintainer())
+            _settle(root, source_date())
+            # GitHub would rename a file with a tilde, and SHA256SUMS would no longer list it.
+            packages.append(out / f"muster_{version.replace('~', '.')}_{architecture()}.deb")
+            run("dpkg-deb", "--root-owner-group", "--build", root, packages[-1], env=environ)
+            shutil.rmtree(root / "DEBIAN")
     return packages
-
-
-def build_wheel(work: Path, environ: dict[str, str] | None = None) -> Path:
-    """A wheel of this tree, made from a copy in `work`: what an earlier build left in the tree must
-    not get into it."""
-    source = work / "source"
-    copy_sources(source)
-    _pip("wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", work, source, env=environ)
-    _pip(
-        "wheel",
-        "--no-deps",
-        "--no-build-isolation",
-        "--wheel-dir",
-        work,
-        source / "simulator",
-        env=environ,
-    )
-    (wheel,) = work.glob("musterd-*.whl")
-    return wheel
-
-
-def copy_sources(target: Path) -> None:
-    """Copy `SOURCES`, without what Python, pip and setuptools write beside them."""
-    ignored = shutil.ignore_patterns("__pycache__", "*.egg-info", "build", "*.so")
-    for name in SOURCES:
-        if (ROOT / name).is_dir():
-            shutil.copytree(ROOT / name, target / name, ignore=ignored)
-        else:
-            shutil.copy2(ROOT / name, target / name)
 
 
 # --- what is in it ------------------------------------------------------------------------------
 
 
-def _install_python(root: Path, wheel: Path, work: Path) -> None:
+def _install_python(root: Path, work: Path) -> None:
+    wheel = build_dists(work, reproducible_environ())
     site = root / SITE
     wanted = work / "requirements.txt"
     wanted.write_text("\n".join(runtime_lock()), encoding="utf-8")
     into = ("install", "--no-deps", "--no-compile", "--target", site)
-    _pip(*into, "--require-hashes", "--no-build-isolation", "-r", wanted)
+    pip(*into, "--require-hashes", "--no-build-isolation", "-r", wanted)
     # By name: a wheel that is given by its path leaves that path in the package.
     names = (f"musterd=={__version__}", f"musterd-simulator=={__version__}")
-    _pip(*into, "--no-index", "--find-links", wheel.parent, *names)
+    pip(*into, "--no-index", "--find-links", wheel.parent, *names)
     if not (site / "muster/base" / LIBRARY.name).exists():
         why = "the library in C was not built, so writes are a little slower"
         print(f"make deb: {why}: apt-get install gcc libc6-dev", file=sys.stderr)
@@ -217,36 +193,14 @@ def _install_python(root: Path, wheel: Path, work: Path) -> None:
 def _compile(site: Path, root: Path) -> None:
     mode = py_compile.PycInvalidationMode.UNCHECKED_HASH
     done = compileall.compile_dir(
-        site, quiet=2, workers=0, invalidation_mode=mode, stripdir=root, prependdir="/"
+        site, quiet=1, workers=0, invalidation_mode=mode, stripdir=root, prependdir="/"
     )
     if not done:
-        raise SystemExit("make deb: some module does not compile; see above")
-
-
-def runtime_lock() -> list[str]:
-    """The part of requirements.lock that muster needs to run, with its hashes."""
-    with (ROOT / "pyproject.toml").open("rb") as file:
-        dependencies = tomllib.load(file)["project"]["dependencies"]
-    needed: set[str] = set()
-    queue = [Requirement(text) for text in dependencies]
-    while queue:
-        wanted = queue.pop()
-        name = _normal(wanted.name)
-        if name in needed or (wanted.marker and not wanted.marker.evaluate({"extra": ""})):
-            continue
-        needed.add(name)
-        queue += [Requirement(text) for text in requires(name) or ()]
-    lock = (ROOT / "requirements.lock").read_text(encoding="utf-8")
-    blocks = re.findall(r"^[a-z].*?(?=^\S|\Z)", lock, flags=re.MULTILINE | re.DOTALL)
-    locked = {_normal(block.partition("==")[0]): block.rstrip() for block in blocks}
-    return [locked[name] for name in sorted(needed)]
-
-
-def _normal(name: str) -> str:
-    return re.sub(r"[-_.]+", "-", name).lower()
+        raise BuildError("some module does not compile; see above")
 
 
 def _install_files(root: Path) -> None:
+    (root / "etc/muster").mkdir(parents=True)
     for source, target in INSTALLED.items():
         _write(root / target, (ROOT / source).read_bytes(), mode=(ROOT / source).stat().st_mode)
     for source_path in sorted([*ROOT.glob("docs/**/*.md"), *ROOT.glob("docs/images/*")]):
@@ -259,7 +213,7 @@ def _install_files(root: Path) -> None:
         _write(root / f"usr/share/man/man{section}/{name}.gz", _packed(text.encode()))
     for shell, target in COMPLETIONS.items():
         command = [sys.executable, "-m", "muster.control.cli.main", "completion", shell]
-        _write(root / target, subprocess.run(command, check=True, capture_output=True).stdout)
+        _write(root / target, run(*command).encode())
 
 
 def _write_control(root: Path, *, version: str, maintainer: str) -> None:
@@ -269,12 +223,14 @@ def _write_control(root: Path, *, version: str, maintainer: str) -> None:
             for path in files]  # fmt: skip
     control = CONTROL.format(
         version=version,
-        architecture=_architecture(),
+        architecture=architecture(),
         maintainer=maintainer,
         python=PYTHON,
         libc=platform.libc_ver()[1],
         systemd=SYSTEMD_MIN,
         size_kib=size // 1024,
+        suite=this_distribution().suite,
+        commit=commit(),
     )
     _write(root / "DEBIAN/control", control.encode())
     conffiles = [f"/{target}\n" for target in INSTALLED.values() if target.startswith("etc/")]
@@ -306,37 +262,14 @@ def _packed(data: bytes) -> bytes:
 # --- where it is built ----------------------------------------------------------------------------
 
 
-def _commit_time() -> str:
-    """The time of the tree's last commit. Without git: the time of this file."""
-    command = ["git", "-C", ROOT, "log", "-1", "--format=%ct"]
-    with contextlib.suppress(FileNotFoundError):
-        result = subprocess.run(command, capture_output=True, text=True, check=False)
-        if result.returncode == 0:
-            return result.stdout.strip()
-    return str(int(Path(__file__).stat().st_mtime))
-
-
-def _architecture() -> str:
-    command = ["dpkg", "--print-architecture"]
-    return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
+def architecture() -> str:
+    return run("dpkg", "--print-architecture").strip()
 
 
 def _maintainer() -> str:
     """As Debian's own tools find it out."""
-    name = os.environ.get("DEBFULLNAME", "local build of muster")
-    return email.utils.formataddr((name, os.environ.get("DEBEMAIL", "root@localhost")))
-
-
-def _pip(*arguments: str | Path, env: dict[str, str] | None = None) -> None:
-    command = (sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check")
-    _run(*command, *arguments, env=env)
-
-
-def _run(*command: str | Path, env: dict[str, str] | None = None) -> None:
-    """Errors: SystemExit with what it said."""
-    done = subprocess.run(command, capture_output=True, text=True, check=False, env=env)
-    if done.returncode:
-        raise SystemExit(f"make deb: {' '.join(map(str, command))}\n{done.stdout}{done.stderr}")
+    name = os.environ.get("DEBFULLNAME") or "local build of muster"
+    return email.utils.formataddr((name, os.environ.get("DEBEMAIL") or "root@localhost"))
 
 
 if __name__ == "__main__":

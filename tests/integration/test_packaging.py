@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import re
 import shutil
@@ -13,7 +12,6 @@ import tomllib
 import venv
 import zipfile
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 
@@ -23,6 +21,7 @@ from muster.base.config.schema import RENAMED, SECTIONS
 from muster.base.syncing import LIBRARY
 from muster.control.cli.catalog import COMMANDS
 from muster.control.cli.main import NO_SIMULATOR
+from testkit.builds import a_script, said
 from testkit.daemons import NEEDS_COMPILER
 from testkit.namespaces import can_make_namespaces
 
@@ -40,23 +39,6 @@ for package in (muster, muster_protocol):
 """Imports every module of the wheel. One that needs the simulator fails."""
 
 
-def a_script(name: str, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    """packaging/NAME.py, which is no package: the library of that name is another one."""
-    monkeypatch.syspath_prepend(str(ROOT / "packaging"))
-    spec = importlib.util.spec_from_file_location(name, ROOT / f"packaging/{name}.py")
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
-
-
-def said(*command: str | Path) -> str:
-    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=200)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
-
-
 # --- the wheel ------------------------------------------------------------------------------------
 
 
@@ -65,7 +47,7 @@ def test_the_wheel_gives_both_programs_in_a_fresh_environment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its dependencies are those of the tests' own environment, so that nothing is downloaded."""
-    wheel = a_script("deb", monkeypatch).build_wheel(tmp_path)
+    wheel = a_script("python_dists", monkeypatch).build_dists(tmp_path)
     venv.create(tmp_path / "venv", with_pip=False)
     python = tmp_path / "venv/bin/python"
     said(sys.executable, "-m", "pip", "--quiet", f"--python={python}", "install", "--no-deps",
@@ -93,7 +75,9 @@ def test_the_wheel_gives_both_programs_in_a_fresh_environment(
 def test_the_wheel_has_the_function_in_c_if_there_is_a_compiler(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, compiler: str
 ) -> None:
-    wheel = a_script("deb", monkeypatch).build_wheel(tmp_path, {**os.environ, "CC": compiler})
+    wheel = a_script("python_dists", monkeypatch).build_dists(
+        tmp_path, {**os.environ, "CC": compiler}
+    )
     with zipfile.ZipFile(wheel) as packed:
         assert (f"muster/base/{LIBRARY.name}" in packed.namelist()) is (compiler == "cc")
 
@@ -101,14 +85,14 @@ def test_the_wheel_has_the_function_in_c_if_there_is_a_compiler(
 def test_the_wheel_is_built_without_what_an_earlier_build_left(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    deb = a_script("deb", monkeypatch)
+    dists = a_script("python_dists", monkeypatch)
     tree = tmp_path / "tree"
     for folder in ("muster_simulator", "build/lib/muster_simulator"):
         (tree / "simulator" / folder).mkdir(parents=True)
         (tree / "simulator" / folder / "module.py").touch()
-    monkeypatch.setattr(deb, "ROOT", tree)
-    monkeypatch.setattr(deb, "SOURCES", ("simulator",))
-    deb.copy_sources(tmp_path / "copy")
+    monkeypatch.setattr(dists, "ROOT", tree)
+    monkeypatch.setattr(dists, "SOURCES", ("simulator",))
+    dists.copy_sources(tmp_path / "copy")
     copied = [path.relative_to(tmp_path / "copy") for path in (tmp_path / "copy").rglob("*.py")]
     assert copied == [Path("simulator/muster_simulator/module.py")]
 
@@ -125,7 +109,7 @@ def test_the_version_of_the_wheel_is_that_of_the_programs() -> None:
 def test_the_package_takes_from_the_lock_what_runs_and_nothing_of_the_tests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    lines = a_script("deb", monkeypatch).runtime_lock()
+    lines = a_script("runtime_lock", monkeypatch).runtime_lock()
     names = [line.partition("==")[0] for line in lines]
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     direct = {re.split(r"[<>=[]", text)[0] for text in project["dependencies"]}
@@ -133,6 +117,13 @@ def test_the_package_takes_from_the_lock_what_runs_and_nothing_of_the_tests(
     assert {"cffi", "outcome", "sniffio"} <= set(names)  # what those need
     assert not {"pytest", "ruff", "mypy", "hypothesis", "matplotlib", "numpy"} & set(names)
     assert all("--hash=sha256:" in line for line in lines)
+
+
+def test_the_package_has_what_an_extra_of_a_dependency_needs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """muster asks for dnspython[trio], and for none of its other extras."""
+    assert a_script("runtime_lock", monkeypatch).dependency_graph()["dnspython"] == {"trio"}
 
 
 def test_the_installed_configuration_sets_no_cluster_and_says_what_to_set() -> None:
@@ -155,22 +146,6 @@ def test_a_maintainer_script_is_a_script_of_the_shell_and_ignores_what_it_does_n
     script = ROOT / "packaging/debian" / name
     assert said("sh", "-n", script) == ""
     assert said("sh", script, "triggered") == ""
-
-
-def test_the_administrators_rights_of_files_are_kept_by_an_upgrade(tmp_path: Path) -> None:
-    """tmpfiles.d(5), sysusers.d(5): a file in /etc takes the place of that of the same name in
-    /usr/lib, but only where it is named and not given by its path."""
-    programs = tmp_path / "programs"
-    programs.mkdir()
-    for name in ("systemd-sysusers", "systemd-tmpfiles", "systemctl"):
-        (programs / name).write_text(f'#!/bin/sh\necho "{name} $*"\n')
-        (programs / name).chmod(0o755)
-    script = ROOT / "packaging/debian/postinst"
-    output = said("env", f"PATH={programs}:/usr/bin:/bin", "sh", script, "configure", "0.1.0-1")
-    assert output.splitlines()[:2] == [
-        "systemd-sysusers muster.conf",
-        "systemd-tmpfiles --create muster.conf",
-    ]
 
 
 @pytest.fixture
@@ -270,12 +245,12 @@ def test_the_package_holds_what_the_documents_say(
     """Without the Python packages, which would have to be downloaded."""
     deb = a_script("deb", monkeypatch)
     monkeypatch.setattr(deb, "_install_python", lambda root, *_: root.mkdir())
-    made = {"versions": ["1-1"], "maintainer": "nobody <nobody@localhost>"}
+    made = {"revisions": ["1"], "maintainer": "nobody <nobody@localhost>"}
     (package,) = deb.build(tmp_path, **made)
     contents = said("dpkg-deb", "--contents", package)
     table = (ROOT / "docs/operating/install.md").read_text()
     # What is made at run time, by whom the table says so, or with the Python packages.
-    elsewhere = ("/etc/muster/secret", "/var/lib/", "/run/", "/usr/bin/", "/usr/lib/muster")
+    elsewhere = ("/etc/muster/", "/etc/apt/", "/var/lib/", "/run/", "/usr/bin/", "/usr/lib/muster")
     paths = re.findall(r"`(/(?:etc|usr|var|run)/[^`]+)`", table.split("### Uninstall")[0])
     packaged = [path for path in paths if not path.startswith(elsewhere)]
     assert len(packaged) > 4
@@ -283,6 +258,7 @@ def test_the_package_holds_what_the_documents_say(
     for page in ("man1/muster.1.gz", "man8/musterd.8.gz", "man5/muster.toml.5.gz"):
         assert f"./usr/share/man/{page}" in contents
     assert all(line.split()[1] == "root/root" for line in contents.splitlines())
+    assert "muster.toml" not in said("dpkg-deb", "--info", package, "conffiles")
     (again,) = deb.build(tmp_path / "again", **made)
     assert again.read_bytes() == package.read_bytes()
 

@@ -41,6 +41,7 @@ def journey(report: Report, host: Container, first: Path, second: Path) -> None:
     step("systemctl reload", lambda: reload(host))
     step("systemctl stop, and nothing starts it", lambda: stop(host))
     step("apt-get install of a newer package, while it runs", lambda: upgrade(host, second))
+    step("an upgrade with wrong or no settings: it runs on", lambda: wrong_settings(host))
     step("deconfigured by another package, and configured again", lambda: deconfigure(host))
     step("apt-get remove, and install again", lambda: remove(host, second))
     step("apt-get remove without the unit's file", lambda: without_unit(host, second))
@@ -218,6 +219,16 @@ def upgrade(host: Container, package: Path) -> str:
     return f"{version} to {installed(host)}"
 
 
+def wrong_settings(host: Container) -> None:
+    pid = host.property("MainPID")
+    config = host.read(CONFIG)
+    for mistake in (f"echo 'prot = 1' >>{CONFIG}", f"rm {CONFIG}"):
+        output = host.run(f"{mistake} && dpkg-reconfigure muster")
+        expect("musterd runs on with the old version" in output, f"postinst said: {output}")
+    host.write(CONFIG, config)
+    expect(host.property("MainPID") == pid, "it was restarted")
+
+
 OTHER: Final = """\
 Package: other
 Version: 1
@@ -290,8 +301,7 @@ def purged(host: Container) -> str:
 def put_back(host: Container, package: Path) -> str:
     """Restore the purged state as docs/operating/upgrade.md says."""
     host.run(f"apt-get install -y {host.take(package)}")
-    host.write(CONFIG, host_config(host, expect_nodes=1, others=[f"{host.address}"]))
-    host.run(f"mv -T {purged(host)} {STATE} && mv {STATE}/secret {SECRET}")
+    host.run(f"mv -T {purged(host)} {STATE} && mv {STATE}/muster.toml {STATE}/secret /etc/muster/")
     host.run("systemctl enable --now musterd")
     is_healthy(host, voters=1)
     expect("blue" in host.run("muster kv get app/colour"), "the store is another one")
