@@ -51,6 +51,11 @@ def prepare() -> None:
         subprocess.run(command.split(), check=True, capture_output=True)
 
 
+def join_bridge() -> None:
+    """Give this process an address beside the hosts, as a client from outside."""
+    subprocess.run(["ip", "addr", "add", f"{NETWORK}.1/24", "dev", BRIDGE], check=True)
+
+
 class Container:
     """One Debian host. Its number is the last part of its address."""
 
@@ -152,7 +157,7 @@ class Container:
 
     # --- inside -------------------------------------------------------------------------------
 
-    def run(self, command: str, *, code: int | None = 0) -> str:
+    def run(self, command: str, *, code: int | None = 0, timeout_s: float = COMMAND_S) -> str:
         """Run a shell command on the host. Returns its stdout and stderr in one text.
 
         Errors: Failed if the exit code is not `code`. None allows any.
@@ -160,7 +165,7 @@ class Container:
         done = subprocess.run(
             ["nsenter", f"--target={self._init}", "--all", "/bin/sh", "-c", command],
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-            text=True, errors="replace", env=ENVIRONMENT, timeout=COMMAND_S, check=False,
+            text=True, errors="replace", env=ENVIRONMENT, timeout=timeout_s, check=False,
         )  # fmt: skip
         if code is not None and done.returncode != code:
             raise Failed(f"{self.name}: {command!r} ended with {done.returncode}: {done.stdout}")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -10,7 +9,7 @@ from typing import Final
 
 from systemd import debian_images
 from systemd.cluster import each, install, set_up
-from systemd.containers import BRIDGE, NETWORK, Container, Failed
+from systemd.containers import Container, Failed, join_bridge
 from systemd.images import CONTAINERS_CONF
 from systemd.journey import CONFIG, READY_S
 from systemd.report import Report
@@ -58,15 +57,19 @@ def set_up_hosts(
     from outside. `allowed`: the settings of [worker]. Errors: Failed."""
     step = report.step
     work = package.parent
-    subprocess.run(["ip", "addr", "add", f"{NETWORK}.1/24", "dev", BRIDGE], check=True)
-    for host in hosts:  # Podman cannot keep layers on the overlay that is a host's disk
-        host.share(Path(tempfile.mkdtemp(dir=work)), "/var/lib/containers")
+    join_bridge()
+    each(hosts, add_podman_disk)
     step("boot three hosts with Podman", lambda: each(hosts, boot))
     step("install the package on each", lambda: each(hosts, lambda host: install(host, package)))
     step("muster init on one, muster join on the others", lambda: set_up(hosts))
-    step("allow what the stack needs", lambda: each(hosts, lambda host: _allow(host, allowed)))
+    step("allow what the stack needs", lambda: each(hosts, lambda host: allow(host, allowed)))
     for image in images:
         step(f"make {image.name}", lambda image=image: debian_images.load(hosts, image, work))
+
+
+def add_podman_disk(host: Container) -> None:
+    """Podman cannot keep layers on the overlay that is a host's disk."""
+    host.share(Path(tempfile.mkdtemp(dir=host.upper.parent)), "/var/lib/containers")
 
 
 def boot(host: Container) -> None:
@@ -75,7 +78,7 @@ def boot(host: Container) -> None:
     host.run("mount -o remount,noexec /run")
 
 
-def _allow(host: Container, allowed: str) -> None:
+def allow(host: Container, allowed: str) -> None:
     host.write("/etc/containers/containers.conf", CONTAINERS_CONF)
     host.write(CONFIG, host.read(CONFIG) + allowed)
     host.run("systemctl enable --now muster-worker")

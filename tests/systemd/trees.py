@@ -30,14 +30,14 @@ def cache_directory() -> Path:
     return Path(os.environ.get("MUSTER_CACHE") or Path.home() / ".cache/muster")
 
 
-def debian_tree(cache: Path, *more: str) -> Path:
+def debian_tree(cache: Path, *more: str, suite: str = SUITE) -> Path:
     """The path of the tree, which is made if the cache does not have it. `more`: packages.
 
     Errors: CalledProcessError with debootstrap's last lines in `stderr`.
     """
     packages = (*PACKAGES, *more)
-    recipe = f"{RECIPE} {SUITE} {os.uname().machine} {' '.join(packages)}"
-    tree = cache / f"debian-{SUITE}-{hashlib.sha256(recipe.encode()).hexdigest()[:12]}"
+    recipe = f"{RECIPE} {suite} {os.uname().machine} {' '.join(packages)}"
+    tree = cache / f"debian-{suite}-{hashlib.sha256(recipe.encode()).hexdigest()[:12]}"
     if tree.is_dir():
         return tree
     cache.mkdir(parents=True, exist_ok=True)
@@ -45,7 +45,7 @@ def debian_tree(cache: Path, *more: str) -> Path:
     try:
         subprocess.run(
             [*ALONE, "debootstrap", "--variant=minbase", f"--include={','.join(packages)}",
-             SUITE, partial],
+             suite, partial],
             check=True, capture_output=True, text=True, timeout=BUILD_S,
         )  # fmt: skip
         subprocess.run(["chroot", partial, "apt-get", "clean"], check=True, capture_output=True)

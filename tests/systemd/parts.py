@@ -1,0 +1,88 @@
+"""The parts of `make test-systemd`, and what each one needs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from systemd import images, release, stack_hosts, upgrade
+from systemd.api import api
+from systemd.builds import released_package, wheelhouse
+from systemd.cluster import cluster
+from systemd.containers import Container
+from systemd.data import data
+from systemd.debian_images import programs_tree
+from systemd.deps import deps
+from systemd.journey import journey
+from systemd.page import HOST_NAMES, page
+from systemd.report import Report
+from systemd.stack import stack
+from systemd.trees import SUITE, cache_directory, debian_tree
+from systemd.worker import worker
+
+
+class Part(NamedTuple):
+    """`run` gets the report, the hosts, and the paths of `revisions` packages of this tree."""
+
+    run: Callable[..., None]
+    numbers: Sequence[int] = (2, 3, 4)
+    names: Sequence[str] = ()
+    revisions: int = 1
+    suite: str = SUITE
+    packages: Sequence[str] = ()
+    """What the hosts need of Debian."""
+    fill_cache: Callable[[], Path] | None = None
+    """Runs while there is still a network."""
+
+    def tree(self) -> Path:
+        return debian_tree(cache_directory(), *self.packages, suite=self.suite)
+
+    def hosts(self, work: Path) -> list[Container]:
+        options = images.OPTIONS if "podman" in self.packages else ()
+        names = self.names or [f"n{number}" for number in self.numbers]
+        return [
+            Container(number, tree=self.tree(), work=work, options=options, name=name)
+            for number, name in zip(self.numbers, names, strict=True)
+        ]
+
+
+def _one_host(run: Callable[[Report, Container, Path, Path], None], number: int) -> Part:
+    return Part(lambda report, hosts, *debs: run(report, *hosts, *debs), (number,), revisions=2)
+
+
+def _release(suite: str, *, python: str) -> Part:
+    return Part(
+        lambda report, hosts: release.release(report, hosts, wheelhouse(python)),
+        numbers=(5, 2, 3, 4),
+        revisions=0,
+        suite=suite,
+        packages=release.PACKAGES,
+        fill_cache=lambda: wheelhouse(python),
+    )
+
+
+def _upgrade(commit: str) -> Part:
+    def run(report: Report, hosts: Sequence[Container], package: Path) -> None:
+        upgrade.upgrade(report, hosts, commit, old=released_package(commit), new=package)
+
+    return Part(run, packages=release.PACKAGES, fill_cache=lambda: released_package(commit))
+
+
+DEFAULT: Final = {
+    "journey": _one_host(journey, 1),
+    "worker": _one_host(worker, 5),
+    "deps": _one_host(deps, 9),
+    "api": _one_host(api, 8),
+    "data": Part(data, numbers=(6, 7), revisions=2),
+    "cluster": Part(cluster),
+    "debian12": _release("bookworm", python="3.11"),
+    "debian13": _release("trixie", python="3.13"),
+    **{f"upgrade-{commit}": _upgrade(commit) for commit in upgrade.PROGRAMS},
+}
+PARTS: Final = {
+    **DEFAULT,
+    "images": Part(images.images, packages=images.PACKAGES),
+    "stack": Part(stack, packages=stack_hosts.PACKAGES, fill_cache=programs_tree),
+    "page": Part(page, names=HOST_NAMES, packages=stack_hosts.PACKAGES, fill_cache=programs_tree),
+}

@@ -1,0 +1,152 @@
+"""A rolling upgrade from an earlier release's package, as docs/operating/upgrade.md says.
+
+No command has a terminal. Clients outside the hosts write all the time: see `workload`.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from systemd import workload
+from systemd.cluster import each, install, set_up
+from systemd.containers import Container, join_bridge
+from systemd.journey import CONFIG, READY_S, expect, installed, is_healthy
+from systemd.report import Report
+from systemd.worker import ADDRESS, shown
+from systemd.workload import SERVICE, Client
+
+PROGRAMS: Final = {"80e3efab": ("service", "tally"), "3abc00f7": ("service", "tally", "backlog")}
+"""For each release. Queues and volumes came together."""
+
+UNATTENDED: Final = """set -e
+mkdir /srv/apt && cd /srv/apt && mv {package} muster.deb
+{{
+    dpkg-deb --field muster.deb
+    echo "Filename: ./muster.deb"
+    echo "Size: $(stat -c %s muster.deb)"
+    echo "SHA256: $(sha256sum muster.deb | cut -c -64)"
+}} >Packages
+echo "deb [trusted=yes] copy:/srv/apt ./" >/etc/apt/sources.list
+echo 'Unattended-Upgrade::Origins-Pattern {{ "origin=*"; }};' >/etc/apt/apt.conf.d/51muster
+apt-get update
+unattended-upgrade --verbose
+"""
+"""It skips a package if it expects a question about a conffile."""
+
+
+def upgrade(
+    report: Report, hosts: Sequence[Container], commit: str, *, old: Path, new: Path
+) -> None:
+    """Run all steps. Errors: Failed."""
+    step = report.step
+    programs = PROGRAMS[commit]
+    is_recent = "backlog" in programs
+    join_bridge()
+    step("boot three hosts", lambda: each(hosts, Container.boot))
+    step(f"install {commit}", lambda: each(hosts, lambda host: install(host, old)))
+    step("muster init on one, muster join on the others", lambda: set_up(hosts))
+    step(f"run {', '.join(programs)}", lambda: _run(hosts, programs, has_volume=is_recent))
+    kinds = ("store", "agent", "queue") if is_recent else ("store", "agent")
+    clients = [Client(kind, workload.gateways(hosts)) for kind in kinds]
+    service = Client("service", [SERVICE])
+    for host, how in zip(hosts, (install, install, _unattended), strict=True):
+        step(f"upgrade {host.name}", partial(_upgrade, host, partial(how, host, new)))
+    expect(not service.retried, "the upgrade of a package has interrupted the service")
+    step("the cluster version rises", lambda: _finish(hosts[0]))
+    step("the status names the old workers", lambda: _await_outdated(hosts[0], hosts))
+    step("old workers move the programs, with the new files", lambda: _move(hosts, programs))
+    for host in hosts:
+        step(f"drain {host.name}, and restart its worker", partial(_restart_worker, host))
+    step("the status names none", lambda: _await_outdated(hosts[0], []))
+    step("configure the package on all at once: they take turns", lambda: _all_at_once(hosts))
+    for client in (*clients, service):
+        client.close()
+        step(f"no request to the {client.kind} has failed", client.check_requests)
+    for client in (*clients, service) if is_recent else clients:
+        step(f"the {client.kind} has each number once", client.check_data)
+
+
+def _run(hosts: Sequence[Container], programs: Sequence[str], *, has_volume: bool) -> None:
+    allowed = f'addresses = ["{ADDRESS}/24"]\n' + ('data = ["/srv"]\n' if has_volume else "")
+    for host in hosts:
+        host.write(CONFIG, host.read(CONFIG) + allowed)
+        host.run("systemctl enable --now muster-worker")
+    each(hosts, workload.start_gateway)
+    workload.run_service(hosts[0], has_volume=has_volume)
+    for host, name in zip(hosts[1:], programs[1:], strict=False):
+        host.run(f"muster run /opt/{name}.py --prefer {host.name}")
+
+
+def _unattended(host: Container, package: Path) -> None:
+    host.run(UNATTENDED.format(package=host.take(package)))
+
+
+def _upgrade(host: Container, install_package: Callable[[], None]) -> str:
+    version = installed(host)
+    settings = host.read(CONFIG)
+    daemon = host.property("MainPID")
+    worker = shown(host, "muster-worker", "MainPID")
+    host.run("muster safe-to-stop --wait 60")
+    install_package()
+    expect(installed(host) != version, "it has the old package")
+    expect(not host.run("dpkg --audit"), "the package is not configured")
+    expect(host.read(CONFIG) == settings, "its settings have changed")
+    expect(host.property("MainPID") != daemon, "the old daemon runs on")
+    expect(shown(host, "muster-worker", "MainPID") == worker, "the worker was restarted")
+    is_healthy(host, voters=3)
+    return f"{version} to {installed(host)}"
+
+
+def _finish(host: Container) -> None:
+    def is_finished() -> bool:
+        versions = json.loads(host.run("muster upgrade --json"))
+        return versions["version"] == versions["newest"]
+
+    host.until(is_finished, READY_S, "it does not rise")
+
+
+def _await_outdated(asked: Container, hosts: Sequence[Container]) -> None:
+    wanted = {(host.name, "outdated:worker") for host in hosts}
+
+    def reported() -> set[tuple[str, str]]:
+        problems = json.loads(asked.run("muster status --json"))["problems"]
+        return {(row["node"], row["key"]) for row in problems if "outdated" in row["key"]}
+
+    asked.until(lambda: reported() == wanted, READY_S, f"the status does not have just {wanted}")
+
+
+def _move(hosts: Sequence[Container], programs: Sequence[str]) -> None:
+    for name in programs:
+        place = hosts[0].run(f"muster where {name}")
+        target = next(host for host in hosts if host.name not in place)
+        target.run(f"muster move {name} --to {target.name}")
+
+
+def _restart_worker(host: Container) -> None:
+    host.run(f"muster drain {host.name}")
+    host.run("systemctl restart muster-worker")
+    host.run(f"muster undrain {host.name}")
+    log = host.run("journalctl --no-pager --output=cat --unit='muster*'")
+    _, found, rest = log.partition("Traceback")
+    expect(not found, f"its log has a traceback{rest[:3000]}")
+
+
+def _all_at_once(hosts: Sequence[Container]) -> None:
+    """All hosts have one clock."""
+    before = [_last_downtime(host) for host in hosts]
+    each(hosts, lambda host: host.run("dpkg-reconfigure muster"))
+    downtimes = sorted(map(_last_downtime, hosts))
+    expect(downtimes[0] > max(before), "a daemon was not restarted")
+    for (_, back), (stopped, _) in itertools.pairwise(downtimes):
+        expect(back < stopped, f"two daemons were away at once: {downtimes}")
+
+
+def _last_downtime(host: Container) -> tuple[int, int]:
+    stopped = host.property("ActiveExitTimestampMonotonic")
+    back = host.property("ActiveEnterTimestampMonotonic")
+    return int(stopped), int(back)
