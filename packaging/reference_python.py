@@ -111,7 +111,9 @@ SECTIONS: Final = {
         Item("muster.Health"),
         Item("muster.DataRules"),
         _handle("cluster.signals", "typed.cluster.AsyncSignals"),
-        _handle("Variable handle", "variable_handle.VariableHandle", "variable"),
+        Item(
+            "Variable handle", "muster.client.variable_handle.VariableHandle", "variable", "value"
+        ),
         _handle("cluster.admin", "typed.cluster.AsyncAdmin"),
     ),
     "Errors": tuple(Item(f"muster.{name}", members="") for name in _ERRORS),
@@ -173,7 +175,8 @@ def _item(item: Item) -> Iterator[str]:
     if not inspect.isclass(value):
         yield code(_call(item.path or item.title, value), "python")
     elif _is_error(value):
-        bases = [f"`{base.__name__}`" for base in value.__mro__[1:] if base.__name__ in _ERRORS]
+        names = dict.fromkeys(base.__name__ for base in value.__mro__[1:])
+        bases = [f"`{name}`" for name in names if name in _ERRORS]
         yield f"Subclass of {', '.join(bases) or '`Exception`'}."
     elif not item.path and "Agent" not in (base.__name__ for base in value.__mro__):
         yield code(_call(item.title, value), "python")
