@@ -7,13 +7,16 @@ from __future__ import annotations
 
 from typing import Final
 
-PACKET_BYTES_MAX: Final = 1_400
-"""A sealed packet. Ethernet carries 1,500 bytes, and 100 are left for IPv6, UDP, VLAN and tunnel
-headers, so no packet is fragmented (memberlist and foca use the same number)."""
+PACKET_BYTES_MAX: Final = 1_232
+"""A sealed packet that this release sends. With the headers of IPv6 (40) and UDP (8), it fits an
+MTU of 1,280: the minimum of IPv6, and Tailscale's."""
+
+RECEIVED_PACKET_BYTES_MAX: Final = 1_400
+"""A sealed packet that this release accepts. Releases up to 0.3.0 send that much."""
 
 META_BYTES_MAX: Final = 512
-"""A member's metadata, which gossip carries. This is memberlist's limit: two updates fit a
-packet."""
+"""A member's metadata, which gossip carries. This is memberlist's limit. The largest update
+fits a packet together with a probe."""
 
 PACKET_MESSAGES_MAX: Final = 64
 """Messages in one packet. The smallest takes about 20 bytes, so 1,400 bytes cannot hold more."""

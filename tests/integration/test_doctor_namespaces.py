@@ -85,9 +85,15 @@ def test_a_firewall_is_seen_before_the_daemon_starts(hosts: LocalCluster, networ
         assert "open UDP 7411 in this host's firewall" in back["fix"]
 
 
+def test_an_mtu_of_1280_is_enough(hosts: LocalCluster, network: Lan) -> None:
+    for number in (1, 2, 3):
+        network.narrow(number, 1_280)
+    examined(hosts, 1, all_well)
+
+
 def test_a_small_mtu_is_reported_in_each_direction(hosts: LocalCluster, network: Lan) -> None:
     """Our own packets leave in fragments, since we know; the others' are lost, as they do not."""
-    network.narrow(2, 1_300)
+    network.narrow(2, 1_200)
     ok = ["OK"]
     both = ["FAIL", "WARN"]
     examined(hosts, 2, finds(mtu_n1=both, mtu_n3=both, udp_n1=ok, udp_n3=ok))

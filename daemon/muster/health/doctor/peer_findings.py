@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from muster.base.config.load import Loaded
     from muster_protocol.control.methods import DiagnosisResult, PeerSeen
 
-MTU_MIN: Final = PACKET_BYTES_MAX + 28
-"""With the headers of IPv4 (20) and UDP (8). IPv6 needs 20 bytes more."""
+MTU_MIN: Final = PACKET_BYTES_MAX + 48
+"""With the headers of IPv6 (40) and UDP (8)."""
 
 OF_PEERS: Final = CHECKS[CHECKS.index("tcp") :]
 """The checks of other nodes."""

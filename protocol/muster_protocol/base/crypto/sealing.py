@@ -74,7 +74,7 @@ from cryptography.exceptions import InvalidTag
 
 from muster_protocol.base.crypto.keyring import Aead, KeyId
 from muster_protocol.errors import LocalError, RemoteError
-from muster_protocol.limits import PACKET_BYTES_MAX
+from muster_protocol.limits import PACKET_BYTES_MAX, RECEIVED_PACKET_BYTES_MAX
 from muster_protocol.types import Address, NodeId
 
 WINDOW_BITS: Final = 1_024
@@ -556,7 +556,7 @@ class _Proof(msgspec.Struct, frozen=True):
 
 
 def _parse(packet: bytes) -> _Header:
-    if len(packet) > PACKET_BYTES_MAX:
+    if len(packet) > RECEIVED_PACKET_BYTES_MAX:
         raise RemoteError("oversized", f"packet of {len(packet)} bytes")
     if not packet:
         raise RemoteError("truncated", "empty packet")

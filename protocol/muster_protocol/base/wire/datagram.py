@@ -19,7 +19,7 @@ import msgspec
 
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.errors import RemoteError
-from muster_protocol.limits import PACKET_BYTES_MAX, PACKET_MESSAGES_MAX
+from muster_protocol.limits import PACKET_BYTES_MAX, PACKET_MESSAGES_MAX, RECEIVED_PACKET_BYTES_MAX
 from muster_protocol.types import NO_CLUSTER, ClusterId
 
 M = TypeVar("M")
@@ -29,6 +29,8 @@ MINOR_VERSION: Final = 0
 
 BODY_BYTES_MAX: Final = PACKET_BYTES_MAX - 54
 """The packet without the seal's header and tag. A test compares this with the sealer's value."""
+
+RECEIVED_BODY_BYTES_MAX: Final = RECEIVED_PACKET_BYTES_MAX - 54
 
 BODY_BYTES_MIN: Final = 18
 """The body of a challenge. A receiver does not challenge an unknown boot for a smaller packet,
@@ -90,7 +92,7 @@ def decode_datagram(body: bytes, decode_message: Callable[[msgspec.Raw], M]) -> 
 
     Errors: RemoteError "oversized" or "garbage", or another one from `decode_message`.
     """
-    if len(body) > BODY_BYTES_MAX:
+    if len(body) > RECEIVED_BODY_BYTES_MAX:
         raise RemoteError("oversized", f"packet body of {len(body)} bytes")
     raw = _BODIES.decode(body)
     messages: list[M] = []

@@ -75,7 +75,7 @@ async def test_an_unauthenticated_peer_gives_a_challenge_and_hears_nothing(
     for is_large in (False, True, True, False):
         assert await pair.ask(is_large=is_large)
     statistics = pair.channel.statistics()
-    assert statistics.bytes_received == 2 * (1400 + 74)
+    assert statistics.bytes_received == 2 * (1232 + 74)
     assert statistics.bytes_sent == 4 * 72, "never more than came"
     assert pair.delivered == []
     assert statistics.sealer["peers"] == 0

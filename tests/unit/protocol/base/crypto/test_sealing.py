@@ -373,7 +373,7 @@ def test_each_damaged_byte_is_noticed(lan: Lan) -> None:
     [
         (lambda packet: b"", "truncated"),
         (lambda packet: packet[: OVERHEAD_BYTES - 1], "truncated"),
-        (lambda packet: packet.ljust(PACKET_BYTES_MAX + 1, b"\0"), "oversized"),
+        (lambda packet: packet.ljust(1_401, b"\0"), "oversized"),
         (lambda packet: bytes([2 << 4 | PacketKind.DATA]) + packet[1:], "version"),
         (lambda packet: bytes([15 << 4]), "version"),
         (lambda packet: bytes([1 << 4 | 0]) + packet[1:], "unknown-kind"),

@@ -88,7 +88,7 @@ def test_body_that_does_not_fit_is_garbage(body: bytes) -> None:
 
 
 def test_oversized_body_is_refused_before_it_is_decoded() -> None:
-    assert cause_of(bytes(BODY_BYTES_MAX + 1)) == "oversized"
+    assert cause_of(bytes(1_401 - 54)) == "oversized"
 
 
 def test_space_for_messages_is_used_to_the_last_byte() -> None:

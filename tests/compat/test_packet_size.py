@@ -1,0 +1,21 @@
+"""Releases up to 0.3.0 send packets of 1,400 bytes, which is more than this one sends."""
+
+import pytest
+
+from integration.test_doctor import doctor_until
+from testkit.releases import environment
+
+pytestmark = pytest.mark.integration
+
+
+def test_the_largest_packets_of_the_previous_release_are_accepted(make_cluster, previous):
+    cluster = make_cluster(2)
+    old, new = cluster.nodes
+    old.start(environment(previous))
+    new.start()
+    cluster.wait_for_leader()
+
+    def pass_in_both_directions(found):
+        assert {finding["verdict"] for finding in found.of("mtu")} == {"OK"}
+
+    doctor_until(old, pass_in_both_directions)
