@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from muster.base.endpoints import Network
     from muster.base.files import Files
     from muster.base.host_load import Signs, Vitals
+    from muster.base.installation import Installation
 
 
 # --- clock ----------------------------------------------------------------------------------------
@@ -257,3 +258,5 @@ class World(msgspec.Struct, frozen=True):
     """For the journal alone."""
     vitals: Vitals
     signs: Signs
+    installation: Installation | None = None
+    """None in a simulation."""

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from muster_protocol.health.cluster_health import ClusterHealth, Problems
     from muster_protocol.membership.peers import KnownPeers, SourceState
     from muster_protocol.membership.swim import Swim
-    from muster_protocol.programs.exchange import InstanceState
+    from muster_protocol.programs.exchange import InstanceState, WorkerRenewal
     from muster_protocol.scheduler.overview import Overview, OverviewRequest
     from muster_protocol.signals.relay import Relay
     from muster_protocol.types import NodeId
@@ -56,7 +56,10 @@ class Scheduler(Protocol):
 class WorkerLink(Protocol):
     """The component `hosting`, which is connected to this host's worker."""
 
-    states: tuple[InstanceState, ...]
+    renewal: WorkerRenewal | None
+
+    @property
+    def states(self) -> tuple[InstanceState, ...]: ...
 
     @property
     def misses_worker(self) -> bool: ...

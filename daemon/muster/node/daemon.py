@@ -26,8 +26,10 @@ from muster.base.config.secret_file import read_secret_file
 from muster.base.files import DiskFiles
 from muster.base.host_load import HostVitals
 from muster.base.identity import read_machine_id
+from muster.base.installation import Installation, read_stamp
 from muster.base.logs import LEVELS, LogFeed, Logger, Threshold, log_notify, make_logger
 from muster.base.net.network import RealNetwork
+from muster.base.polling import until_poll
 from muster.base.syncing import SyncThread
 from muster.base.systemd import Notifier
 from muster.base.vitals.host import HostSigns
@@ -52,6 +54,9 @@ from muster_protocol.errors import (
     StorageError,
 )
 from muster_protocol.store.versions import ReleaseTooOld
+
+INSTALLATION_POLL_INTERVAL_S: Final = 5.0
+"""Half the interval of the health reports, which carry the result to other hosts."""
 
 EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
@@ -125,6 +130,7 @@ class _Daemon:
         self._logger = logger
         self._notifier = Notifier.from_environment(os.environ)
         self._stops = 0
+        self._installation = Installation()
 
     async def run(self) -> None:
         """Run until the node has ended."""
@@ -145,6 +151,7 @@ class _Daemon:
                     state_dir=self._loaded.config.node.state_dir,
                     certificates=self._loaded.config.health.certificates,
                 ),
+                installation=self._installation,
             )
             node = Node(
                 loaded=self._loaded,
@@ -165,6 +172,7 @@ class _Daemon:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._handle_signals, node, reloader)
                 nursery.start_soon(reporter.report_stop)
+                nursery.start_soon(self._watch_installation, world)
                 async with trio.open_nursery() as starting:
                     starting.start_soon(reporter.extend_start)
                     await nursery.start(run_node, node, nursery.cancel_scope)
@@ -177,6 +185,11 @@ class _Daemon:
                 nursery.start_soon(reporter.run, control)
                 if reloader.has_early_signal:
                     await reloader.on_signal()
+
+    async def _watch_installation(self, world: World) -> None:
+        while True:
+            await until_poll(world.clock, INSTALLATION_POLL_INTERVAL_S)
+            self._installation.installed = await world.offload.run(read_stamp, kind="stat")
 
     def _log(self, component: str, notice: Notify) -> None:
         log_notify(self._logger.bind(part=component), notice)

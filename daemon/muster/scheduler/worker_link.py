@@ -129,13 +129,18 @@ class WorkerLink(Agent):
         self._has_worker = False
         self._began = clock.now()
         self._no_worker_since = self._began
-        self.states: tuple[InstanceState, ...] = ()
-        """The instances of this host, in the worker's newest renewal."""
+        self.renewal: WorkerRenewal | None = None
+        """The newest one of this host's worker, while that is connected."""
 
     def statistics(self) -> Mapping[str, Any]:
         return {"has_worker": self._has_worker}
 
     # --- interface ----------------------------------------------------------------------------
+
+    @property
+    def states(self) -> tuple[InstanceState, ...]:
+        """The instances of this host."""
+        return self.renewal.states if self.renewal is not None else ()
 
     @property
     def misses_worker(self) -> bool:
@@ -354,7 +359,7 @@ class WorkerLink(Agent):
         finally:
             self._has_worker = False
             self._no_worker_since = self.clock.now()
-            self.states = ()
+            self.renewal = None
 
     def _log_refusal(self, why: str) -> None:
         notice = Notify("programs.worker.refused", Severity.ERROR, {"reason": why})
@@ -364,7 +369,7 @@ class WorkerLink(Agent):
         self, renew: WorkerRenewal, send: Callable[[RenewalAnswer | Poke], object]
     ) -> None:
         """Pass a renewal to this node's own scheduler, which answers if it leads."""
-        self.states = renew.states
+        self.renewal = renew
         scheduler = self._node.scheduler()
         if scheduler is not None:
             scheduler.receive_renewal(self._me, renew, send)

@@ -20,6 +20,7 @@ from typing import Final
 import msgspec
 import trio
 
+from muster.base.installation import read_stamp
 from muster.base.logs import Logger
 from muster.base.world import Clock, Offload
 from muster.runtime.lines import Frames
@@ -75,6 +76,7 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
     serve_archive: Callable[[Frames], Awaitable[None]]
     serve_code: Callable[[Frames], Awaitable[None]]
     """These four take over a connection with their purpose."""
+    _stamp: int = msgspec.field(default_factory=read_stamp)
     _renewal: WorkerRenewal | None = None
     """The newest one, until it is sent. It replaces those that were not sent."""
     _stream_requests: list[DataStreamWanted | CodeWanted] = []
@@ -86,7 +88,7 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
     def send(self, renew: WorkerRenewal) -> None:
         """Send a renewal to the daemon. Without a connection, it is lost."""
         if self._daemon is not None:
-            self._renewal = renew
+            self._renewal = msgspec.structs.replace(renew, stamp=self._stamp)
             self._has_outgoing.set()
 
     def request_stream(self, stream: DataStreamWanted | CodeWanted) -> bool:

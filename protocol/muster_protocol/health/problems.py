@@ -46,6 +46,10 @@ QUORUM: Final = "quorum"
 HOST_DOWN_KEYS: Final = ("member", "stopped")
 """The keys of problems: the quorum is lost, and a host does not answer."""
 
+OUTDATED_DAEMON: Final = "outdated:daemon"
+RESTART_DAEMON: Final = "muster safe-to-stop --wait 60 && systemctl restart musterd"
+"""The key of a daemon that does not run the installed muster, and its fix."""
+
 PROBLEMS: Final = "\0alarms/"
 SILENCES: Final = "\0silences/"
 
@@ -189,6 +193,7 @@ GOOD_NEWS: Final[Mapping[str, str]] = {
     "target": "{what} no longer misses its targets",
     "quorum": "the cluster has its quorum again",
     "worker": "{node} runs programs again",
+    "outdated": "the {what} of {node} is no longer outdated",
     "check": "the check {what} of {node} is fine again",
     "disk": "the disk {what} of {node} has free space again",
     "memory": "{node} has free memory again",

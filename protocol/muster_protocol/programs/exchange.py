@@ -265,6 +265,9 @@ class WorkerRenewal(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The volumes of programs that it knows. None: its release replicates none."""
     version: UInt = 0
     """The newest cluster version that its release knows; 0 before `VOLUMES_SINCE`."""
+    stamp: int | None = None
+    """Of the installation that the worker has started from, for its own daemon. None: a release
+    before 0.4.0."""
 
 
 class DataOrder(msgspec.Struct, frozen=True, array_like=True):

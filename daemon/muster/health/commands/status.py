@@ -37,10 +37,33 @@ def run(args: argparse.Namespace, context: Context) -> int:
     if args.watch:
         from muster.control.cli.follow import watch
 
-        watch(context, lambda: context.ask("status"), status_view)
-    result = context.ask("status")
+        watch(context, lambda: _status(context), status_view)
+    result = _status(context)
     context.show(result, status_view)
     return (_STRICT_EXITS if args.strict else _EXITS).get(result.verdict, Exit.OK)
+
+
+def _status(context: Context) -> StatusResult:
+    """The daemon's answer. A daemon before 0.4.0 does not notice an upgrade of its files, so this
+    adds that problem."""
+    result: StatusResult = context.ask("status")
+    if context.address or not result.build.startswith(("0.2.", "0.3.")):
+        return result
+    from msgspec.structs import replace
+
+    from muster.version import __version__
+    from muster_protocol.control.methods import Problem
+    from muster_protocol.health.problems import OUTDATED_DAEMON, RESTART_DAEMON
+    from muster_protocol.types import Severity
+
+    outdated = Problem(
+        what=f"musterd on {result.name} runs {result.build}, but this command is {__version__}",
+        next=f"if you have upgraded {result.name}: {RESTART_DAEMON}",
+        key=OUTDATED_DAEMON,
+        node=result.name,
+        severity=Severity.WARNING,
+    )
+    return replace(result, problems=[*result.problems, outdated])
 
 
 # --- output ---------------------------------------------------------------------------------------

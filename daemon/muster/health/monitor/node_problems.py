@@ -13,7 +13,7 @@ from muster.runtime.host import HostState
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.health.cluster_health import IDENTITY
 from muster_protocol.health.problem_list import broken
-from muster_protocol.health.problems import Problem
+from muster_protocol.health.problems import OUTDATED_DAEMON, RESTART_DAEMON, Problem
 from muster_protocol.store.quorum import Standing
 from muster_protocol.types import Severity
 
@@ -38,6 +38,7 @@ SHARED_LAG_GRACE_S: Final = 30.0
 def node_problems(node: HealthContext) -> Iterator[Problem]:
     """The present problems of this node."""
     yield from _of_host(node)
+    yield from _of_installation(node)
     yield from _of_components(node)
     yield from _of_shared(node)
     yield from _of_connections(node)
@@ -97,6 +98,24 @@ def _of_host(node: HealthContext) -> Iterator[Problem]:
     if hosting is not None and hosting.misses_worker:
         fix = f"on {name}: systemctl start muster-worker"
         yield make_problem(node, "worker", f"{name} runs no programs: its worker does not run", fix)
+
+
+def _of_installation(node: HealthContext) -> Iterator[Problem]:
+    """The processes that an upgrade has not restarted."""
+    installation = node.world.installation
+    if installation is None:
+        return
+    name = node.name
+    if installation.running != installation.installed:
+        text = f"musterd on {name} has not restarted since muster was installed there"
+        fix = f"on {name}: {RESTART_DAEMON}"
+        yield make_problem(node, OUTDATED_DAEMON, text, fix, severity=Severity.WARNING)
+    hosting = node.worker_link()
+    renewal = hosting.renewal if hosting is not None else None
+    if renewal is not None and renewal.stamp != installation.installed:
+        text = f"muster-worker on {name} has not restarted since muster was installed there"
+        fix = f"when its programs may move, on {name}: systemctl restart muster-worker"
+        yield make_problem(node, "outdated:worker", text, fix, severity=Severity.WARNING)
 
 
 def _of_shared(node: HealthContext) -> Iterator[Problem]:
