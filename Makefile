@@ -13,6 +13,7 @@ ARGS :=
 FULL :=
 KEY :=
 PACKAGES :=
+VERSION := 3.14
 
 TOOLS := PATH="$(CURDIR)/$(BIN):$$PATH"
 PYTEST := $(TOOLS) $(BIN)/python -m pytest
@@ -31,7 +32,7 @@ accept = $(if $(unused),$(error $(unused) has no effect on `make $@`. Pass optio
 
 .PHONY: help install demo tour demo-sabotage test test-all test-rest test-durability test-lowest \
 	lint acceptance sim sim-mutants nemesis test-systemd bench rolling soak docs recording deb \
-	release deviations twin lock clean
+	test-python release deviations twin lock clean
 
 help:
 	@awk -F ':.*## ' '/^##@ / { print substr($$0, 5) } \
@@ -70,6 +71,10 @@ test-durability: $(STAMP)
 
 test-lowest: $(STAMP)
 	@sh scripts/test-lowest
+
+test-python: $(STAMP)
+	@$(call accept,VERSION ARGS)
+	@$(TOOLS) sh scripts/test-python $(VERSION) $(ARGS)
 
 lint: $(STAMP) ## ruff, mypy --strict, import contracts
 	@$(BIN)/ruff check .

@@ -1,7 +1,7 @@
 """Run Python as if on another system: `python -m testkit.other_systems SYSTEM ARGUMENT...`.
 
 It takes away what that system lacks. `macos` then runs the command `muster` with the arguments,
-and `windows` the code in the first one.
+or the code after `-c`. `windows` runs the code in the first one.
 """
 
 from __future__ import annotations
@@ -9,6 +9,8 @@ from __future__ import annotations
 import ctypes
 import importlib
 import sys
+
+from muster.base import linux
 
 LINUX_ONLY = {
     "time": "CLOCK_BOOTTIME",
@@ -47,12 +49,16 @@ def _delete(names: dict[str, str]) -> None:
 
 
 def main(system: str, *arguments: str) -> int:
-    if arguments[0] in ("backup", "data", "store"):
+    if arguments[0] in ("backup", "data", "store", "-c"):
         for library in ("psutil", "trio"):  # they have code for macOS, but see that this is Linux
             importlib.import_module(library)
     _delete(LINUX_ONLY)
     ctypes.CDLL = _Libc
     sys.addaudithook(_refuse_proc)
+    linux.is_linux = lambda: False  # `sys.platform` would mislead the standard library
+    if system == "macos" and arguments[0] == "-c":
+        exec(arguments[1], {})
+        return 0
     if system == "macos":
         from muster.control.cli.main import main as muster
 

@@ -24,6 +24,7 @@ import msgspec
 from muster.base.config.paths import tokens_socket
 from muster.base.config.schema import ApiSection, Config, LogSection
 from muster.base.hosts import own_hosts
+from muster.base.linux import memfd_create
 from muster.base.logs import Logger
 from muster.client.blocking import Client
 from muster.client.errors import NotQuorate, TimedOut, Unreachable
@@ -118,7 +119,7 @@ def tls_context(pem: str) -> ssl.SSLContext:
     context.options |= ssl.OP_NO_RENEGOTIATION
     context.set_ciphers("ECDHE+AESGCM:ECDHE+CHACHA20")
     context.set_alpn_protocols([RELAY_PROTOCOL, "http/1.1"])
-    with os.fdopen(os.memfd_create("certificate"), "w") as file:  # `ssl` reads keys only from files
+    with os.fdopen(memfd_create("certificate"), "w") as file:  # `ssl` reads keys only from files
         file.write(pem)
         file.flush()
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")

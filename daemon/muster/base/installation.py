@@ -28,7 +28,7 @@ def read_stamp() -> int:
 
 
 class Installation:
-    """`running`: the stamp at the start of this process. `installed`: the one that was read last."""
+    """`running`: the stamp at the start of this process. `installed`: the one read last."""
 
     def __init__(self) -> None:
         self.running = read_stamp()

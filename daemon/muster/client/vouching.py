@@ -14,6 +14,7 @@ from io import FileIO
 
 import msgspec
 
+from muster.base.linux import memfd_create
 from muster.client import calls
 from muster.client.errors import Unreachable
 from muster.client.target import Target
@@ -22,15 +23,6 @@ from muster_protocol.control.bases import NoParams
 from muster_protocol.control.connection import to_bytes
 from muster_protocol.control.queues import HeldJob
 from muster_protocol.limits import CONTROL_FRAME_BYTES_MAX
-
-
-def _file_in_memory() -> FileIO:
-    """A new file without a name. Errors: OSError."""
-    if hasattr(os, "memfd_create"):  # conda's Python lacks it
-        return FileIO(os.memfd_create("muster-jobs"), "r+")
-    if not hasattr(os, "O_TMPFILE"):
-        raise OSError("this is not Linux")
-    return FileIO(os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600), "r+")  # noqa: S108 (no name)
 
 
 class Vouching:
@@ -60,7 +52,7 @@ class Vouching:
             return
         try:
             if self._jobs is None:
-                self._jobs = _file_in_memory()
+                self._jobs = FileIO(memfd_create("muster-jobs"), "r+")
             os.pwrite(self._jobs.fileno(), frame(listed, bytes_max=CONTROL_FRAME_BYTES_MAX), 0)
             if jobs and not self._is_connected():
                 self._connect(self._jobs)

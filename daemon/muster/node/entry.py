@@ -17,9 +17,12 @@ import os
 import signal
 from collections.abc import Sequence
 
+from muster.base.linux import exit_without_linux
+
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the daemon. Returns the exit code of the process."""
+    exit_without_linux("musterd")
     gc.disable()
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     for number in (signal.SIGINT, signal.SIGTERM):

@@ -18,6 +18,7 @@ import trio
 from msgspec.structs import replace
 
 from muster.base.config.schema import WorkerSection
+from muster.base.linux import memfd_create
 from muster.worker.container_mounts import Mounts, prepare_member_mounts, prepare_mounts
 from muster.worker.container_options import (
     run_arguments,
@@ -148,7 +149,7 @@ class Containers:
         with (
             self._commands.secrets_of(run, account) as secrets,
             self._commands.token_of(run, account) as token,
-            os.fdopen(os.memfd_create("environment"), "w", encoding="utf-8") as file,
+            os.fdopen(memfd_create("environment"), "w", encoding="utf-8") as file,
         ):
             variables = {
                 **run.task.environment,

@@ -21,6 +21,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from muster.base.linux import memfd_create
 from muster.base.uv import PackageSources, package_sources, sources_of_pip
 from muster.entry_points import ENVIRONMENT_BUILD
 from muster.worker import environment_files
@@ -230,7 +231,7 @@ class Environments:
         )
         cache = paths.cache / "uv"  # to clean it, uv deletes it
         variables = {**command.environment, **sources.variables, "UV_CACHE_DIR": str(cache)}
-        with os.fdopen(os.memfd_create("build-order"), "w+b") as file:
+        with os.fdopen(memfd_create("build-order"), "w+b") as file:
             file.write(msgspec.msgpack.encode(order))
             file.seek(0)
             argv = (sys.executable, "-P", "-m", ENVIRONMENT_BUILD, str(file.fileno()))

@@ -28,6 +28,7 @@ from typing import Final
 
 import trio
 
+from muster.base.linux import pidfd_open
 from muster.base.process_tree import Source, processes_in
 from muster.base.subreaper_start import ENV, become_subreaper, under_subreaper
 from muster.base.world import Clock
@@ -55,6 +56,9 @@ UNTAGGED: Final = (
     "this host runs nothing as root: such a program may leave processes behind, and muster finds "
     "them only if the kernel has time namespaces (`unshare --time true` works)"
 )
+
+EXIT_POLL_INTERVAL_S: Final = 0.1
+"""Without a pidfd, the worker notices the end of a process within this time."""
 
 OUTPUT_BYTES_MAX: Final = 1_000
 
@@ -350,13 +354,19 @@ def _become_subreaper(account: Account, worker: int) -> None:
 
 async def _ended(process: subprocess.Popen[bytes]) -> int:
     """Wait for the end of a process. Returns its exit code, or minus the signal."""
-    if process.returncode is None:
-        descriptor = os.pidfd_open(process.pid)
+    while process.returncode is None:
+        try:
+            descriptor = pidfd_open(process.pid)
+        except OSError:  # an old kernel, a seccomp filter, or no free descriptor
+            await trio.sleep(EXIT_POLL_INTERVAL_S)
+            process.poll()
+            continue
         try:
             await trio.lowlevel.wait_readable(descriptor)
         finally:
             os.close(descriptor)
-    return process.wait()
+        process.wait()
+    return process.returncode
 
 
 async def _read(output: trio.lowlevel.FdStream) -> str:

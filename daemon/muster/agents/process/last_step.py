@@ -29,6 +29,7 @@ import msgspec
 import trio
 
 from muster.agents.process.lifecycle import ACTION, EPOCH, NAME
+from muster.base.linux import memfd_create
 from muster.runtime import asyncio_actions
 
 WATCHDOG_INTERVAL_S: Final = 5.0
@@ -73,7 +74,7 @@ class LastStep(msgspec.Struct, frozen=True):
 
 def make_memory() -> int:
     """A descriptor of memory for the last step of one process. Errors: OSError."""
-    descriptor = os.memfd_create("last-step")
+    descriptor = memfd_create("last-step")
     os.truncate(descriptor, _STEP.size)
     os.lseek(descriptor, _STEP.size, os.SEEK_SET)  # the stack is written there
     return descriptor

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 import msgspec
 import trio
 
+from muster.base.linux import memfd_create
 from muster.base.locks import take
 from muster_protocol.base.crypto.certificates import (
     LEAF_KEY_BYTES,
@@ -301,7 +302,7 @@ def make_context(leaf: Leaf, authorities: Iterable[bytes], *, is_server: bool) -
     if is_server:
         context.num_tickets = 0
     context.load_verify_locations(cadata=b"".join(authorities).decode())
-    fd = os.memfd_create("muster-leaf", os.MFD_CLOEXEC)
+    fd = memfd_create("muster-leaf")
     with os.fdopen(fd, "wb") as file:
         file.write(leaf.private_key_pem + leaf.certificate_pem)
         file.flush()

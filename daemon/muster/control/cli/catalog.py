@@ -160,6 +160,9 @@ ON_HOST_ONLY = {
 """Commands that need the files of a host, or mean the host that they run on. They refuse a remote
 address. Each has the verbs for which this holds; none means all."""
 
+LINUX_ONLY = ("init", "join", "dev", "restore", "doctor", "debug", *GROUPS["Simulate"])
+"""Commands that start or examine nodes on this machine, also simulated ones."""
+
 OLD_NAMES = {"agents": "components"}
 """Old names of commands that still work, each with its usual name."""
 ALIASES = {"list": "ps", "ls": "ps", "inspect": "explain", "remove": "rm", "delete": "rm"}

@@ -17,6 +17,10 @@ LOADED_OBJECTS = 100_000
 
 def main() -> int:
     """Run one command. Returns its exit code."""
+    if sys.platform == "win32":
+        from muster.base.linux import exit_without_linux
+
+        exit_without_linux("muster")
     _defer_first_collection()
     try:
         _read_argv_as_utf8()

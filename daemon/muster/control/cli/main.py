@@ -14,7 +14,16 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from muster.control.cli.catalog import ALIASES, COMMANDS, EXAMPLES, GROUPS, OLD_NAMES, ON_HOST_ONLY
+from muster.base.linux import NEEDS_LINUX, is_linux
+from muster.control.cli.catalog import (
+    ALIASES,
+    COMMANDS,
+    EXAMPLES,
+    GROUPS,
+    LINUX_ONLY,
+    OLD_NAMES,
+    ON_HOST_ONLY,
+)
 from muster.control.cli.context import Context, Exit, exit_of, hint_of
 from muster.control.cli.parser import HelpWanted, Misused, Parser, add_global_options, command_index
 from muster.control.cli.render import Terminal, standard_terminal
@@ -106,6 +115,8 @@ def run(argv: Sequence[str], terminal: Terminal, **context_options: Any) -> int:
         word = _usual_name(argv[index]) if index < len(argv) else ""
         if word not in COMMANDS:
             return _without_command(word, terminal)
+        if word in LINUX_ONLY and not is_linux():
+            raise UsageError(f"muster {word} {NEEDS_LINUX}")
         command = command_of(word)
         code_of = command.exit_of
         args = _parse(word, command, [*argv[:index], *argv[index + 1 :]])

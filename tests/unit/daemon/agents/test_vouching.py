@@ -92,7 +92,7 @@ def test_a_list_of_jobs_that_is_being_rewritten_counts_as_empty(
     consumer: Consumer, has_memfd: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not has_memfd:  # as in conda's Python
-        monkeypatch.delattr(os, "memfd_create")
+        monkeypatch.delattr(os, "memfd_create", raising=False)
     client = Vouching(Target("no socket"))
     client._is_connected = lambda: True
     with contextlib.closing(client):
