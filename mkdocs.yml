@@ -82,6 +82,7 @@ nav:
       - Chat: examples/chat/README.md
   - Operate:
       - Install: docs/operating/install.md
+      - Ansible: docs/operating/ansible.md
       - WireGuard: docs/operating/wireguard.md
       - Roles and tokens: docs/access.md
       - Remote access: docs/remote.md

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from systemd import images, release, stack_hosts, upgrade
+from systemd import images, playbook, release, stack_hosts, upgrade
 from systemd.api import api
 from systemd.builds import released_package, wheelhouse
 from systemd.cluster import cluster
@@ -82,6 +82,7 @@ DEFAULT: Final = {
 }
 PARTS: Final = {
     **DEFAULT,
+    "ansible": Part(playbook.playbook, (2, 3, 4, 5), revisions=2, packages=playbook.PACKAGES),
     "images": Part(images.images, packages=images.PACKAGES),
     "stack": Part(stack, packages=stack_hosts.PACKAGES, fill_cache=programs_tree),
     "page": Part(page, names=HOST_NAMES, packages=stack_hosts.PACKAGES, fill_cache=programs_tree),
