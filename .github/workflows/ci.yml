@@ -37,7 +37,9 @@ jobs:
         run: |
           cd /sys/fs/cgroup
           mkdir init
+          # shellcheck disable=SC2013
           for pid in $(cat cgroup.procs); do [ ! -d "/proc/$pid" ] || echo "$pid" >init/cgroup.procs; done
+          # shellcheck disable=SC2013
           for name in $(cat cgroup.controllers); do echo "+$name" >cgroup.subtree_control; done
       - run: bash .ci/run
       - name: Acceptance tests, every night
