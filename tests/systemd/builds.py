@@ -47,7 +47,7 @@ def wheelhouse(python: str) -> Path:
     if not cached.is_dir():
         with tempfile.TemporaryDirectory(dir=cache_directory()) as directory:
             wheels = Path(directory) / "wheels"
-            download = [sys.executable, "-m", "pip", "--quiet", "download", "--no-deps"]
+            download = [sys.executable, "-m", "pip", "-qq", "download", "--no-deps"]
             options = [f"--python-version={python}", "--dest", wheels, "-r", lock]
             subprocess.run([*download, *options], check=True)
             wheels.rename(cached)

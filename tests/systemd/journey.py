@@ -325,7 +325,8 @@ def is_healthy(host: Container, *, voters: int) -> str:
         return found == ("HEALTHY", voters, voters)
 
     host.until(told, READY_S, f"not healthy with {voters} voters")
-    wanted = re.compile(rf"HEALTHY: leader \w+\d+, {voters}/{voters} voters, \d+ components")
+    noun = "(components|agents)"  # the second is that of version 0.3.0
+    wanted = re.compile(rf"HEALTHY: leader \w+\d+, {voters}/{voters} voters, \d+ {noun}")
     host.until(lambda: wanted.fullmatch(host.property("StatusText")), READY_S, "no such STATUS=")
     return host.property("StatusText")
 
