@@ -60,8 +60,9 @@ def upgrade(
     step("the cluster version rises", lambda: _finish(hosts[0]))
     step("the status names the old workers", lambda: _await_outdated(hosts[0], hosts))
     step("old workers move the programs, with the new files", lambda: _move(hosts, programs))
-    for host in hosts:
-        step(f"drain {host.name}, and restart its worker", partial(_restart_worker, host))
+    step("restart the first worker without a drain", lambda: _restart_worker(hosts[0]))
+    for host in hosts[1:]:
+        step(f"drain {host.name}, and restart its worker", partial(_drain_and_restart, host))
     step("the status names none", lambda: _await_outdated(hosts[0], []))
     step("configure the package on all at once: they take turns", lambda: _all_at_once(hosts))
     for client in (*clients, service):
@@ -127,10 +128,14 @@ def _move(hosts: Sequence[Container], programs: Sequence[str]) -> None:
         target.run(f"muster move {name} --to {target.name}")
 
 
-def _restart_worker(host: Container) -> None:
+def _drain_and_restart(host: Container) -> None:
     host.run(f"muster drain {host.name}")
-    host.run("systemctl restart muster-worker")
+    _restart_worker(host)
     host.run(f"muster undrain {host.name}")
+
+
+def _restart_worker(host: Container) -> None:
+    host.run("systemctl restart muster-worker")
     log = host.run("journalctl --no-pager --output=cat --unit='muster*'")
     _, found, rest = log.partition("Traceback")
     expect(not found, f"its log has a traceback{rest[:3000]}")

@@ -49,8 +49,10 @@ socketserver.ThreadingTCPServer(("", PORT), Handler).serve_forever()
 """
 
 GATEWAY: Final = f"""\
+from concurrent.futures import ThreadPoolExecutor
 import muster
 
+CONSUMERS = 16
 PORT = {GATEWAY_PORT}
 cluster = muster.Client()
 
@@ -69,12 +71,17 @@ def read(kind):
     elif kind == "agent":
         yield from cluster.agent("tally").call("Read")
     else:
-        cluster.queue("backlog").put("end")
-        for job in cluster.queue("backlog").work():
-            job.done()
-            if job.data == "end":
-                return
-            yield job.data
+        cluster.queue("backlog").put_all(["end"] * CONSUMERS)
+        with ThreadPoolExecutor(CONSUMERS) as pool:
+            for numbers in pool.map(list, [consume() for _ in range(CONSUMERS)]):
+                yield from numbers
+
+def consume():
+    for job in cluster.queue("backlog").work():
+        job.done()
+        if job.data == "end":
+            return
+        yield job.data
 {SERVER}"""
 
 NUMBERS: Final = f"""\
