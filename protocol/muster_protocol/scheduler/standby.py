@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
-from muster_protocol.programs.loading import is_building, is_loading
 from muster_protocol.programs.records import Program, StoredRecord
 from muster_protocol.scheduler.worker_sessions import ReportedWorker
 
@@ -36,8 +35,7 @@ class Standby:
         """`checked`: the programs for which a decision or a user waits. An import that has begun
         may finish, so that the next `muster explain` has its result."""
         self.until = {name: until for name, until in self.until.items() if now < until}
-        fits = (fit for worker in workers for fit in worker.renew.fits) if self.until else ()
-        loading = (fit for fit in fits if is_loading(fit.why_not) and not is_building(fit.why_not))
-        for name in (*checked, *(fit.name for fit in loading)):
+        importing = (name for worker in workers for name in worker.answers.importing)
+        for name in (*checked, *importing) if self.until else checked:
             if name in programs and programs[name].record.task.agent is not None:
                 self.until[name] = now + STANDBY_S
