@@ -18,11 +18,12 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from types import CodeType, FunctionType
-from typing import Any, Final
+from typing import Any, Final, ForwardRef
 from weakref import WeakKeyDictionary
 
 import cloudpickle
 
+from muster.base.introspection import annotations_of
 from muster_protocol.agents.batches import (
     CHUNK_S_MAX,
     PICKLE_BYTES_MAX,
@@ -34,6 +35,11 @@ from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import UsageError
 
 PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
+
+NO_BYTECODE: Final = (
+    f"the pool has Python {PYTHON}, and the client another version, so lambdas and code of the "
+    "main script cannot travel: move them to a module of the pool"
+)
 
 PROTOCOL: Final = 5
 """Of pickle. Each supported version of Python reads it."""
@@ -53,15 +59,26 @@ class PoolTraceback(Exception):
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
     """Keeps the file names in bytecode, for tracebacks. cloudpickle drops them."""
 
-    def __init__(self, file: io.BytesIO) -> None:
+    def __init__(self, file: io.BytesIO, python: str) -> None:
         super().__init__(file, PROTOCOL)
+        self._python = python
         self.functions = list[FunctionType]()
         """Those that travel as bytecode, with their globals."""
 
     def reducer_override(self, value: object) -> Any:
         if isinstance(value, CodeType):
+            if self._python != PYTHON:
+                raise UsageError(NO_BYTECODE)
             return marshal.loads, (marshal.dumps(value),)
-        reduced = super().reducer_override(value)
+        if isinstance(value, ForwardRef):  # from Python 3.14 on, it holds all globals of its module
+            return ForwardRef, (value.__forward_arg__,)
+        try:
+            reduced = super().reducer_override(value)
+        except NameError:  # cloudpickle has evaluated an annotation that only type checkers know
+            if not isinstance(value, FunctionType):
+                raise
+            value.__annotations__ = annotations_of(value)
+            reduced = super().reducer_override(value)
         match value, reduced:
             case FunctionType() as function, tuple():
                 self.functions.append(function)
@@ -78,15 +95,21 @@ def _fill_class(set_state: Callable[[type, object], object], kind: type, state: 
         set_state(kind, state)
 
 
-class _NamesOnly(pickle.Unpickler):
+class _Unpickler(pickle.Unpickler):
+    """Reads the pickles of every Python. A pool and its clients trust each other: SECURITY.md."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        if module == "pathlib._local":  # only Python 3.13 has its paths there
+            module = "pathlib"
+        return super().find_class(module, name)
+
+
+class _NamesOnly(_Unpickler):
     """Refuses bytecode, for a client with another version of Python."""
 
     def find_class(self, module: str, name: str) -> Any:
         if module.partition(".")[0] in ("cloudpickle", "marshal"):
-            raise UsageError(
-                f"the pool has Python {PYTHON}, and the client another version, so lambdas and "
-                "code of the main script cannot travel: move them to a module of the pool"
-            )
+            raise UsageError(NO_BYTECODE)
         return super().find_class(module, name)
 
 
@@ -107,11 +130,11 @@ def _rebuilt(kind: type[Exception], args: tuple[Any, ...], attributes: dict[str,
     return error
 
 
-def pickled(value: object, what: str, *, beside: int = 0) -> bytes:
-    """`beside`: bytes that count against the same limit. Errors: UsageError if it is too large;
-    whatever pickling raises."""
+def pickled(value: object, what: str, *, beside: int = 0, python: str = PYTHON) -> bytes:
+    """`beside`: bytes that count against the same limit. `python`: the reader's. Errors: UsageError
+    if it is too large, or has bytecode for another Python; whatever pickling raises."""
     file = io.BytesIO()
-    pickler = _Pickler(file)
+    pickler = _Pickler(file, python)
     pickler.dump(value)
     data = file.getvalue()
     if (size := len(data) + beside) > PICKLE_BYTES_MAX:
@@ -170,11 +193,12 @@ def run_chunk(chunk: Chunk, node: str) -> Iterator[Returned]:
         try:
             function = _load_input(chunk.functions[index], chunk.python)
             args, kwargs = _load_input(arguments, chunk.python)
-            returned = Returned(pickled(function(*args, **kwargs), "the result"))
+            result = function(*args, **kwargs)
+            returned = Returned(pickled(result, "the result", python=chunk.python))
         except BaseException as error:  # the user's function; the future gets it
             if os.getpid() != pid:
                 raise
-            returned = _raised(error, node)
+            returned = _raised(error, node, chunk.python)
         if os.getpid() != pid:  # a fork of the function: its answer would count for the next call
             sys.exit()
         yield returned
@@ -184,7 +208,7 @@ def run_chunk(chunk: Chunk, node: str) -> Iterator[Returned]:
 
 
 def _loads(data: bytes) -> Any:
-    return pickle.loads(data)  # noqa: S301 (a pool and its clients trust each other: SECURITY.md)
+    return _Unpickler(io.BytesIO(data)).load()
 
 
 def _load_input(data: bytes, python: str) -> Any:
@@ -198,7 +222,7 @@ def _load_input(data: bytes, python: str) -> Any:
         raise
 
 
-def _raised(error: BaseException, node: str) -> Returned:
+def _raised(error: BaseException, node: str, python: str) -> Returned:
     """Keep as much of an exception as survives pickling. Many have a constructor that does not take
     their own `args`, or an attribute such as a socket."""
     assert error.__traceback__ is not None
@@ -208,12 +232,14 @@ def _raised(error: BaseException, node: str) -> Returned:
     size = len(text.encode())
     for form in (error, _Bare(kind, error.args, vars(error))):
         with contextlib.suppress(Exception):  # the next form asks for less
-            data = pickled(form, "the exception", beside=size)
+            data = pickled(form, "the exception", beside=size, python=python)
             copy = _loads(data)
             if type(copy) is kind and (form is not error or str(copy) == str(error)):
                 return Returned(data, text)
     with contextlib.suppress(Exception):  # not even its class travels; the traceback names it
-        data = pickled(_Bare(kind, (_shortened(str(error)),), {}), "the exception", beside=size)
+        data = pickled(
+            _Bare(kind, (_shortened(str(error)),), {}), "the exception", beside=size, python=python
+        )
         _loads(data)
         return Returned(data, text)
     return Returned(pickled(RuntimeError(_shortened(lines[-1].strip())), "the exception"), text)
