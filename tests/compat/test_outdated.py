@@ -39,7 +39,7 @@ def test_new_files_of_the_same_version_show_until_each_process_restarts(make_clu
     (site / "muster/version.py").unlink()
     shutil.copy(ROOT / "daemon/muster/version.py", site / "muster")
     await_outdated(second, "n1 outdated:daemon", "n1 outdated:worker")
-    assert "on n1: systemctl restart muster-worker" in muster(second, "status")
+    assert "muster drain n1 && systemctl restart muster-worker" in muster(second, "status")
 
     first.stop()
     first.start(environment(site))

@@ -30,6 +30,7 @@ from typing import Any
 
 import msgspec
 
+from muster.base.introspection import annotations_of, parameters_of, without_alias
 from muster.runtime import generators
 from muster.runtime.actions import Action, ActionContext, OtherAgents, PureActionInvalid
 from muster.runtime.directives import Invoke, Reply, Schedule, TurnResult, is_answer
@@ -149,12 +150,14 @@ def declared(kind: type, base: type, names: Mapping[str, Any]) -> dict[str, Acti
 
 def state_type(kind: type, names: Mapping[str, Any]) -> type[msgspec.Struct] | None:
     """The type of `state: State` in the body of a class, if it has that. Errors: UsageError."""
-    annotations = inspect.get_annotations(kind)
+    annotations = annotations_of(kind)
     if "state" not in annotations:
         return None
     place = f"{kind.__name__}.state"
     stated = SimpleNamespace(__annotations__={"state": annotations["state"]})
     schema = _types(stated, place, names)["state"]
+    if typing.get_origin(schema) is not None:
+        raise UsageError(f"{place}: its type must be a msgspec.Struct, without type arguments")
     if not (isinstance(schema, type) and issubclass(schema, msgspec.Struct)):
         raise UsageError(f"{place}: its type must be a msgspec.Struct")
     return schema
@@ -162,9 +165,7 @@ def state_type(kind: type, names: Mapping[str, Any]) -> type[msgspec.Struct] | N
 
 def _completed(action: Action, method: Any, place: str, names: Mapping[str, Any]) -> Action:
     """The action of a method, with all that its signature says."""
-    parameters = (
-        [*inspect.signature(method).parameters.values()] if inspect.isfunction(method) else []
-    )
+    parameters = [*parameters_of(method).values()] if inspect.isfunction(method) else []
     if inspect.isgeneratorfunction(method):
         raise UsageError(f"{place}: an action cannot yield unless it is `async def`")
     if not parameters or parameters.pop(0).name != "self":
@@ -204,7 +205,8 @@ def _completed(action: Action, method: Any, place: str, names: Mapping[str, Any]
 
 def _types(annotated: Any, place: str, names: Mapping[str, Any]) -> dict[str, Any]:
     try:
-        return typing.get_type_hints(annotated, localns=dict(names), include_extras=True)
+        types = typing.get_type_hints(annotated, localns=dict(names), include_extras=True)
+        return {name: without_alias(kind) for name, kind in types.items()}
     except (NameError, AttributeError, SyntaxError, TypeError) as error:
         raise UsageError(f"{place}: its types must be known when it runs: {error}") from None
 
@@ -213,6 +215,10 @@ def _check_serializable(place: str, *kinds: Any) -> None:
     """Errors: UsageError if values of these types cannot be sent."""
     try:
         values.check_annotations(*kinds)
+    except NameError as error:
+        raise UsageError(f"{place}: its types must be known when it runs: {error}") from None
+    except RecursionError:
+        raise UsageError(f"{place}: a type alias cannot contain itself: use Any") from None
     except TypeError as error:
         raise UsageError(f"{place}: {error}") from None
 

@@ -19,6 +19,7 @@ from typing import Any, Generic, Self, TypeVar, overload
 import outcome
 import trio
 
+from muster.base.introspection import parameters_of
 from muster.runtime import asyncio_actions
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE
 from muster_protocol.errors import LocalError, UsageError
@@ -83,7 +84,7 @@ def resource(function: Callable[[Any], Any], /) -> Resource[Any]:
 
     Errors: UsageError if the method has parameters besides `self`, or is an action.
     """
-    is_method = inspect.isfunction(function) and len(inspect.signature(function).parameters) == 1
+    is_method = inspect.isfunction(function) and len(parameters_of(function)) == 1
     if not is_method or hasattr(function, ACTION_ATTRIBUTE):
         raise UsageError("@muster.resource stands alone, before a method that takes only `self`")
     return Resource(function)

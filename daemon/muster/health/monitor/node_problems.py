@@ -114,7 +114,8 @@ def _of_installation(node: HealthContext) -> Iterator[Problem]:
     renewal = hosting.renewal if hosting is not None else None
     if renewal is not None and renewal.stamp != installation.installed:
         text = f"muster-worker on {name} has not restarted since muster was installed there"
-        fix = f"when its programs may move, on {name}: systemctl restart muster-worker"
+        restart = "systemctl restart muster-worker"
+        fix = f"on {name}: muster drain {name} && {restart} && muster undrain {name}"
         yield make_problem(node, "outdated:worker", text, fix, severity=Severity.WARNING)
 
 

@@ -23,7 +23,6 @@ loop, so it must not block. It may raise `SourceFailed` for a setting that canno
 from __future__ import annotations
 
 import importlib
-import inspect
 import socket
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -31,6 +30,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import msgspec
 
 from muster.base.host_load import interface_with
+from muster.base.introspection import parameters_of
 from muster_protocol.errors import LocalError
 from muster_protocol.types import Address, NodeId
 
@@ -98,7 +98,7 @@ def configured(settings: DiscoverySection, given: Mapping[str, Any]) -> Iterator
             try:
                 module = importlib.import_module(f"muster.membership.discovery.sources.{setting}")
                 source_class = getattr(module, name)
-                parameters = inspect.signature(source_class).parameters
+                parameters = parameters_of(source_class)
                 yield source_class(
                     **{key: value for key, value in values.items() if key in parameters}
                 )
