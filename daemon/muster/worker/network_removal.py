@@ -3,7 +3,8 @@
 netavark deletes a network's bridge and firewall rules with its last container. But if Podman was
 killed while it connected a container, it has no record of that. The bridge then stays, and so may
 aardvark-dns, and a rule that sends a published port nowhere. So what is left of them is deleted
-first, while no other network can get this subnet.
+first, while no other network can get this subnet. The rules are in iptables on Debian 12, and in
+nftables on Debian 13.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -27,6 +29,11 @@ TIMEOUT_S: Final = 10.0
 
 DNS: Final = Path("/run/containers/networks/aardvark-dns")
 """aardvark-dns serves the networks that have a file there. After SIGHUP, it ends if none has."""
+
+TABLE: Final = "inet netavark"
+"""netavark's table in nftables, which all networks share."""
+
+Subnets = Sequence[ipaddress.IPv4Network | ipaddress.IPv6Network]
 
 
 def remove_networks(*filters: str) -> None:
@@ -51,14 +58,51 @@ def _sweep(network: dict[str, Any]) -> None:
     """Delete the rules of a network, and its bridge with all that is connected to it."""
     bridge = network["network_interface"]
     subnets = [ipaddress.ip_network(each["subnet"]) for each in network.get("subnets", ())]
-    for table in ("nat", "filter"):
-        iptables = ("iptables", "--wait", "--table", table)
-        for rule in _run(*iptables, "--list-rules").split("\n"):
-            if is_rule_of(rule, network["name"], bridge, subnets):
-                _run(*iptables, "--delete", *shlex.split(rule)[1:])
+    if shutil.which("iptables"):
+        _sweep_iptables(network["name"], bridge=bridge, subnets=subnets)
+    if shutil.which("nft") and f"table {TABLE}" in _run("nft", "list tables inet").split("\n"):
+        _sweep_nftables(bridge, subnets)
     ports = json.loads(_run("ip", "-json", "link", "show", "master", bridge) or "[]")
     for interface in (*(port["ifname"] for port in ports if port), bridge):
         _run("ip", "link", "delete", interface)
+
+
+def _sweep_iptables(name: str, *, bridge: str, subnets: Subnets) -> None:
+    for table in ("nat", "filter"):
+        iptables = ("iptables", "--wait", "--table", table)
+        for rule in _run(*iptables, "--list-rules").split("\n"):
+            if is_rule_of(rule, name, bridge, subnets):
+                _run(*iptables, "--delete", *shlex.split(rule)[1:])
+
+
+def _sweep_nftables(bridge: str, subnets: Subnets) -> None:
+    """Delete a network's chains, and the rules that jump there or match its bridge or subnet."""
+    listing = json.loads(_run("nft", "--json", f"list table {TABLE}") or "{}").get("nftables", ())
+    names = (each["chain"]["name"] for each in listing if "chain" in each)
+    chains = [name for name in names if _is_chain_of(name, subnets)]
+    prefixes = [{"prefix": {"addr": str(x.network_address), "len": x.prefixlen}} for x in subnets]
+    commands = [
+        f"delete rule {TABLE} {rule['chain']} handle {rule['handle']}"
+        for rule in (each["rule"] for each in listing if "rule" in each)
+        if rule["chain"] not in chains and _refers_to(rule, (bridge, *chains, *prefixes))
+    ]
+    commands += [f"{verb} chain {TABLE} {name}" for verb in ("flush", "delete") for name in chains]
+    if commands:
+        _run("nft", *(f"{command};" for command in commands))  # one transaction
+
+
+def _is_chain_of(chain: str, subnets: Subnets) -> bool:
+    """The chains of 10.89.0.0/24 are `nv_<network id>_10_89_0_0_nm24`, and that with `_dnat`."""
+    names = (str(x).replace(".", "_").replace(":", "-").replace("/", "_nm") for x in subnets)
+    return any(re.fullmatch(f"nv_[0-9a-f]+_{name}(_dnat)?", chain) for name in names)
+
+
+def _refers_to(rule: dict[str, Any], values: Sequence[object]) -> bool:
+    """Whether a rule of `nft --json` matches one of these values, or jumps to it."""
+    return any(
+        each.get("match", {}).get("right") in values or each.get("jump", {}).get("target") in values
+        for each in rule["expr"]
+    )
 
 
 def _forget_names(network: str) -> None:
@@ -81,7 +125,7 @@ def is_rule_of(
     rule: str,
     name: str,
     bridge: str,
-    subnets: Sequence[ipaddress.IPv4Network | ipaddress.IPv6Network],
+    subnets: Subnets,
 ) -> bool:
     """Whether netavark has made this line of `iptables --list-rules` for a network."""
     if re.match(r"-A (NETAVARK|POSTROUTING -s \S+ -j NETAVARK)", rule) is None:

@@ -40,7 +40,7 @@ HELPERS: Final = (
 )
 """Where Podman looks for aardvark-dns. Before version 4.6, it does not say whether it finds it."""
 
-INSTALL: Final = "apt install netavark aardvark-dns"
+INSTALL: Final = "apt install netavark aardvark-dns (on Debian 13 also nftables)"
 INSPECT: Final = "dns={{.DNSEnabled}} subnet={{(index .Subnets 0).Subnet}};"
 
 LOW_PORTS: Final = "--sysctl=net.ipv4.ip_unprivileged_port_start=0"
