@@ -134,7 +134,7 @@ deviations: $(STAMP)
 twin: $(STAMP)
 	@$(BIN)/python scripts/client_methods.py
 
-lock: $(STAMP) ## renew requirements.lock
+lock: $(STAMP)
 	@sh scripts/lock
 
 clean: ## remove .venv, caches and what builds left

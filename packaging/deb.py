@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import argparse
 import compileall
-import email.utils
 import gzip
 import hashlib
 import os
@@ -29,6 +28,7 @@ import py_compile
 import shutil
 import sys
 import tempfile
+import zlib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -149,6 +149,7 @@ def build(out: Path, *, revisions: Sequence[str], maintainer: str = "") -> list[
             _write(root / SBOM, bill_of_materials(root, site=SITE, version=version).encode())
             _write_control(root, version=version, maintainer=maintainer or _maintainer())
             _settle(root, source_date())
+            _stamp(root, version)
             # GitHub would rename a file with a tilde, and SHA256SUMS would no longer list it.
             packages.append(out / f"muster_{version.replace('~', '.')}_{architecture()}.deb")
             run("dpkg-deb", "--root-owner-group", "--build", root, packages[-1], env=environ)
@@ -249,6 +250,13 @@ def _settle(root: Path, epoch: float) -> None:
         os.utime(path, (epoch, epoch), follow_symlinks=False)
 
 
+def _stamp(root: Path, version: str) -> None:
+    """Let `muster.base.installation` tell the revisions of one commit apart. The time is before
+    that of the commit, because dpkg-deb clamps later ones."""
+    stamp = source_date() - zlib.crc32(version.encode()) % 86_400
+    os.utime(root / SITE / "muster/version.py", (stamp, stamp))
+
+
 def _write(path: Path, data: bytes, *, mode: int = 0o644) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(data)
@@ -269,7 +277,8 @@ def architecture() -> str:
 def _maintainer() -> str:
     """As Debian's own tools find it out."""
     name = os.environ.get("DEBFULLNAME") or "local build of muster"
-    return email.utils.formataddr((name, os.environ.get("DEBEMAIL") or "root@localhost"))
+    address = os.environ.get("DEBEMAIL") or "root@localhost"
+    return f"{name} <{address}>"
 
 
 if __name__ == "__main__":

@@ -48,4 +48,15 @@ def find_key(name: str) -> Key:
         raise BuildError(f"the key {name} has expired, is revoked, or is not for signing")
     if len(usable) > 1:
         raise BuildError(f"{len(usable)} keys match {name}: name one of {', '.join(usable)}")
+    if _is_bound_by_sha1(usable[0]):
+        raise BuildError(f"the key {name} is self-signed with SHA-1, which Debian 13's apt refuses")
     return Key(usable[0])
+
+
+def _is_bound_by_sha1(fingerprint: str) -> bool:
+    """Whether the newest self-signature uses SHA-1. Field 5 is its issuer, 6 its time, and 16 its
+    hash algorithm."""
+    listed = run("gpg", "--batch", "--with-colons", "--list-sigs", fingerprint)
+    rows = [line.split(":") for line in listed.splitlines() if line.startswith("sig:")]
+    own = [row for row in rows if fingerprint.endswith(row[4])]
+    return bool(own) and max(own, key=lambda row: int(row[5]))[15] == "2"

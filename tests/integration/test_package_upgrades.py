@@ -139,10 +139,10 @@ def test_the_restart_waits_for_its_turn_if_there_can_be_one(
     assert ("safe-to-stop" in before) is waits
 
 
-def test_a_restart_without_a_turn_gives_the_reason(host: Host) -> None:
+def test_the_old_daemon_runs_on_if_the_quorum_needs_it(host: Host) -> None:
     host.program("muster", '[ "$1" = config ] || { echo n2 is down; exit 1; }')
     assert "n2 is down" in host.dpkg("--install", host.new)
-    assert RESTART in host.calls()
+    assert RESTART not in host.calls()
 
 
 def test_the_old_daemon_runs_on_if_the_new_one_would_refuse_the_settings(host: Host) -> None:

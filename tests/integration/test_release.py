@@ -35,6 +35,7 @@ def keyring() -> Iterator[None]:
         create = ("gpg", "--batch", "--passphrase=", "--quick-generate-key")
         for name, usage in (("maintainer", "sign"), ("stranger", "sign"), ("certifier", "cert")):
             said(*create, f"{name}@example.org", "ed25519", usage)
+        said("gpg", "--cert-digest-algo=SHA1", *create[1:], "ancient", "rsa2048", "sign")
         yield
         said("gpgconf", "--kill", "gpg-agent")
 
@@ -181,6 +182,7 @@ def refusal(
         ("nobody", "found no secret key nobody"),
         ("example.org", "2 keys match"),
         ("certifier", "not for signing"),
+        ("ancient", "SHA-1"),
     ],
 )
 def test_a_release_needs_one_key(refusal: Callable[..., str], key: str, reason: str) -> None:

@@ -5,7 +5,8 @@ If the disk has another one later, that process is outdated.
 
 The version would not do as a stamp, because builds from Git share it. So the stamp is the
 modification time of `version.py`. pip and uv set that when they unpack a wheel, and the Debian
-package has the time of its commit. In an editable installation, it changes with the version.
+package derives it from its commit and revision. In an editable installation, it changes with the
+version.
 """
 
 from __future__ import annotations
