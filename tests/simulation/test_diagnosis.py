@@ -132,7 +132,7 @@ async def test_a_narrow_path_is_distinguished_from_the_return_path(
         await founded(cluster)
         one, two, _ = cluster.nodes
         ways = [(one.host.ip, two.host.ip), (two.host.ip, one.host.ip)]
-        cluster.fabric.paths.links[ways[narrow]] = Link(mtu_bytes=1_300)
+        cluster.fabric.paths.links[ways[narrow]] = Link(mtu_bytes=1_200)
         seen = (await diagnosis(one))[two.name]
         assert (seen.stream, seen.told) == ("fine", "fine")
         assert (seen.packets, seen.back_packets) == (there, back)

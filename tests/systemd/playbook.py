@@ -48,6 +48,7 @@ def _prepare(controller: Container, hosts: Sequence[Container], package: Path) -
     controller.run(f"cp {controller.take(package)} /root/muster.deb")
     controller.run(PREPARE)
     for host in hosts:
+        host.write("/etc/apt/sources.list", "")  # there is no network
         host.write("/root/.ssh/authorized_keys", controller.read("/root/.ssh/id_ed25519.pub"))
 
 

@@ -20,9 +20,13 @@ class Authority:
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         constraints = x509.BasicConstraints(ca=True, path_length=0)
+        # From 3.13 on, Python's default context demands the key usage and the key identifiers.
+        usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
+        issued_by = x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key())
         certificate = (
             _builder(subject, subject, key.public_key())
             .add_extension(constraints, critical=True)
+            .add_extension(usage, critical=True)
             .sign(key, hashes.SHA256())
         )
         self.file = directory / f"{name}.crt"
@@ -36,6 +40,7 @@ class Authority:
         server = (
             _builder(x509.Name([]), subject, server_key.public_key())
             .add_extension(x509.SubjectAlternativeName(names), critical=True)
+            .add_extension(issued_by, critical=False)
             .sign(key, hashes.SHA256())
         )
         chain = directory / f"{name}-server.pem"
@@ -57,6 +62,7 @@ def _builder(subject, issuer, key):
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(key)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - day)
         .not_valid_after(now + day)

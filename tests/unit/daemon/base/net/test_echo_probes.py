@@ -93,7 +93,7 @@ async def test_who_has_another_secret_gives_none(
 async def test_a_narrow_path_lets_small_packets_through_only(
     pair: Pair, autojump_clock: MockClock
 ) -> None:
-    pair.fabric.paths.link = Link(mtu_bytes=1_300)
+    pair.fabric.paths.link = Link(mtu_bytes=1_200)
     assert await pair.ask()
     assert not await pair.ask(is_large=True)
 

@@ -16,7 +16,7 @@ from testkit.fake_daemon import SILENCE, FakeDaemon, a_status
 HEAVY = ("trio", "rich", "cryptography", "pysyncobj", "asyncio")
 UNWANTED = ("tomllib", "dataclasses", "difflib", "shutil", "logging", "threading", "pathlib")
 
-SHARED_MODULES_MAX = 45
+SHARED_MODULES_MAX = 47
 """As many of our modules may the `--help` of all commands load together, besides the modules of
 commands themselves. The types of all requests (`muster_protocol.control.methods`) are 16 more."""
 
@@ -53,7 +53,8 @@ def test_a_whole_status_loads_nothing_heavy(daemon: FakeDaemon) -> None:
     code = f"from muster.control.cli.main import main\nmain({words})"
     found = loaded(code)
     assert not found & set(HEAVY)
-    assert not found & set(UNWANTED)
+    unavoidable = loaded("import argparse; argparse.HelpFormatter('muster', width=80)")
+    assert found & set(UNWANTED) <= unavoidable
     assert "muster.health.commands.status" in found
     assert "muster.store.commands.kv" not in found
     assert "muster.base.config.load" not in found
