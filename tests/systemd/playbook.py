@@ -14,7 +14,16 @@ from systemd.containers import Container
 from systemd.journey import CONFIG, expect, installed
 from systemd.report import Report
 
-PACKAGES: Final = ("ansible-core", "openssh-server", "python3-apt", "xz-utils", "sudo")
+PACKAGES: Final = (
+    "ansible-core",
+    "openssh-server",
+    "python3-apt",
+    "xz-utils",
+    "sudo",
+    "python3-cffi-backend",
+)
+"""debootstrap does not find the last one, which others need by a virtual name."""
+
 PLAYBOOK: Final = "/root/muster.yml"
 PREPARE: Final = """set -e; cd /root
 ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519
