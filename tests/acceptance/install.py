@@ -87,7 +87,7 @@ def main():
         run("git", "clone", ROOT, work / "clone")
         run("uv", "build", "--python", sys.executable, "--out-dir", work, work / "clone")
         (wheel,) = work.glob("*.whl")
-        sources = {"wheel": wheel, "git": f"musterd @ git+file://{work}/clone"}
+        sources = {"wheel": wheel, "git": f"git+file://{work}/clone"}
         for version in args.python:
             python = run("sh", ROOT / "scripts/find-python", version)
             for case in args.only:
