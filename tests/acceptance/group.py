@@ -184,7 +184,7 @@ def drain(host: Container) -> Callable[[], object]:
 
 def command(text: str) -> Callable[[Container], Callable[[], object]]:
     def work(host: Container) -> Callable[[], object]:
-        host.run(text, code=None)  # after failures, a move waits for its next start
+        host.run(text, code=None)  # the judge decides, by what the client sees
         return lambda: None
 
     return work

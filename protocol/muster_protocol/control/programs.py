@@ -443,13 +443,14 @@ class BalanceResult(Result, frozen=True, kw_only=True):
 
 class EndedRow(Result, frozen=True, kw_only=True):
     """How an instance ended last. `code`: its exit code, or minus the signal; None if its host
-    died."""
+    died. `was_interrupted`: it did not end by itself, as in a move."""
 
     node: str
     epoch: int
     code: int | None
     why: str
     wall: float
+    was_interrupted: bool = False
 
 
 class InstanceRow(Result, frozen=True, kw_only=True):

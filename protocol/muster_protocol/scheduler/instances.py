@@ -71,6 +71,8 @@ def why_not_now(
         return "it has ended"
     if place.has_given_up:
         return f"it failed {place.failures} times: see `muster logs`, then `muster restart`"
+    if place.ended.was_interrupted:  # a move or a failover: the backoff came before that run
+        return ""
     backoff_s = min(backoff_s_max, _backoff_s(place.failures))
     age_s = wall - place.ended.wall
     is_backing_off = 0 <= age_s < backoff_s  # the age is negative if a leader's clock was wrong

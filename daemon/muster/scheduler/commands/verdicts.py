@@ -153,7 +153,7 @@ class Start:
         failed, or none runs."""
         instances = [each for each in row.copies if not self._slots or each.copy in self._slots]
         for instance in instances:
-            if instance.failures and not instance.node and _is_new(row, instance):
+            if _has_crashed(instance) and _is_new(row, instance):
                 raise _has_ended(context, row, instance)
         others = [instance for instance in instances if not is_up(row, instance)]
         if instances and not others:
@@ -233,7 +233,7 @@ def until_moved(context: Context, name: str, to: str) -> None:
             ended = instance.ended
             first = first_epochs.setdefault(instance.copy, ended.epoch if ended else 0)
             has_run_there = ended is not None and ended.node == to and ended.epoch > first
-            if has_run_there and instance.failures and not instance.node:
+            if has_run_there and _has_crashed(instance):
                 raise _has_ended(context, row, instance)
         return "quiet"
 
@@ -268,6 +268,12 @@ def is_up(row: ProgramRow, instance: InstanceRow, *, min_age_s: float = UP_S) ->
 def _is_new(row: ProgramRow, instance: InstanceRow) -> bool:
     """Whether this instance runs, or ran, the program's present version."""
     return row.program is not None and instance.version == row.program.version
+
+
+def _has_crashed(instance: InstanceRow) -> bool:
+    """Whether it is down after a failure. One that is only moving may have earlier failures."""
+    was_interrupted = instance.ended is not None and instance.ended.was_interrupted
+    return bool(instance.failures) and not instance.node and not was_interrupted
 
 
 def _has_problem(row: ProgramRow, instance: InstanceRow) -> bool:

@@ -310,7 +310,12 @@ class ProgramRows:
     def _ended(self, ended: InstanceEnd) -> EndedRow:
         node = self._names.get(NodeId(ended.node), FORMER)
         return EndedRow(
-            node=node, epoch=ended.epoch, code=ended.code, why=ended.why, wall=ended.wall
+            node=node,
+            epoch=ended.epoch,
+            code=ended.code,
+            why=ended.why,
+            wall=ended.wall,
+            was_interrupted=ended.was_interrupted,
         )
 
     def _name(self, node: NodeId) -> str:

@@ -55,6 +55,12 @@ def test_a_shard_of_a_keyed_class_never_gives_up() -> None:
     assert kind_of(cart).why_not_now(place, SHARD_BACKOFF_S_MAX) == ""
 
 
+def test_a_move_or_a_failover_has_no_backoff_after_earlier_failures() -> None:
+    for end in (ended(0, was_interrupted=True), ended(None, why=HOST_LOST, was_interrupted=True)):
+        place = after(SERVICE, *[ended(3)] * 7, end)
+        assert (place.failures, kind_of(SERVICE).why_not_now(place, 0.0)) == (7, "")
+
+
 def test_an_instance_whose_host_died_did_not_fail() -> None:
     place = after(SERVICE, ended(None, why=HOST_LOST, was_interrupted=True))
     assert (place.failures, kind_of(SERVICE).why_not_now(place, 0.0)) == (0, "")

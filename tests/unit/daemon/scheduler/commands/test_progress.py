@@ -302,6 +302,16 @@ def test_a_drain_waits_until_its_programs_work_elsewhere(
     assert ("do not work elsewhere yet: web" in outcome.stderr) == bool(code)
 
 
+def test_a_drain_is_no_crash_of_a_program_that_has_failed_before(
+    at: Muster, daemon: FakeDaemon
+) -> None:
+    stopped = replace(CRASHED, ended=replace(CRASHED.ended, code=0, was_interrupted=True))
+    steps = [on("n2"), *[stopped] * 4, on("n1")]
+    daemon.answers("programs.list", *map(web, steps))
+    outcome = at("drain", "n2")
+    assert (outcome.code, outcome.out) == (0, "n2 is empty\n")
+
+
 # --- rollouts -------------------------------------------------------------------------------------
 
 
