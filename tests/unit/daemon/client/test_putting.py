@@ -48,6 +48,7 @@ class Producer(Consumer):
         futures = []
         for number, job in enumerate(jobs, 1):
             futures.append(pool.submit(self.queue("mails").put, **job))
+            until(lambda number=number: len(self.calls) >= min(number, 2))
             until(lambda number=number: len(self.calls) + self.waiting() == number)
         return futures
 
