@@ -259,7 +259,8 @@ def settle(hosts: Sequence[Container]) -> None:
 
     def is_whole() -> bool:
         status = hosts[0].run("muster status", code=None)
-        fits = re.findall("it could run here|it runs here", hosts[0].run("muster explain shop"))
+        explained = hosts[0].run("muster explain shop", code=None)  # it may have no quorum yet
+        fits = re.findall("it could run here|it runs here", explained)
         return status.startswith("HEALTHY") and len(fits) == len(hosts)
 
     hosts[0].until(is_whole, BACK_S, "the cluster is not healthy")
