@@ -244,7 +244,12 @@ def test_the_package_holds_what_the_documents_say(
 ) -> None:
     """Without the Python packages, which would have to be downloaded."""
     deb = a_script("deb", monkeypatch)
-    monkeypatch.setattr(deb, "_install_python", lambda root, *_: root.mkdir())
+
+    def install_one_file(root, *_):
+        (root / deb.SITE / "muster").mkdir(parents=True)
+        (root / deb.SITE / "muster/version.py").touch()
+
+    monkeypatch.setattr(deb, "_install_python", install_one_file)
     made = {"revisions": ["1"], "maintainer": "nobody <nobody@localhost>"}
     (package,) = deb.build(tmp_path, **made)
     contents = said("dpkg-deb", "--contents", package)
