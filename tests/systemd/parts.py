@@ -17,6 +17,7 @@ from systemd.deps import deps
 from systemd.journey import journey
 from systemd.page import HOST_NAMES, page
 from systemd.report import Report
+from systemd.restore import restore
 from systemd.stack import stack
 from systemd.trees import SUITE, cache_directory, debian_tree
 from systemd.worker import worker
@@ -85,5 +86,6 @@ PARTS: Final = {
     "ansible": Part(playbook.playbook, (2, 3, 4, 5), revisions=2, packages=playbook.PACKAGES),
     "images": Part(images.images, packages=images.PACKAGES),
     "stack": Part(stack, packages=stack_hosts.PACKAGES, fill_cache=programs_tree),
+    "restore": Part(restore, range(2, 8), packages=stack_hosts.PACKAGES, fill_cache=programs_tree),
     "page": Part(page, names=HOST_NAMES, packages=stack_hosts.PACKAGES, fill_cache=programs_tree),
 }

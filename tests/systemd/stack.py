@@ -198,7 +198,7 @@ def stack(report: Report, hosts: Sequence[Container], package: Path) -> None:
     set_up_hosts(report, hosts, package, (POSTGRES, APPLICATION))
     client = Client()
     try:
-        report.step("muster apply", lambda: _apply(hosts[0]))
+        report.step("muster apply", lambda: apply(hosts[0]))
         _change_hosts(report, Judge(hosts, client))
     except Failed as error:
         running = [host for host in hosts if host.proc("comm")]
@@ -209,7 +209,7 @@ def stack(report: Report, hosts: Sequence[Container], package: Path) -> None:
     report.step("power off all", lambda: each(hosts, lambda host: host.power_off()))
 
 
-def _apply(host: Container) -> None:
+def apply(host: Container) -> None:
     host.write("/root/shop/shop.toml", TOML)
     for name, text in SCRIPTS.items():
         host.write(f"/root/shop/{name}", SHELL + text, 0o755)
