@@ -7,7 +7,8 @@ Operators who get too many alerts stop reading them. So:
 - A problem that lasts gets another message: an error after 4 hours, then daily; a warning after a
   day, then weekly. If it gets worse, it gets one at once.
 - While a host does not answer, its other problems get no message, and are not over.
-- The end of a problem gets one message, to those who got an alert about it.
+- The end of a problem gets one message, to those who got an alert about it. It joins a message
+  only after `END_HOLD_S`.
 - A problem that begins `FLAPS` times in `FLAP_WINDOW_S` gets one message, that it is flapping. The
   next message follows when the problem has not begun again for `FLAP_WINDOW_S`.
 - A silenced problem gets no message. If it outlasts the silence, it gets one then.
@@ -71,6 +72,10 @@ GROUP_WAIT_S: Final = 60.0
 ALERT_DELAY_S: Final = dict.fromkeys(("stopped", "voters"), 900.0 - GROUP_WAIT_S)
 """How long a problem of these kinds must last until its message is prepared. A host that was
 stopped is usually back after a restart or an upgrade, and a new voter needs time to get the log."""
+
+END_HOLD_S: Final = 30.0
+"""How long a problem must have been over until a message says so. It may only pause, such as while
+a program restarts."""
 
 ERROR_REPEATS_S: Final = (4 * 3_600.0, 86_400.0)
 WARNING_REPEATS_S: Final = (86_400.0, 7 * 86_400.0)
@@ -372,6 +377,14 @@ class AlertPolicy:
             channel.due = now + GROUP_WAIT_S  # other problems may follow, and share the message
         if now < channel.due:
             return []
+        kinds = {
+            key: kind
+            for key, kind in kinds.items()
+            if kind != "over" or not _has_just_ended(self._records[key], now)
+        }
+        if not kinds:
+            channel.due = now + END_HOLD_S
+            return []
         channel.due = None
         channel.in_flight = {}
         news = []
@@ -485,6 +498,10 @@ def _next_news_kind(record: ProblemRecord, last: LastMessage | None, now: float)
 def recent_begins(record: ProblemRecord, now: float) -> int:
     """How often the problem began in the last `FLAP_WINDOW_S`."""
     return sum(now - begin < FLAP_WINDOW_S for begin in record.begins)
+
+
+def _has_just_ended(record: ProblemRecord, now: float) -> bool:
+    return bool(record.over) and now < record.over + END_HOLD_S
 
 
 def _is_stored(record: ProblemRecord) -> bool:
