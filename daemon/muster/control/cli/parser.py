@@ -142,6 +142,18 @@ class Parser(argparse.ArgumentParser):
             self.given.add(option, value)
         return value
 
+    def _check_value(self, action: argparse.Action, value: Any) -> None:
+        """Raise Misused for a value that is none of the choices. argparse's own text for that
+        differs between versions of Python."""
+        if action.choices is None or value in action.choices:
+            return
+        word = str(value)
+        choices = list(map(str, action.choices))
+        hint = f"{suggestion(word, choices)} choices: {', '.join(choices)}".lstrip()
+        long_options = [option for option in action.option_strings if option.startswith("--")]
+        where = " ".join([self.prog, *long_options[:1]])
+        raise Misused(f"{where}: unknown value {word!r}", hint)
+
     def format_help(self) -> str:
         """Summary, examples, and then what argparse makes."""
         usage, _, rest = super().format_help().partition(f"\n\n{self.description}\n")
@@ -155,20 +167,13 @@ class Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         """Raise Misused, instead of printing the error and exiting."""
-        choice = re.search(r"invalid choice: '(.*)' \(choose from (.*)\)", message)
-        if choice is None:
-            hint = f"{self.prog} --help"
-            if unknown := re.match(r"unrecognized arguments: (-[^\s=]+)", message):
-                meant = suggestion(unknown[1], self._option_string_actions)
-                if unknown[1] == "--token":
-                    meant = "set MUSTER_TOKEN, because all users can see a command's arguments"
-                hint = meant or f"{hint}; if {unknown[1]} is a value, write -- before it"
-            raise Misused(message, hint)
-        choices = re.findall(r"'([^']*)'", choice[2])
-        hint = f"{suggestion(choice[1], choices)} choices: {', '.join(choices)}".lstrip()
-        option = re.match(r"argument (?:-\w/)?(--[\w-]+)", message)
-        where = f"{self.prog} {option[1]}" if option else self.prog
-        raise Misused(f"{where}: unknown value {choice[1]!r}", hint)
+        hint = f"{self.prog} --help"
+        if unknown := re.match(r"unrecognized arguments: (-[^\s=]+)", message):
+            meant = suggestion(unknown[1], self._option_string_actions)
+            if unknown[1] == "--token":
+                meant = "set MUSTER_TOKEN, because all users can see a command's arguments"
+            hint = meant or f"{hint}; if {unknown[1]} is a value, write -- before it"
+        raise Misused(message, hint)
 
 
 def values_of(parsed: argparse.Namespace) -> dict[str, Any]:
