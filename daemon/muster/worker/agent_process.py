@@ -78,7 +78,8 @@ class AgentInstance:
 
     async def until_up(self, report: Callable[[str], object], clock: Clock) -> None:
         """Wait until the agent runs or has ended. Its process may still have to import it, if the
-        one of the check has ended, and to load its resources. `report` gets the progress."""
+        one of the check has ended, and to load its resources. `report` gets the progress, and an
+        action that hangs: one that is overdue runs before the process says that the agent is up."""
         began = clock.now()
         while not self.process.has_loaded:
             with clock.move_on_after(POLL_INTERVAL_S):
@@ -89,6 +90,12 @@ class AgentInstance:
             if elapsed_s > load_within_s(self.run.task) and not self.process.has_loaded:
                 what = "resources" if self.process.has_resources else "import"
                 self.process.kill(too_slow(self.run.task, what))
+
+        def report_hang(why: str) -> None:
+            if why:  # "" would mean that the agent is up
+                report(why)
+
+        self.on_problem = report_hang
         await self.is_up.wait()
 
     def ask_to_stop(self) -> None:

@@ -260,6 +260,25 @@ async def test_an_unresponsive_agent_is_reported(
     assert problems[0].startswith("it does not answer: its action Hang has run for ")
 
 
+async def test_an_action_that_hangs_at_the_start_is_reported(agents, run, monkeypatch):
+    """An overdue planned action may block the process before it has said that the agent runs."""
+    monkeypatch.setattr(agent_process, "POLL_INTERVAL_S", 0.1)
+    monkeypatch.setattr(agent_processes, "POLL_INTERVAL_S", 0.1)
+    monkeypatch.setattr(agent_process, "UNRESPONSIVE_AFTER_S", 0.5)
+    script = HANGS.replace("worker.send(", "(").replace("sleep(3)", "sleep(60)")
+    instance = agents.start(run(f"import sys; sys.path[:0] = {sys.path}{script}"), Log())
+    instance.process.has_loaded = True
+    problems = []
+
+    def hear(problem):
+        problems.append(problem)
+        instance.kill()
+
+    with trio.fail_after(20):
+        await instance.until_up(hear, BootClock())
+    assert problems[0].startswith("it does not answer: its action Hang has run for ")
+
+
 SLEEPS = "import time; time.sleep(60)"
 
 HOLDS_A_GPU = r"""
