@@ -28,7 +28,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -96,6 +96,8 @@ class Site:
         self.network = made.network
         self.unanswered: set[str] = set()
         """The views that gave no answer. They would seem to show that all is over."""
+        self.earlier: set[str] = set()
+        """The plain texts that `muster alerts` has had so far. A mail has that of its time."""
 
     def node(self, number: int) -> LocalNode:
         return self.made.nodes[number - 1]
@@ -243,6 +245,7 @@ def program(name: str, title: str, *argv: str, site: str = "jobs", says: str = "
 
 SITES: Final[dict[str, tuple[int, int, str]]] = {
     "jobs": (3, 3, "123"),
+    "agents": (3, 3, "123"),
     "away": (6, 3, "123"),
     "only": (4, 3, "1234"),
     "hang": (3, 3, ""),
@@ -255,7 +258,8 @@ SITES: Final[dict[str, tuple[int, int, str]]] = {
     "empty": (3, 3, ""),
     "mail": (1, 1, "1"),
 }
-"""The number of hosts, how many of them vote, and those with a worker."""
+"""The number of hosts, how many of them vote, and those with a worker. A site has at most eight
+faults, because the page shows no more."""
 
 MINUTELY: Final = ("--cron", "* * * * *")
 USES_MEMORY: Final = "import time; kept = b'x' * 400 * 2**20; time.sleep(86400)"
@@ -325,9 +329,10 @@ FAULTS: Final[dict[str, Fault]] = {
                       *MINUTELY, "--needs-mount", "/mnt/nas", "--", "true"),
     "import": program("import", "a one-off job fails",
                       "--once", "--", "sh", "-c", "echo bad row; exit 1"),
-    "loop": Fault("jobs", "an agent runs an endless loop", r"\bloop\b",
+    "loop": Fault("agents", "an agent runs an endless loop", r"\bloop\b",
                   lambda s: s.call("loop", "PlanSpin"), lambda s: s.run("rm", "loop")),
-    "planned": Fault("jobs", "a planned action of an agent fails", r"(?<!its )(?<!has )\bplanned\b",
+    "planned": Fault("agents", "a planned action of an agent fails",
+                     r"(?<!its )(?<!has )\bplanned\b",
                      lambda s: s.call("planned", "PlanSend"), lambda s: s.run("rm", "planned")),
     "address": Fault("jobs", "an address is on two hosts", r"\bshop\b|10\.77\.0\.100",
                      lambda s: s.share_address(), lambda s: s.run("rm", "shop")),
@@ -393,8 +398,8 @@ def rows_of(fault: Fault, views: Views) -> Views:
             for view, rows in views.items() if view != "mail" or fault.is_mailed}  # fmt: skip
 
 
-def mistakes_in(found: Views, late: Views) -> list[str]:
-    """The mistakes in the views of a fault, and in those after its end."""
+def mistakes_in(found: Views, late: Views, earlier: Collection[str]) -> list[str]:
+    """The mistakes in the views of a fault, and in those after its end. `earlier`: see `Site`."""
     wrong = []
     known = {plain(row.text): row.severity for row in found["alerts"]}
     for view, rows in found.items():
@@ -404,6 +409,8 @@ def mistakes_in(found: Views, late: Views) -> list[str]:
         if len(begun) != 1:
             wrong.append(f"{view} has {len(begun)} lines for it")
         for row in rows[-1:] if view == "mail" else rows:
+            if view == "mail" and plain(row.text) in earlier:
+                continue
             if plain(row.text) not in known:
                 wrong.append(f"{view} has another text than alerts")
             elif row.severity and row.severity != known[plain(row.text)]:
@@ -487,6 +494,7 @@ class Bench:
         def are_reported() -> bool:
             alerts = ask(site.node(1), "alerts")
             known = "\n".join(row.text for row in alerts.alarms) if alerts else ""
+            site.earlier.update(map(plain, known.splitlines()))
             mailed = "\n".join(mail.get_content() for mail in site.mail.mails)
             expected = (
                 (fault.says, mailed if fault.is_mailed else known) for fault in faults.values()
@@ -508,13 +516,13 @@ class Bench:
             self.wait(20.0)  # a second message for the same cause may follow
             during = views(site)
         self.wait(OVER_S, are_over)
-        self.wait(100.0)  # messages go out after a minute, and this machine is busy
+        self.wait(120.0)  # an end is sent within 90 s, and this machine is busy
         after = views(site)
         silent = [f"{view} gave no answer" for view in sorted(site.unanswered)]
         with self.starting:
             for key, fault in faults.items():
                 found = rows_of(fault, during)
-                mistakes = mistakes_in(found, rows_of(fault, after))
+                mistakes = mistakes_in(found, rows_of(fault, after), site.earlier)
                 self.wrong[key] = [*dict.fromkeys(mistakes), *silent]
                 print(f"\n{fault.title} ({key})")
                 for view, rows in found.items():
