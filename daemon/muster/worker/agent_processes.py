@@ -111,6 +111,13 @@ class AgentProcesses:
 
     async def check(self, check: CheckProgram) -> str:
         """Why this host cannot run an agent; "" if it can. Errors: CannotStart."""
+        process, why_not = await self._check_once(check)
+        if why_not and process.has_loaded and process.culprit is not None:
+            # A running agent has ended the process meanwhile. That says nothing about this host.
+            _, why_not = await self._check_once(check)
+        return why_not
+
+    async def _check_once(self, check: CheckProgram) -> tuple[AgentProcess, str]:
         name = check.name
         task = check.task
         for process in self._all():  # it may still hold what the import needs
@@ -124,7 +131,7 @@ class AgentProcesses:
         if why_not:
             process.on_standby.pop(name, None)
             self._end_if_unused(process)
-        return why_not
+        return process, why_not
 
     def of_earlier_versions(self, name: str, version: int) -> list[AgentProcess]:
         """The processes of this program's earlier versions in which no other program runs."""

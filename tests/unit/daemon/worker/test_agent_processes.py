@@ -311,6 +311,34 @@ async def verdict(checks: AgentChecks, order: RunInstance) -> str:
     return answer
 
 
+CRASHES_DURING_A_CHECK = r"""
+import os, socket, struct, sys
+worker = socket.socket(fileno=int(sys.argv[3]))
+has_agent = False
+while order := worker.recv(9999):
+    has_agent |= order[1] == 4  # StartAgent
+    if order[1] == 2 and has_agent:
+        os.pwrite(int(sys.argv[4]), struct.pack("=Q", 7), 0)
+        os._exit(3)
+    if order[1] == 2:
+        worker.send(b"\x94\x03" + order[2:] + b"\xa0")
+"""
+
+
+async def test_an_agent_that_crashes_during_a_check_does_not_make_its_host_unfit(
+    agents, checks, run
+):
+    order = run(CRASHES_DURING_A_CHECK)
+    with trio.fail_after(20):
+        assert await verdict(checks, order) == ""
+        instance = agents.start(order, Log())
+        assert await verdict(checks, order) == ""
+        assert (await instance.wait()).code == 3
+        (trial,) = agents.of_earlier_versions(order.name, order.version + 1)
+        checks.keep({})
+        await trial.has_ended.wait()
+
+
 async def test_a_restart_leaves_a_shared_process_which_ends_with_its_last_agent(
     agents: AgentProcesses, run: Callable[[str], RunInstance], monkeypatch: pytest.MonkeyPatch
 ) -> None:
