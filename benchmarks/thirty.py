@@ -25,6 +25,8 @@ import muster
 from muster.node.commands.local_cluster import wait_for
 
 RECOVERY_TIMEOUT_S = 600.0
+CALL_TIMEOUT_S = 300.0
+"""So that a slow recovery is measured, too."""
 SPLIT_S = 60.0
 QUIET_S = 30.0
 MARK = "86400"
@@ -102,7 +104,8 @@ class Cluster:
         with self.client(self.names[-1]) as client:
             for key in map(str, range(300)):
                 self.counts[key] += 1
-                assert client.agent(f"counter/{key}").call("add") == self.counts[key]
+                total = client.agent(f"counter/{key}").call("add", timeout_s=CALL_TIMEOUT_S)
+                assert total == self.counts[key]
 
 
 def slowly(condition: Callable[[], bool]) -> Callable[[], bool]:
