@@ -44,6 +44,7 @@ def recipients(monkeypatch: pytest.MonkeyPatch) -> Recipients:
     recipients = Recipients()
     monkeypatch.setattr(sender, "channels_of", lambda *_: {"email": recipients})
     monkeypatch.setattr(alert_policy, "GROUP_WAIT_S", 2.0)
+    monkeypatch.setattr(alert_policy, "END_HOLD_S", 1.0)
     monkeypatch.setattr(sign_rules, "RULES", (FULL,))
     return recipients
 

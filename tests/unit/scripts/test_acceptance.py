@@ -167,7 +167,8 @@ def test_alerts_fails_if_two_views_differ(
         wait = nothing
 
         def run(self, name: str, faults: Any) -> None:
-            self.hurt(SimpleNamespace(kill=nothing, boot=nothing, unanswered=set()), name, faults)
+            site = SimpleNamespace(kill=nothing, boot=nothing, unanswered=set(), earlier=set())
+            self.hurt(site, name, faults)
 
     assert exit_code(alerts, "--only dead", Bench=Bench, views=lambda _: next(seen)) == code
 
