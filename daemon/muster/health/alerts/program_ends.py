@@ -83,15 +83,14 @@ async def _with_end(news: News, node: HealthContext, read: Read, deadline: float
     host = node.names().get(end.node, end.node[:8])
     code = end.code or 0
     how = end.why or (f"exit code {code}" if code >= 0 else f"killed by signal {-code}")
-    units = program.task.units
-    if len(units) == max(1, len(program.task.members)):  # systemd keeps its output
-        journal = " ".join(f"-u {unit}" for unit in units)
-        return replace(news, end=ended(host, how, (), f"journalctl {journal}, on {host}"))
     lines = list[str]()
     missing = f"{host} does not answer"
     with node.clock.move_on_at(deadline), suppress(MusterError):  # the message says so
         lines = await _last_lines(node, name, slot, end)
         missing = ""
+    if program.task.units and not lines:  # the journal may have lines that the worker lacks
+        journal = " ".join(f"-u {unit}" for unit in program.task.units)
+        missing = f"journalctl {journal}, on {host}"
     return replace(news, end=ended(host, how, lines, missing))
 
 

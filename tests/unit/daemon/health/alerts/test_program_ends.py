@@ -50,9 +50,15 @@ async def test_a_host_that_does_not_answer_holds_up_no_message(daemon: ProgramsD
     )
 
 
-async def test_the_output_of_a_unit_is_in_its_journal(daemon: ProgramsDaemon) -> None:
+async def test_a_failed_unit_shows_its_last_lines(daemon: ProgramsDaemon) -> None:
     unit = Program(task=Task(unit="backup.service", once=True))
     await StoredRecords(daemon.node).write(PROGRAMS + "backup", record_bytes(unit))
+    assert (await alert_lines(daemon, "backup"))[2:] == [
+        "  its last lines:",
+        "    this is exit 3 1",
+    ]
+    for lines in daemon.cluster.lines.values():  # an earlier worker did not collect them
+        lines.clear()
     *_, last = await alert_lines(daemon, "backup")
     assert last.endswith("missing here: journalctl -u backup.service, on h0")
 
