@@ -16,7 +16,8 @@ from cryptography.x509.oid import NameOID
 class Authority:
     """`file` has its certificate. `server` is the TLS context of a server that it has signed."""
 
-    def __init__(self, directory: Path, name: str = "authority") -> None:
+    def __init__(self, directory: Path, name: str = "authority", *, age_days: int = 0) -> None:
+        """The server's certificate is valid for a day before and after `age_days` ago."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         constraints = x509.BasicConstraints(ca=True, path_length=0)
@@ -38,7 +39,7 @@ class Authority:
             x509.DNSName("server.example"),
         ]
         server = (
-            _builder(x509.Name([]), subject, server_key.public_key())
+            _builder(x509.Name([]), subject, server_key.public_key(), age_days)
             .add_extension(x509.SubjectAlternativeName(names), critical=True)
             .add_extension(issued_by, critical=False)
             .sign(key, hashes.SHA256())
@@ -54,9 +55,9 @@ class Authority:
         self.server.load_cert_chain(chain)
 
 
-def _builder(subject, issuer, key):
+def _builder(subject, issuer, key, age_days=0):
     day = datetime.timedelta(days=1)
-    now = datetime.datetime.now(datetime.UTC)
+    now = datetime.datetime.now(datetime.UTC) - age_days * day
     return (
         x509.CertificateBuilder()
         .subject_name(subject)

@@ -12,6 +12,7 @@ import re
 import socket
 import ssl
 import struct
+import time
 from typing import Final
 
 from muster.client.errors import malformed_token
@@ -25,6 +26,12 @@ RESPONSE_BYTES_MAX: Final = 16 * 1024
 """The response with the CA has about 1 KiB."""
 
 _PEM: Final = re.compile(rb"-----BEGIN CERTIFICATE-----[\w+/=\s]+-----END CERTIFICATE-----")
+
+_OUT_OF_DATE: Final = {
+    9: ("is not yet valid", "correct the clock of the host"),
+    10: ("has expired", "renew the certificate, and reload muster-api on the host"),
+}
+"""The cause and its fix for OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and _CERT_HAS_EXPIRED."""
 
 _TCP_OPTIONS: Final = {
     "TCP_NODELAY": 1,
@@ -64,9 +71,8 @@ class Tls:
             try:
                 sock = self._verified(is_pinned=not self._is_pinned_first)
             except ssl.SSLCertVerificationError as second:
-                why = (second if self._is_pinned_first else first).verify_message
-                fix = "if the host has its own certificate, name its CA in MUSTER_CA_FILE"
-                raise OSError(f"its certificate is not trusted ({why}): {fix}") from None
+                pinned, usual = (first, second) if self._is_pinned_first else (second, first)
+                raise OSError(_why_untrusted(pinned=pinned, usual=usual)) from None
         self._is_pinned_first = not self._is_pinned_first
         return sock
 
@@ -130,3 +136,16 @@ class Tls:
                 if hasattr(socket, name):
                     sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
             return context.wrap_socket(sock, server_hostname=host)  # it takes the descriptor
+
+
+def _why_untrusted(
+    *, pinned: ssl.SSLCertVerificationError, usual: ssl.SSLCertVerificationError
+) -> str:
+    """Explain why both checks have failed. Only the check that knows the certificate's issuer gets
+    as far as its dates, so an error about dates is the real cause."""
+    if dated := _OUT_OF_DATE.get(pinned.verify_code) or _OUT_OF_DATE.get(usual.verify_code):
+        cause, fix = dated
+        now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
+        return f"its certificate {cause}: if this machine's clock ({now}) is right, {fix}"
+    fix = "if the host has its own certificate, name its CA in MUSTER_CA_FILE"
+    return f"its certificate is not trusted ({usual.verify_message}): {fix}"

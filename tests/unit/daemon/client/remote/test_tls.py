@@ -67,3 +67,19 @@ def test_the_token_goes_only_to_a_verified_host(tmp_path, signer, offered, ca_fi
         with pytest.raises(muster.MusterError, match=said):
             muster.Client(target).status()
     assert (token.encode() in received) == (said == ADMITTED)
+
+
+@pytest.mark.parametrize(("age_days", "said"), [(3, "has expired"), (-3, "is not yet valid")])
+@pytest.mark.parametrize(
+    ("signer", "ca_file"), [("cluster", ""), ("cluster", "other"), ("other", "other")]
+)
+def test_a_certificate_out_of_date_is_named_as_the_cause(tmp_path, signer, ca_file, age_days, said):
+    made = {name: Authority(tmp_path, name, age_days=age_days) for name in ("cluster", "other")}
+    der = ssl.PEM_cert_to_DER_cert(made["cluster"].file.read_text())
+    token = f"muster_{'1' * 48}_{hashlib.sha256(der).hexdigest()[:32]}"
+    environ = {"MUSTER_CA_FILE": str(made[ca_file].file)} if ca_file else {}
+    with serving(made[signer], made["cluster"]) as (port, received):
+        target = target_of(f"https://127.0.0.1:{port}", environ, token=token)
+        with pytest.raises(muster.MusterError, match=f"its certificate {said}: .*clock"):
+            muster.Client(target).status()
+    assert token.encode() not in received
