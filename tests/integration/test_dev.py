@@ -254,3 +254,27 @@ def test_addresses_in_use_are_refused_with_the_options_that_help(
     assert outcome.code == 1
     how = "name the --dir of the cluster that runs there, or another --network"
     assert outcome.stderr.endswith(f":7411: Address already in use: {how}\n")
+
+
+def test_a_rotation_works_and_names_the_secret_that_earlier_backups_need(tmp_path: Path) -> None:
+    backups = str(tmp_path / "backups")
+    config = ("--config", str(tmp_path / "n1/muster.toml"))
+
+    def run(*argv: str) -> str:
+        program = (sys.executable, "-m", "muster.control.cli.main")
+        command = [*program, "--socket", str(tmp_path / "n1/muster.sock"), *argv]
+        return subprocess.check_output(
+            command, input="sesame", stderr=subprocess.STDOUT, text=True, timeout=IN_TIME_S
+        )
+
+    with muster_dev(tmp_path, "-n", "1"):
+        wait_for_hosts(tmp_path, "n1")
+        run("run", "--name", "web", "--secret", "pw", "--", "sleep", "600")
+        run("backup", backups)
+        (old,) = re.findall(r"(\w+) +primary", run("keys", "list", *config))
+        for step in ("add", "use other", "remove other --force"):
+            said = run("keys", *step.split(), *config)
+            assert f"backups that were made with the secret {old} need it" in said
+            run("config", "reload")
+        assert old not in run("keys", "status")
+        assert f"the cluster secret with the id {old}" in run("backup", "check", backups)

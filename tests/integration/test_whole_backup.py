@@ -211,3 +211,15 @@ def test_the_nightly_job_of_the_manual_works(
     assert ended.code == 0, muster(n1, "logs", "backup")
     subprocess.run([*restic, "restore", "latest", "--target", "back"], cwd=tmp_path, check=True)
     assert "1 program" in muster(n1, "backup", "check", f"{tmp_path}/back{tmp_path}/backups")
+
+
+def test_a_backup_names_links_that_lead_out_of_a_volume(make_cluster, tmp_path) -> None:
+    node = with_workers(make_cluster(1))
+    muster(node, "run", "--name", "app", *TWO, "--", "sleep", "600")
+    harmless = {"app/a": "../conf/x", "app/b": "/srv/app/x", "app/python": "/usr/bin/python3"}
+    for link, target in {"app/pg_wal": "/mnt/wal", "conf/up": "../other", **harmless}.items():
+        (node.directory / "data/srv" / link).symlink_to(target)
+    links = "/srv/app/pg_wal -> /mnt/wal, /srv/conf/up -> ../other"
+    for verb in ((), ("check",)):
+        said = muster(node, "backup", *verb, str(tmp_path / "backups"))
+        assert f"not in it: the files behind these links of app: {links}\n" in said

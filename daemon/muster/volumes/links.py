@@ -8,6 +8,8 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
+from muster.volumes.channel import Record, Symlink
+from muster.volumes.files import Volume
 from muster.volumes.messages import Begin, printable
 
 NO_DATA: Final = re.compile(
@@ -27,8 +29,7 @@ def outside(directories: Sequence[Path], links: Iterable[bytes], begin: Begin) -
             target = _as_declared(os.path.normpath(link.parent / link.readlink()), begin)
         except OSError:
             continue  # the program has just removed or replaced it
-        is_inside = any(Path(target).is_relative_to(each) for each in (*inside, *begin.shared))
-        if not is_inside and not NO_DATA.match(target):
+        if _is_other_data(target, (*inside, *begin.shared)):
             escaping.append((link, target))
     if not escaping:
         return ""
@@ -38,6 +39,23 @@ def outside(directories: Sequence[Path], links: Iterable[bytes], begin: Begin) -
     if not min(escaping)[0].exists():
         fix = f"it is missing on this host, so bring it here first; then {fix}"
     return f"the link {name} leads to {target}, which does not move along{others}: {fix}"
+
+
+def outside_archive(directories: Sequence[str], records: Iterable[Record]) -> list[str]:
+    """The links in an archive of these directories that lead outside, each as "LINK -> TARGET"."""
+    volume = Volume(*map(Path, directories))
+    escaping = []
+    for record in records:
+        if isinstance(record, Symlink):
+            link = volume.host_path(record.path)
+            target = os.path.normpath(Path(os.fsdecode(link)).parent / os.fsdecode(record.target))
+            if _is_other_data(target, directories):
+                escaping.append(f"{printable(link)} -> {printable(record.target)}")
+    return sorted(escaping)
+
+
+def _is_other_data(target: str, inside: Iterable[str]) -> bool:
+    return not (any(Path(target).is_relative_to(each) for each in inside) or NO_DATA.match(target))
 
 
 def _as_declared(path: str, begin: Begin) -> str:

@@ -26,8 +26,11 @@ from muster.store.commands.store import save_store
 from muster.store.disaster_recovery import state_of
 from muster.store.disk.backups import read_backup
 from muster.volumes.archives.unpack import unpack
+from muster.volumes.links import outside_archive
 from muster_protocol.errors import LocalError, MusterError, StorageCorrupt, UsageError
-from muster_protocol.scheduler.stored import StoredReader
+from muster_protocol.programs.records import SECRETS
+from muster_protocol.scheduler.secret_files import sealed_with
+from muster_protocol.scheduler.stored import StoredReader, items
 
 if TYPE_CHECKING:
     import argparse
@@ -91,6 +94,7 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
     shared = None
     shared_keys = 0
     volumes = {}
+    links = []
     try:
         shared, shared_keys = repeated(context, lambda: _save_shared(context, stage / m.SHARED))
     except MusterError as error:
@@ -103,6 +107,7 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
                 why = "a new version was deployed meanwhile, and may have migrated it"
                 missing[file] = f"{why}: repeat the backup"
             else:
+                links += _links_outside(name, stage / file, part)
                 volumes[name] = part
         except MusterError as error:
             missing[file] = str(error)
@@ -124,7 +129,7 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
         shared_keys=shared_keys,
         volumes=volumes,
         missing=missing,
-        lacks=_lacks(programs, contents.sealed),
+        lacks=[_needed_secret(state, contents.sealed), *_lacks(programs), *links],
     )
 
 
@@ -177,18 +182,33 @@ def _save_volume(context: Context, name: str, path: Path, timeout_s: float | Non
     )
 
 
-def _lacks(programs: dict[str, Program], sealed: list[str]) -> list[str]:
-    """List the things that new hosts need besides the backup."""
+def _links_outside(name: str, archive: Path, part: m.VolumePart) -> list[str]:
+    """A line if symbolic links lead out of this volume. The archive is the source, because hosts
+    report such links only while they replicate a volume."""
+    records = unpack(m.verified(archive, part), part.directories)
+    links = outside_archive(part.directories, records)
+    return [f"the files behind these links of {name}: {listed(links)}"] if links else []
+
+
+def _needed_secret(state: Registry, sealed: list[str]) -> str:
+    """Name the secret by its id, because a rotation changes which one the hosts have. `sealed`: the
+    programs with secret files."""
+    ids = sorted({sealed_with(item.value) for item in items(state.read, SECRETS)})
+    if not ids:
+        return "the cluster secret (/etc/muster/secret)"
+    what = f"the secret files of {listed(sealed)}" if sealed else "the API's CA"
+    secret = f"the cluster secret with the id {' and '.join(ids)} (see muster keys list)"
+    return f"{secret}, which alone opens {what}"
+
+
+def _lacks(programs: dict[str, Program]) -> list[str]:
+    """List the things that new hosts need besides the backup and the secret."""
     tasks = [
         task for program in programs.values() for task in (program.task, *program.task.members)
     ]
     images = sorted({task.container.image for task in tasks if task.container is not None})
     units = sorted({task.unit for task in tasks if task.unit})
-    key = "the cluster secret (/etc/muster/secret)"
-    if sealed:
-        key += f", which alone opens the secret files of {listed(sealed)}"
     return [
-        key,
         "the settings of each host (/etc/muster/muster.toml)",
         *(["the users, packages and files of programs outside their volumes"] if tasks else []),
         *([f"the container images {listed(images)}"] if images else []),
@@ -203,7 +223,7 @@ def check(backup: Path) -> m.Manifest:
     """Read all files as a restore would. Errors: StorageCorrupt, OSError."""
 
     manifest = m.read_manifest(backup)
-    read_store(backup, manifest)
+    secret = _needed_secret(read_store(backup, manifest), manifest.contents.sealed)
     if manifest.shared is not None:
         decode_replica(b"".join(m.verified(backup / m.SHARED, manifest.shared)))
     for name, part in manifest.volumes.items():
@@ -215,7 +235,8 @@ def check(backup: Path) -> m.Manifest:
             raise
         except LocalError as error:
             raise StorageCorrupt(f"{path} is damaged: {error}") from error
-    return manifest
+    # The first line is about the secret. Earlier releases wrote it without the id.
+    return msgspec.structs.replace(manifest, lacks=[secret, *manifest.lacks[1:]])
 
 
 def read_store(backup: Path, manifest: m.Manifest) -> Registry:

@@ -88,18 +88,22 @@ def write_secret_file(path: str, text: str, *, owner: tuple[int, int] | None = N
 
 
 @contextlib.contextmanager
-def lock_secret_files(path: str) -> Iterator[None]:
-    """Lock the secret files of this directory: other processes that want to change one have to
-    wait. Errors: IdentityError."""
-    try:
-        descriptor = os.open(os.path.dirname(os.path.realpath(path)), os.O_RDONLY | os.O_CLOEXEC)
-    except OSError as error:
-        raise IdentityError(f"secret file {path}: {os.strerror(error.errno or 0)}") from error
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
+def lock_secret_file(path: str) -> Iterator[None]:
+    """Lock the file, so that other processes that want to change it have to wait.
+
+    The lock is not on its directory, which `muster dev` keeps locked for as long as it runs.
+    Errors: IdentityError.
+    """
+    with contextlib.ExitStack() as files:
+        try:
+            while True:  # again if the previous holder of the lock has replaced the file
+                file = files.enter_context(open(path, "rb"))
+                fcntl.flock(file, fcntl.LOCK_EX)
+                if os.path.samestat(os.fstat(file.fileno()), os.stat(path)):
+                    break
+        except OSError as error:
+            raise IdentityError(f"secret file {path}: {os.strerror(error.errno or 0)}") from error
         yield
-    finally:
-        os.close(descriptor)
 
 
 def replace_secret_file(path: str, text: str) -> None:

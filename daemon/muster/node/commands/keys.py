@@ -147,7 +147,7 @@ def _list(args: argparse.Namespace, context: Context) -> None:
 
 
 def _change(args: argparse.Namespace, context: Context) -> None:
-    from muster.base.config.secret_file import lock_secret_files, replace_secret_file
+    from muster.base.config.secret_file import lock_secret_file, replace_secret_file
     from muster.base.world import SystemEntropy
     from muster_protocol.base.crypto.keyring import SECRET_BYTES, format_secrets
 
@@ -162,13 +162,19 @@ def _change(args: argparse.Namespace, context: Context) -> None:
         _check_not_early(args.verb, _named(args, ring), ring.ids, context.ask("keys"))
     secrets = [key.secret for key in changed.keys]
     comment = "muster cluster secrets, the one in use first: the same file on every host"
-    with lock_secret_files(file):
+    with lock_secret_file(file):
         if _ring(args, context)[1].ids != ring.ids:
             raise UsageError(
                 f"another process changed {file} at the same time: check it, and try again"
             )
         replace_secret_file(file, format_secrets(secrets, comment=comment))
     _show(file, changed, context)
+    old = _named(args, ring) if args.verb == "remove" else ring.primary.id
+    when = "the other hosts lose it, too" if args.verb == "remove" else "you remove it"
+    context.terminal.note(
+        f"backups that were made with the secret {old} need it for their secret files and tokens: "
+        f"save a copy before {when}, and keep it as long as these backups"
+    )
     context.terminal.note(
         "next: copy the file to every host, reload or restart every daemon, check with "
         "muster keys status"

@@ -38,7 +38,7 @@ from muster.store.disk.superblock import SUPERBLOCK_NAME
 from muster_protocol.base.crypto.keyring import SECRET_BYTES, InsecureKeys, Keyring
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.programs.records import SECRETS
-from muster_protocol.scheduler.secret_files import display_name, unseal
+from muster_protocol.scheduler.secret_files import display_name, sealed_with, unseal
 from muster_protocol.scheduler.stored import items
 
 if TYPE_CHECKING:
@@ -178,14 +178,16 @@ def _check_sealed(
 
     keys = Keyring(secrets, label=label) if secrets else InsecureKeys(label=label)
     unreadable = []
+    key_ids = set()
     for item in items(read_store(backup, manifest).read, SECRETS):
         try:
             unseal(keys, item.key, item.value)
         except LocalError:
             unreadable.append(display_name(item.key))
+            key_ids.add(sealed_with(item.value))
     if not unreadable:
         return
-    needs = "the old cluster's secret"
+    needs = f"the old cluster's secret with the id {' and '.join(sorted(key_ids))}"
     if label != manifest.label:
         needs += f', and label = "{manifest.label}" under [cluster] in the settings'
     if not args.without_secrets:
