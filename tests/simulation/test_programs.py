@@ -593,13 +593,3 @@ async def test_a_request_that_loses_the_quorum_halfway_does_not_claim_that_nothi
             await begun.write("second", b"")
         with pytest.raises(Refused):
             await fresh.write("second", b"")
-
-
-@pytest.mark.parametrize("command", ["docker compose -f /srv/a up", "docker-compose -p a run x"])
-async def test_a_container_command_that_earlier_releases_took_gets_a_warning(
-    command: str, autojump_clock: object
-) -> None:
-    async with site(1) as here:
-        program = {"task": {"command": command.split()}}
-        result = await here.ask(here.cluster.nodes[0], "programs.put", name="shop", program=program)
-        assert result.note.startswith("shop may run twice after a move: docker and podman leave")

@@ -17,6 +17,7 @@ from muster_protocol.programs.records import START_GRACE_S, DataRules, Program, 
 from muster_protocol.programs.rules.containers import normalized
 from muster_protocol.programs.rules.paths import CONTROL_CHARACTER, mounts_of, overlap
 from muster_protocol.programs.rules.programs import DECLARATION_BYTES_MAX, why_never
+from muster_protocol.programs.rules.stricter import check_no_new_fault
 from muster_protocol.programs.rules.tasks import ENGINE, LEAVES_CONTAINER, starts_container
 from muster_protocol.programs.schedule import delay_of, next_run
 
@@ -117,7 +118,8 @@ def _full_name(unit: str) -> str:
 
 def created(program: Program, *, revision: int, wall: float) -> Program:
     """The record of a new program. `revision`: the store's. The versions count from there, because
-    instances of a removed program with the same name may still run."""
+    instances of a removed program with the same name may still run. Errors: UsageError."""
+    check_no_new_fault(program)
     return replace(program, version=revision + 1, declared_wall=wall)
 
 
@@ -176,7 +178,9 @@ def changed(
     """The record that replaces `before`. Its version grows if the instances have to start again. A
     schedule counts from now if it is new, or gets more hosts, and so does a service that starts
     again. `may_go_on`: instances may get a new health check while they run. Errors: UsageError if
-    its agents would not find their states."""
+    its agents would not find their states, or if a new declaration has a new fault."""
+    if wanted.number == before.number:  # a rollback brings the number of its earlier version
+        check_no_new_fault(wanted, before=before)
     both = before, wanted
     are_agents = all(program.task.agent is not None for program in both)
     if are_agents and len({(program.keyed, program.everywhere) for program in both}) > 1:

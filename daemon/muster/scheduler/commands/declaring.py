@@ -252,6 +252,9 @@ def _secrets(given: list[str], context: Context, directory: str) -> dict[str, by
         if has_file and not file:
             raise UsageError(f"--secret {name}=: name its file")
         secrets[name] = _read(os.path.join(directory, file)) if file else _typed(name, context)
+        if sum(map(len, secrets.values())) > SECRET_BYTES_MAX:
+            limit = f"a program has at most {SECRET_BYTES_MAX // 1024} KiB with all its secrets"
+            raise UsageError(f"--secret {name}: {file or 'standard input'} does not fit: {limit}")
     return secrets
 
 

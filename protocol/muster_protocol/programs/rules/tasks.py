@@ -23,8 +23,8 @@ ENGINE_FLAGS: Final = ("-D", "--debug", "--tls", "--tlsverify", "-r", "--remote"
 PLAIN_CONTAINER: Final = re.compile(
     r"(\S*/)?(docker|podman)(-compose)?(\s+(-\S+|container|compose))*\s+(run|start|up)\b"
 )
-"""The commands of `starts_container` that are refused. Earlier releases took those with an option's
-value before the verb, so these get only a warning."""
+"""The commands of `starts_container` that are always refused. Earlier releases took those with an
+option's value before the verb, so `stricter` handles these."""
 
 LEAVES_CONTAINER: Final = (
     "docker and podman leave a container behind: name its `image` or `unit` instead"

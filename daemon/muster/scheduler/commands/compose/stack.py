@@ -21,6 +21,7 @@ from muster_protocol.errors import UsageError
 from muster_protocol.programs.declare import DECLARATION_BYTES_MAX, completed
 from muster_protocol.programs.ports import published
 from muster_protocol.programs.records import Program
+from muster_protocol.programs.rules.stricter import check_no_new_fault
 
 if TYPE_CHECKING:
     from muster.control.cli.context import Context
@@ -184,7 +185,8 @@ def _check_member(service: Service, project: Project, context: Context, report: 
     table = {key: value for key, value in service.table.items() if key not in of_the_group}
     table["image"] = table["image"] or "refused"
     try:
-        _program("member", {"network": "private", "members": [table]}, project, context)
+        group = {"network": "private", "members": [table]}
+        check_no_new_fault(_program("member", group, project, context))
     except UsageError as error:
         report.refuse(service.name, str(error).removeprefix(f"{service.name}: "))
 
