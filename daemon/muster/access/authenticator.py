@@ -15,7 +15,7 @@ import hmac
 import os
 import pwd
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import trio
 from msgspec.structs import replace
@@ -26,8 +26,9 @@ from muster.base.polling import until_poll
 from muster.control.logins import Credentials, Login, unauthenticated
 from muster.control.requests import Caller
 from muster.store.access import StoreAccess
+from muster_protocol.access.expiry import expiring
 from muster_protocol.access.rights import NO_RIGHTS, Grant, Rights, rights_of
-from muster_protocol.access.table import ACCESS, TABLES, AccessTable
+from muster_protocol.access.table import ACCESS, TABLES, AccessTable, Entry
 from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE, Token, parse_token
 from muster_protocol.errors import Refused
 from muster_protocol.programs.records import DECODERS, PROGRAMS, secret_key
@@ -46,16 +47,24 @@ UNCONFIRMED_AFTER_S: Final = 3.5
 INVALID: Final = "this token is not valid: it is wrong, revoked, or of another cluster"
 
 
+class AuthenticatorContext(StoreAccess, Protocol):
+    """The authenticator sets `expiring_tokens`, and the node reports them as problems."""
+
+    expiring_tokens: Sequence[Entry]
+
+
 class Authenticator:
     """Implements `control.logins.Logins` with the store. `run` it beside the control server."""
 
-    def __init__(self, node: StoreAccess) -> None:
+    def __init__(self, node: AuthenticatorContext) -> None:
         self._node = node
         self._clock = node.clock
         self._table = StoredKey(node, ACCESS, TABLES.decode)
         self._keys: dict[str, StoredKey[Any]] = {}
         """The tokens and the records of programs."""
         self._lookups = trio.Lock()
+        self._used: dict[bytes, float] = {}
+        """The wall time at which a client last presented each token, by its digest."""
 
     async def run(self) -> None:
         """Confirm the keys that connections depend on, until cancelled."""
@@ -70,6 +79,8 @@ class Authenticator:
                 for stored in (self._table, *self._keys.values()):
                     if now - stored.used_at < IN_USE_S:
                         nursery.start_soon(stored.confirm)
+            if self._used:
+                self._report_expiring()
 
     def is_admin(self, credentials: Credentials) -> bool:
         """See `Logins`."""
@@ -100,6 +111,7 @@ class Authenticator:
         is_unconfirmed = self._clock.now() - self._table.confirmed_at > UNCONFIRMED_AFTER_S
         if entry is None:
             raise _no_quorum() if is_unconfirmed else unauthenticated(INVALID)
+        self._used[digest] = self._clock.wall()
         if entry.has_expired(self._clock.wall()):
             raise unauthenticated(f"the token {entry.name} has expired")
         return replace(
@@ -110,6 +122,14 @@ class Authenticator:
             expires=entry.expires,
             is_unconfirmed=is_unconfirmed,
         )
+
+    def _report_expiring(self) -> None:
+        table = self._table.value or AccessTable()
+        digests = {entry.digest for entry in table.entries}
+        self._used = {digest: wall for digest, wall in self._used.items() if digest in digests}
+        self._node.expiring_tokens = expiring(table, self._used, wall=self._clock.wall())
+        if self._node.expiring_tokens:  # keep reading, so that a revocation ends the warning soon
+            self._table.used_at = self._clock.now()
 
     def _entries(self) -> AccessTable:
         self._table.used_at = self._clock.now()

@@ -31,7 +31,8 @@ from muster.client.backends.base import Backend
 from muster.client.blocking import Client
 from muster.client.bursts import Bursts
 from muster.client.calls import TIDY_S, TIMEOUT_S, Call, Identity, Lanes, Lost, Seen
-from muster.client.errors import LeaseLost, RequestError, Unreachable, error_of
+from muster.client.errors import RequestError, Unreachable, error_of
+from muster.client.holding import lease_lost
 from muster.client.pool import Pool
 from muster.client.renewal import Renewal
 from muster.client.settings import target_of
@@ -347,7 +348,7 @@ class AsyncClient(AsyncCluster):
             renewal = Renewal(Client(self._target), on_lost=lambda: _run_soon(scope.cancel, token))
             yield renewal
         if renewal.is_lost:
-            raise LeaseLost
+            raise lease_lost(renewal.holding)
 
     def _loop_state(self) -> _LoopState:
         loop = anyio.lowlevel.current_token().native_token

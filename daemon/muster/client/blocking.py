@@ -127,12 +127,13 @@ class Client(BaseClient, Cluster):
     def _until_lost(self) -> Generator[Renewal]:
         """Run a block, and report at its end if the lease was lost: blocking code cannot be
         cancelled before. Errors: LeaseLost."""
+        from muster.client.holding import lease_lost
         from muster.client.renewal import Renewal  # a command without a lease starts no threads
 
         renewal = Renewal(BaseClient(self._target), on_lost=lambda: None)
         yield renewal
         if renewal.is_lost:
-            raise LeaseLost
+            raise lease_lost(renewal.holding)
 
     def _put_job(self, queue: Queue, job: dict[str, Any], timeout_s: float) -> str:
         """Let the puts of several threads share calls."""

@@ -11,6 +11,7 @@ import sys
 import time
 from typing import Final
 
+from muster.client.errors import LeaseLost
 from muster_protocol.store.leases import ASK_TO_STOP_S, KILL_S, LEASE_S
 
 RENEW_S: Final = 2.0
@@ -28,6 +29,8 @@ class Holding:
 
     def __init__(self) -> None:
         self.lease = os.urandom(16).hex()
+        self.refusal = ""
+        """Why this client may no longer renew the lease, such as an expired token."""
         self._sent_at = float("-inf")
 
     def renewed(self, sent_at: float) -> None:
@@ -57,6 +60,14 @@ class Holding:
     def over_at(self) -> float:
         """When other clients may get this client's locks."""
         return self._sent_at + LEASE_S
+
+
+def lease_lost(holding: Holding) -> LeaseLost:
+    """The error for a lease that was not renewed, with the cause."""
+    if not holding.refusal:
+        return LeaseLost()
+    what = "the lease was not renewed, so others may have what this process had"
+    return LeaseLost(f"{what}: {holding.refusal}", "muster whoami checks your token and rights")
 
 
 def now() -> float:

@@ -68,7 +68,8 @@ class Renewal:
             self._client.call("leases.renew", lease=self.holding.lease, timeout_s=RENEW_TIMEOUT_S)
         except NotFound:
             self.holding.ended()
-        except Forbidden:  # no retry can succeed, but the lease lasts until it expires
+        except Forbidden as refusal:  # no retry can succeed, but the lease lasts until it expires
+            self.holding.refusal = str(refusal)
             self._has_ended.wait(self.holding.stop_at - now())
         except MusterError:
             pass  # retry, until the lease expires

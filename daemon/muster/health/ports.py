@@ -11,12 +11,13 @@ from typing import TYPE_CHECKING, Any, Protocol
 from muster.store.access import StoreAccess
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Mapping
+    from collections.abc import AsyncGenerator, Mapping, Sequence
 
     from muster.base.histogram import Histogram
     from muster.membership.topology import Topology
     from muster.runtime.looplag import LoopLag
     from muster.runtime.supervisor import Supervisor
+    from muster_protocol.access.table import Entry
     from muster_protocol.agents.recent_calls import RecentCalls
     from muster_protocol.health.cluster_health import ClusterHealth, Problems
     from muster_protocol.membership.peers import KnownPeers, SourceState
@@ -99,6 +100,10 @@ class Faults(Protocol):
     @property
     def dns_fault(self) -> str:
         """Why this node answers no DNS queries; "" if it does."""
+
+    @property
+    def expiring_tokens(self) -> Sequence[Entry]:
+        """The tokens that clients use on this node, and that expire soon or have expired."""
 
     @property
     def is_address_lost(self) -> bool:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator, Mapping, Sequence
 
     from muster.agents.caller import AgentCaller
     from muster.agents.ports import CallerContext
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from muster.store.ports import StoreContext
     from muster.store.quorum import QuorumContext
     from muster.store.voting import Voting
+    from muster_protocol.access.table import Entry
     from muster_protocol.agents.link import AgentCall
     from muster_protocol.agents.process_rights import ProcessRights
     from muster_protocol.agents.recent_calls import RecentCalls
@@ -100,6 +101,7 @@ class Ports:
         self.recorder = node.recorder
         self.shared_settings = node.shared_settings
         self.dns_fault = ""
+        self.expiring_tokens: Sequence[Entry] = ()
 
     # --- values that change, or that are made later -------------------------------------------
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import PurePath
 from shlex import quote
 from typing import TYPE_CHECKING, Final
@@ -42,6 +43,7 @@ def node_problems(node: HealthContext) -> Iterator[Problem]:
     yield from _of_components(node)
     yield from _of_shared(node)
     yield from _of_connections(node)
+    yield from _of_tokens(node)
 
 
 def make_problem(
@@ -131,6 +133,20 @@ def _of_shared(node: HealthContext) -> Iterator[Problem]:
             yield make_problem(
                 node, "shared-lag", text, "muster doctor", host=host, severity=severity
             )
+
+
+def _of_tokens(node: HealthContext) -> Iterator[Problem]:
+    """These name no host, so a token that is used on several hosts makes one problem."""
+    for token in node.expiring_tokens:
+        assert token.expires is not None
+        name = token.name
+        ends = "has expired" if token.has_expired(node.clock.wall()) else "expires"
+        end = datetime.fromtimestamp(token.expires, UTC)
+        text = f"the token {name} is in use, and {ends} at {end:%Y-%m-%d %H:%M} UTC"
+        fix = (
+            f"give its clients a new one from muster token create; then muster token revoke {name}"
+        )
+        yield make_problem(node, f"token:{name}", text, fix, host="", severity=Severity.WARNING)
 
 
 def _of_components(node: HealthContext) -> Iterator[Problem]:

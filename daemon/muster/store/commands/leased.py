@@ -22,8 +22,7 @@ from typing import Final
 from muster.base.lease_timer import LeaseTimer
 from muster.base.subreaper import PASSED_ON
 from muster.base.subreaper_start import ENV, become_subreaper, under_subreaper
-from muster.client.errors import LeaseLost
-from muster.client.holding import Holding, now
+from muster.client.holding import Holding, lease_lost, now
 
 CHECK_INTERVAL_S: Final = 0.2
 """How often the lease is checked."""
@@ -48,7 +47,7 @@ def run(command: Sequence[str], variables: Mapping[str, str], holding: Holding) 
     os.close(writing)
     is_lost = _watch(subreaper, report, holding)
     if is_lost:
-        raise LeaseLost
+        raise lease_lost(holding)
     code = int(os.read(report, 16) or -signal.SIGKILL)  # if somebody has killed the subreaper
     return code if code >= 0 else 128 - code
 
