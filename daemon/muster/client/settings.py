@@ -13,6 +13,7 @@ from muster.client.errors import malformed_token
 from muster.client.target import Target
 from muster_protocol.errors import UsageError
 from muster_protocol.limits import TOKEN_CHARACTERS_MAX
+from muster_protocol.text import NotUtf8, decode_text
 
 INHERITED_TOKEN: Final = "MUSTER_ACCESS_TOKEN"  # noqa: S105 (a variable's name)
 """`muster lock` gives its command a fencing token in MUSTER_TOKEN, and moves the access token
@@ -93,10 +94,10 @@ def _stored_login(environ: Mapping[str, str]) -> Login | None:
         return None
     try:
         with open(path, "rb") as file:  # noqa: PTH123 (the CLI starts without pathlib)
-            return msgspec.json.decode(file.read(), type=Login)
+            return msgspec.json.decode(decode_text(file.read()), type=Login)
     except (FileNotFoundError, NotADirectoryError, PermissionError):  # after su, HOME is another's
         return None
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, NotUtf8) as error:
         raise UsageError(f"cannot read {path}: {error}; `muster logout` deletes it") from None
 
 
@@ -117,7 +118,9 @@ def token_of(environ: Mapping[str, str]) -> str:
         return token
     try:
         with open(path, "rb") as file:  # noqa: PTH123 (the same)
-            token = file.read(2 * TOKEN_CHARACTERS_MAX).decode(errors="replace").strip()
+            token = decode_text(file.read(2 * TOKEN_CHARACTERS_MAX), errors="replace").strip()
+    except NotUtf8 as error:
+        raise UsageError(f"MUSTER_TOKEN_FILE: {path}: {error}") from None
     except OSError as error:  # the variable may hold a token by mistake, so do not quote it
         raise UsageError(f"cannot read the file in MUSTER_TOKEN_FILE: {error.strerror}") from None
     if not token:
@@ -128,7 +131,7 @@ def token_of(environ: Mapping[str, str]) -> str:
 def _variable(name: str, environ: Mapping[str, str]) -> str:
     """Its value; "" if it is not set. Errors: UsageError if it is empty, as a missing secret of a
     CI job is: the client must not go on with other rights."""
-    value = environ.get(name, "").strip()
+    value = environ.get(name, "").removeprefix("\ufeff").strip()  # $(cat FILE) keeps a BOM
     if not value and name in environ:
         raise UsageError(f"{name} is empty: give it a value, or unset it")
     return value

@@ -13,7 +13,7 @@ from muster.control.cli import render
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Verbs, seconds
 from muster.control.cli.render import Block, Styled, Table
-from muster_protocol.access.rights import ROLES
+from muster_protocol.access.rights import GRANTS_MAX, ROLES
 from muster_protocol.errors import UsageError
 from muster_protocol.limits import TOKEN_LIFETIME_S, TOKEN_LIFETIME_S_MAX
 
@@ -39,6 +39,15 @@ def _lifetime_s(text: str) -> float:
 
 def _add_only(parser: Parser, text: str = "only for these names; repeatable") -> None:
     parser.add_argument("--only", action="append", default=[], metavar="PATTERN", help=text)
+
+
+def _only(args: argparse.Namespace) -> list[str]:
+    """The patterns of `--only`. Errors: UsageError if there are too many."""
+    patterns = list(dict.fromkeys(args.only))
+    if len(patterns) > GRANTS_MAX:
+        fix = "join some, as in 'shop*'"
+        raise UsageError(f"--only takes at most {GRANTS_MAX} patterns, not {len(patterns)}: {fix}")
+    return patterns
 
 
 def _day(wall: float) -> str:
@@ -90,7 +99,7 @@ def _access(args: argparse.Namespace, context: Context) -> int:
         return Exit.OK
     kind, name = ("group", args.group) if args.user is None else ("user", args.user)
     result = context.ask(
-        f"access.{args.verb}", kind=kind, name=name, role=args.role, only=args.only
+        f"access.{args.verb}", kind=kind, name=name, role=args.role, only=_only(args)
     )
     context.show(result, render.done)
     return Exit.OK
@@ -156,7 +165,7 @@ def _token(args: argparse.Namespace, context: Context) -> int:
             "tokens.create",
             name=args.name,
             role=args.role,
-            only=args.only,
+            only=_only(args),
             expires_in_s=args.expires,
         )
         if context.as_json:

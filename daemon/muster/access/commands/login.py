@@ -11,6 +11,7 @@ import msgspec
 from muster.control.cli import render
 from muster.control.cli.context import Command, Exit
 from muster_protocol.errors import LocalError, UsageError
+from muster_protocol.text import NotUtf8, decode_text
 
 if TYPE_CHECKING:
     import argparse
@@ -88,7 +89,10 @@ def _read_token(context: Context) -> str:
         with contextlib.suppress(EOFError):
             text = getpass.getpass("Token from `muster token create`: ")
     else:
-        text = context.stdin.readline(INPUT_BYTES_MAX).decode(errors="replace")
+        try:
+            text = decode_text(context.stdin.readline(INPUT_BYTES_MAX), errors="replace")
+        except NotUtf8 as error:
+            raise UsageError(f"the token on standard input: {error}") from None
     if not text.strip():
         where = "on standard input, in MUSTER_TOKEN or in MUSTER_TOKEN_FILE"
         raise UsageError(f"https:// needs a token from `muster token create`: give it {where}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import codecs
 import re
 from contextlib import aclosing
 from typing import Any, Final
@@ -80,6 +81,8 @@ def params_of(request: Request, route: Route) -> Any:
 
 def headers_of(request: Request, route: Route) -> dict[str, str]:
     """Those of `HEADERS` that the request has. Errors: UsageError, also for one without effect."""
+    if route.method != "GET" and "Content-Range" in request.headers:  # RFC 9110, section 14.5
+        raise UsageError("the header Content-Range is not supported: send the whole body at once")
     headers = {}
     for name, (pattern, meaning) in HEADERS.items():
         values = request.headers.getlist(name)
@@ -116,7 +119,7 @@ async def body_of(request: Request, route: Route) -> Any:
             if len(body) > bytes_max:
                 raise ApiError("too-large", too_large)
     if route.body is None:
-        if bytes(body).strip() not in (b"", b"{}"):
+        if bytes(body).removeprefix(codecs.BOM_UTF8).strip() not in (b"", b"{}"):
             raise UsageError(f"{route.id} takes no body")
         return None
     return bytes(body) if route.body is bytes else from_json(bytes(body), route.body)

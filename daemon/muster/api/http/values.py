@@ -10,6 +10,7 @@ import msgspec
 from muster.api.http.terms import renamed
 from muster_protocol.base.wire.framing import TOO_DEEP
 from muster_protocol.errors import UsageError
+from muster_protocol.text import NotUtf8, decode_text
 
 Encoding = Literal["utf-8", "base64"]
 
@@ -44,10 +45,10 @@ def _key(key: Any) -> str:
 def from_json(body: bytes, kind: Any) -> Any:
     """The body of a request as this type. No body counts as `{}`. Errors: UsageError."""
     try:
-        return msgspec.json.decode(body or b"{}", type=kind)
+        return msgspec.json.decode(decode_text(body) or "{}", type=kind)
     except RecursionError:
         raise UsageError(f"the body is {TOO_DEEP}") from None
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, NotUtf8) as error:
         raise UsageError(f"the body is not valid: {error}") from error
 
 

@@ -120,7 +120,7 @@ def parse_json(name: str, text: str) -> Any:
     """The value of the parameter `name`. Errors: ValueError if it is not JSON; UsageError if it is
     nested too deeply."""
     try:
-        value = json.loads(text)
+        value = json.loads(text.removeprefix("\ufeff"))  # $(cat FILE) keeps a BOM
     except RecursionError as error:
         raise UsageError(f"{name} is {TOO_DEEP}") from error
     check_depth(value, name)

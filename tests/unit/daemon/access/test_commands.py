@@ -118,3 +118,11 @@ def test_a_likely_mistake_gets_its_advice(at, command, advice):
     ended = at(*command.split())
     assert ended.code == 2
     assert advice in ended.stderr
+
+
+@pytest.mark.parametrize(
+    "command", ["token create ci --role use", "access grant use --user a", "access revoke --user a"]
+)
+def test_too_many_patterns_name_their_option(at: Muster, command: str) -> None:
+    done = at(*command.split(), *(f"--only=p{number}" for number in range(17)))
+    assert (done.code, "--only takes at most 16 patterns, not 17" in done.stderr) == (2, True)

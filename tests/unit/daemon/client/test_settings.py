@@ -166,3 +166,19 @@ def test_a_put_stays_in_doubt_if_its_retry_is_not_admitted(daemon):
     daemon.answers("kv.put", revoke)
     with pytest.raises(muster.OutcomeUnknown, match="revoked"):
         muster.Client(str(daemon.path), token=TOKEN).kv.put("key", b"")
+
+
+def test_a_byte_order_mark_before_a_token_is_skipped_and_utf_16_is_named(tmp_path, logged_in):
+    login = tmp_path / "muster/login.json"
+    token = tmp_path / "token"
+    for file, text, environ in (
+        (login, login.read_text(), logged_in),
+        (token, f"{TOKEN}\r\n", {"MUSTER_TOKEN_FILE": str(token)}),
+    ):
+        file.write_text(text, encoding="utf-8-sig")
+        assert target_of("https://a", environ).token == TOKEN
+        for encoding in ("utf-16", "utf-16-le", "utf-16-be"):
+            file.write_text(text, encoding=encoding)
+            with pytest.raises(muster.UsageError, match=f"{file}: this is UTF-16"):
+                target_of("https://a", environ)
+    assert target_of("https://a", {"MUSTER_TOKEN": f"\ufeff{TOKEN}"}).token == TOKEN
