@@ -31,7 +31,12 @@ from muster.client.backends.base import Backend
 from muster.client.blocking import Client
 from muster.client.bursts import Bursts
 from muster.client.calls import TIDY_S, TIMEOUT_S, Call, Identity, Lanes, Lost, Seen
-from muster.client.errors import RequestError, Unreachable, error_of
+from muster.client.errors import (
+    LeaseLost,  # noqa: F401 (released programs import it from here)
+    RequestError,
+    Unreachable,
+    error_of,
+)
 from muster.client.holding import lease_lost
 from muster.client.pool import Pool
 from muster.client.renewal import Renewal
