@@ -41,6 +41,7 @@ import trio
 
 from muster.runtime import asyncio_actions
 from muster.runtime.directives import Fail, Forget, Reply
+from muster.runtime.slots import Slots, SlotTable
 from muster.runtime.tracing import TRACE
 from muster_protocol.agents import values
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE, AsyncCalls
@@ -389,8 +390,9 @@ def action(
     A plain action may change the state, and should not block. An `async` action runs on asyncio in
     the background, and **cannot change the state**, unless it is `exclusive`.
 
-    - `timeout_s`: seconds after which an attempt of an `async` action is cancelled. A plain action
-      that blocks for 5 s longer ends its process.
+    - `timeout_s`: seconds after which an attempt of an `async` action is cancelled. It counts
+      towards `async_actions_max` until its threads have ended. A plain action that blocks for 5 s
+      longer ends its process.
     - `retries`: further attempts of an `async` action, after the death of its host or an error in
       `retry_on`. Without it, the action starts at most once; with it, make it idempotent. (The
       daemon's own components retry once by default.)
@@ -469,7 +471,7 @@ def apply(
     Errors: PureActionInvalid, and all errors of the action. The state has not changed then.
     """
     before = encode(state) if declared.read_only else b""
-    outcome = declared(state, params, context)
+    outcome = asyncio_actions.call_plain(declared.function, state, params, context)
     match outcome:
         case (new_state, tuple(effects)) if all(isinstance(e, Effect) for e in effects):
             if declared.read_only:
@@ -504,19 +506,31 @@ class Outcome:
 
 
 async def attempt(
-    declared: Action, state: Any, params: Any, context: ActionContext, *, clock: Clock, rng: Rng
+    declared: Action,
+    state: Any,
+    params: Any,
+    context: ActionContext,
+    *,
+    clock: Clock,
+    rng: Rng,
+    slots: Slots | None = None,
 ) -> Outcome:
-    """Run an effectful action to its end, with its retries.
+    """Run an effectful action to its end, with its retries. Each attempt takes one of `slots`.
 
     Errors: those that the action did not declare.
     Cancellation: the attempt is cancelled, and nothing is retried.
     """
     before = encode(state)
     begin = functools.partial(asyncio_actions.run, declared) if declared.asyncio else declared
+    once = functools.partial(begin, state, params, context)
+    slots = slots or Slots(SlotTable(), context.agent, ACTIONS_MAX, clock)
     for number in range(declared.retries + 1):
         try:
+            if not await slots.wait(declared.timeout_s):
+                why = "it got no slot, because the thread of a cancelled action still runs"
+                raise ActionTimedOut(f"action {declared.name}: {why}")
             with clock.move_on_after(declared.timeout_s):
-                result = await begin(state, params, context)
+                result = await slots.run(declared.name, declared.timeout_s, once)
                 if declared.read_only:
                     _check_unchanged(declared, before, state)
                 if declared.is_stream and encode(state) != before:  # its end would mean "saved"

@@ -20,7 +20,10 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import outcome
+import sniffio
 import trio
+
+from muster.runtime.threads import new_event_loop
 
 if TYPE_CHECKING:
     import asyncio  # only processes with such actions load it
@@ -55,9 +58,7 @@ def are_busy() -> bool:
 @functools.cache
 def event_loop() -> asyncio.AbstractEventLoop:
     """The loop of this process. Errors: RuntimeError if the host allows no more threads."""
-    import asyncio
-
-    loop = asyncio.new_event_loop()
+    loop = new_event_loop()
     threading.Thread(target=loop.run_forever, name="muster-asyncio", daemon=True).start()
     return loop
 
@@ -87,6 +88,30 @@ def at_work() -> contextvars.Context:
             context: contextvars.Context = at.f_locals["self"]._context  # noqa: SLF001 (as above)
             return context
     return contextvars.Context()
+
+
+def call_plain(function: Callable[..., T], *args: Any) -> T:
+    """Call a user's plain function in trio's thread, so that it may use `asyncio.run`.
+
+    anyio and httpx ask sniffio which event loop they run on. If it answered "trio", they would
+    corrupt the task that has called the function, and trio would end the process.
+
+    Errors: those of the function. A cancellation by asyncio becomes a RuntimeError.
+    """
+    library = sniffio.thread_local.name
+    sniffio.thread_local.name = None
+    try:
+        return function(*args)
+    except (Exception, SystemExit, KeyboardInterrupt):
+        raise
+    except BaseException as error:
+        import asyncio
+
+        if BaseExceptionGroup("", [error]).subgroup(asyncio.CancelledError) is None:
+            raise
+        raise RuntimeError("it was cancelled by its own code") from error
+    finally:
+        sniffio.thread_local.name = library
 
 
 async def run(function: Callable[..., Awaitable[T]], *args: Any) -> T:

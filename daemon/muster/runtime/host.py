@@ -48,6 +48,7 @@ from muster.runtime.driver import DRAIN_EVENTS_MAX, OUTBOX_MAX, Driver, DriverSt
 from muster.runtime.executor import Executor, Handler, Services
 from muster.runtime.mailbox import TIMERS_MAX, AgentMachine, Mailbox
 from muster.runtime.sensors import Surroundings
+from muster.runtime.slots import Slots, SlotTable
 from muster_protocol.effects import Effect
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
 from muster_protocol.types import Rng, Size
@@ -186,6 +187,7 @@ class AgentHost:
         self._actions_running = self._actions_succeeded = self._actions_failed = 0
         self._slots_taken = 0
         """The running actions that were not refused, and have no outcome yet."""
+        self.slots = Slots(SlotTable(), agent.name, agent.async_actions_max, services.clock)
         self._actions_ended = trio.Event()
         self._stopping = trio.Event()
         self._ended = trio.Event()
@@ -465,4 +467,6 @@ class AgentHost:
             why_not = f"action {declared.name} is read_only, so it cannot change entries"
             snapshot = self.agent.own_entries.read_only(why_not).fork()
             full_context = replace(full_context, entries=snapshot)
-        return await attempt(prepared, state, params, full_context, clock=clock, rng=self._rng)
+        return await attempt(
+            prepared, state, params, full_context, clock=clock, rng=self._rng, slots=self.slots
+        )

@@ -106,7 +106,7 @@ def check_names(kind: type, base: type) -> None:
 
 def with_values(kind: Callable[[], T], values: Mapping[str, Any]) -> T:
     """A new agent with these loaded resources."""
-    agent = kind()
+    agent = asyncio_actions.call_plain(kind)
     vars(agent).update(values)
     return agent
 

@@ -156,6 +156,7 @@ class Cluster(Scenario):
             self._store.is_host_dead = False
             self._is_stopping = False
             self._agents = RunningAgents(self.clock)
+            self._threads.slots = self._agents.ports.slots
             self._has_ended = trio.Event()
             self._agents.ports.note = self._event_begins
             self._agents.ports.action_begins = self._begins

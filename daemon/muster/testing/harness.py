@@ -33,6 +33,8 @@ from muster.runtime.generators import Outlet
 from muster.runtime.host import AgentHost
 from muster.runtime.mailbox import Mailbox, is_refused
 from muster.runtime.resources import loaded
+from muster.runtime.slots import SLOT_POLL_INTERVAL_S, SlotTable
+from muster.runtime.threads import track_run_sync
 from muster_protocol.agents.method_calls import Async, AsyncCalls, Called, P, Plain, R, Yields
 from muster_protocol.agents.streams import why_wrong_kind
 from muster_protocol.agents.values import as_sent
@@ -76,6 +78,7 @@ class _Threads(trio.abc.Instrument):
     def __init__(self, clock: trio.testing.MockClock) -> None:
         self._clock = clock
         self._threshold = clock.autojump_threshold
+        self.slots = SlotTable()
 
     @property
     def are_busy(self) -> bool:
@@ -84,6 +87,8 @@ class _Threads(trio.abc.Instrument):
 
     def after_task_step(self, _task: trio.lowlevel.Task) -> None:
         threshold = math.inf if self.are_busy else self._threshold
+        if self.slots.agents_with_kept():  # such a thread may never end, so time only slows down
+            threshold = max(threshold, SLOT_POLL_INTERVAL_S)
         if threshold != self._clock.autojump_threshold:
             self._clock.autojump_threshold = threshold
 
@@ -141,6 +146,7 @@ class Scenario(abc.ABC):
                 f"{type(self).__name__} needs a virtual clock: use muster.testing.simulate, or "
                 "pytest-trio's fixture autojump_clock"
             )
+        track_run_sync()
         self._threads = _Threads(clock)
         trio.lowlevel.add_instrument(self._threads)
         self._exit.callback(trio.lowlevel.remove_instrument, self._threads)
@@ -403,6 +409,7 @@ class AgentHarness(Scenario):
                 mailbox=mailbox,
             )
             self.host.peers = peers
+            self._threads.slots = self.host.slots.table
             await nursery.start(self.host.run)
             await self.settle()
             yield

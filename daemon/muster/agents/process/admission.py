@@ -97,6 +97,8 @@ class Admission:
         lacks_slot = is_new and self._in_flight.lacks_slot(call.action)
         if lacks_slot and call_id(call) not in self._planned_ids:
             why = f"agent {self._agent.name} already runs {self._agent.async_actions_max} actions"
+            if self._in_flight.kept_slots():
+                why += ", including a cancelled one whose thread has not ended"
             return CallOutcome(self._in_flight.ended, "busy", why, is_forgotten=True)
         return None
 

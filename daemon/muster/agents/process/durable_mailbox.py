@@ -209,6 +209,10 @@ class DurableMailbox:
     def waited_s(self, waited_s: Callable[[Respond], float]) -> None:
         self._admission.waited_s = waited_s
 
+    def count_kept_slots(self, kept_slots: Callable[[], int]) -> None:
+        """Set `InFlightActions.kept_slots`."""
+        self._in_flight.kept_slots = kept_slots
+
     # --- status -------------------------------------------------------------------------------
 
     @property

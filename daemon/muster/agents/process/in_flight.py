@@ -6,7 +6,7 @@ holds the `TurnLock` for that time.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from muster.agents.process.turn_lock import TurnLock
 from muster.runtime.agent import Agent
@@ -24,6 +24,8 @@ class InFlightActions:
         self.ended = 0
         """How many have ended so far. Deferred callers see progress in it."""
         self._planned_ids: set[str] = set()
+        self.kept_slots: Callable[[], int] = lambda: 0
+        """How many further slots the threads of cancelled actions keep."""
 
     def __contains__(self, planned_id: object) -> bool:
         return planned_id in self._planned_ids
@@ -40,7 +42,7 @@ class InFlightActions:
 
     def lacks_slot(self, action: str) -> bool:
         """Whether this is an `async` action, and as many are in flight as the agent allows."""
-        if self._started - self.ended < self._agent.async_actions_max:
+        if self._started - self.ended + self.kept_slots() < self._agent.async_actions_max:
             return False
         try:
             return self._agent.action(action).is_effectful

@@ -14,6 +14,7 @@ An agent with a key runs while it is awake (`keyed`), with the epoch of its shar
 from __future__ import annotations
 
 import contextvars
+import functools
 import math
 from collections.abc import Callable
 from dataclasses import replace
@@ -38,11 +39,13 @@ from muster.agents.process.services import ServiceAgent
 from muster.base.world import Clock, SystemEntropy, TrioClock
 from muster.runtime.actions import Action, ActionContext, Outcome
 from muster.runtime.agent import Agent
+from muster.runtime.asyncio_actions import call_plain
 from muster.runtime.bus import Bus
 from muster.runtime.directives import Cause, RunAction
 from muster.runtime.executor import Handler, Services
 from muster.runtime.host import AgentHost
 from muster.runtime.inline import InlineSteps
+from muster.runtime.slots import Slots, SlotTable
 from muster.runtime.tracing import TRACE, id_of
 from muster_protocol.agents.gate import Gate, Save
 from muster_protocol.agents.linger import LingerEnds
@@ -129,6 +132,7 @@ class Ports(msgspec.Struct):
     waited_s: Callable[[Respond], float] = lambda _: 0.0
     large: LargeValues = msgspec.field(default_factory=LargeValues)
     streams: OpenStreams = msgspec.field(default_factory=OpenStreams)
+    slots: SlotTable = msgspec.field(default_factory=SlotTable)
 
 
 class TakenOver(LocalError):
@@ -309,6 +313,9 @@ class AgentRun:
         }
         host = self._host_kind(self._agent, services, mailbox=mailbox, own_handlers=handlers)
         host.use(self._ports)
+        table = self._ports.slots
+        host.slots = Slots(table, self.start.agent, self._agent.async_actions_max, self._clock)
+        mailbox.count_kept_slots(functools.partial(table.kept, self.start.agent))
         host.caller_of = mailbox.caller_of
         host.is_awaited = mailbox.is_awaited
         return host
@@ -481,7 +488,7 @@ def restored(saved: SavedState, agent: Agent) -> Any:
     raw = msgspec.msgpack.decode(saved.state)
     state, why_not = _converted(raw, agent)
     if why_not:
-        state, why_not = _converted(agent.migrate(raw), agent)
+        state, why_not = _converted(call_plain(agent.migrate, raw), agent)
     if why_not:
         raise UsageError(f"{why_not}: convert the saved state in `migrate`")
     return state

@@ -27,7 +27,9 @@ from muster.base.net.tcp import THIS_HOST, SocketStream
 from muster.base.world import RunClock
 from muster.runtime.actions import ACTION_TIMEOUT_S
 from muster.runtime.agent import Agent
+from muster.runtime.asyncio_actions import call_plain
 from muster.runtime.resources import resources_of
+from muster.runtime.threads import track_run_sync
 from muster_protocol.agents import link
 from muster_protocol.agents import process_control as control
 from muster_protocol.agents.state import SAVED_STATES, SavedState
@@ -131,8 +133,8 @@ class Process:
                     raise loading.CannotLoad("the store has lost its code: run it again")
                 loading.unpack(fetched.content, directory)
                 loading.make_importable(directory)
-            self._make_agent = loading.load(code)
-            agent = self._make_agent()
+            self._make_agent = call_plain(loading.load, code)
+            agent = call_plain(self._make_agent)
             loading.check_keyed(agent, code)
             longest_s = agent.longest_pure_action_s
         except loading.CannotLoad as error:
@@ -164,7 +166,7 @@ class Process:
         """Errors: LocalError if this code cannot read the saved state, or that of the first agent
         of each shard. If this version of a class runs already, such an
         agent only refuses its calls."""
-        if not self._make_agent().keyed:
+        if not call_plain(self._make_agent).keyed:
             self._check_compatible(*await self._saved(message.agent))
             return
         name = instance_of(message.agent)[0]
@@ -181,7 +183,7 @@ class Process:
         return called_name(opened.full_name or name), saved
 
     def _check_compatible(self, name: str, saved: SavedState | None) -> None:
-        agent = self._make_agent()
+        agent = call_plain(self._make_agent)
         if saved is not None:
             agent.name = name
             try:
@@ -253,4 +255,5 @@ def main() -> None:
     """Run agents. The arguments are descriptors: of a socket to the worker, and of the memory for
     `last_step`."""
     output.capture()
+    track_run_sync()
     trio.run(_main, *map(int, sys.argv[1:]))

@@ -16,6 +16,7 @@ import trio
 
 from muster.agents.process.loading import CannotLoad, advice
 from muster.runtime.agent import Agent
+from muster.runtime.asyncio_actions import call_plain
 from muster.runtime.resources import ResourceFailed, loaded, resources_of, with_values
 from muster_protocol.programs.loading import not_loaded
 from muster_protocol.programs.records import AgentCode
@@ -80,7 +81,7 @@ class SharedResources:
     async def _fill(self, load: Load, stack: contextlib.AsyncExitStack) -> None:
         self._on_loading(True)
         try:
-            load.values = await stack.enter_async_context(loaded(load.kind()))
+            load.values = await stack.enter_async_context(loaded(call_plain(load.kind)))
         except ResourceFailed as error:
             load.error = error
             _print_cause(error)

@@ -27,7 +27,7 @@ from muster_protocol.agents.process_control import StartAgent
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import RemoteError, UsageError
 from muster_protocol.limits import FRAME_BYTES_MAX
-from muster_protocol.programs.agent_names import holder_of
+from muster_protocol.programs.agent_names import holder_of, key_of
 
 if TYPE_CHECKING:
     from muster.base.endpoints import ByteStream
@@ -56,6 +56,15 @@ class _Caller(msgspec.Struct, frozen=True):
 
     def __call__(self, ending: link.Ending) -> None:
         self.send(self, ending)
+
+
+def _stuck_thread(agent: str, action: str) -> str:
+    """The problem of an agent whose action has left a thread running."""
+    prefix = f"{key}: " if (key := key_of(agent)) else ""
+    return (
+        f"{prefix}a thread of the cancelled action {action} still runs, and keeps its slot: "
+        f"`muster restart {agent.partition('/')[0]}` frees it"
+    )
 
 
 class RunningAgents:
@@ -128,8 +137,14 @@ class RunningAgents:
     def problems(self) -> dict[int, str]:
         """The problem of each agent and shard, by epoch; "" if it has none."""
         lost = self.ports.lost_changes
+        stuck = {
+            holder_of(agent): _stuck_thread(agent, action)
+            for agent, action in self.ports.slots.stuck(self.ports.clock.now()).items()
+        }
         return {
-            epoch: run.problem or lost.get(run.start.agent.partition("/")[0], "")
+            epoch: stuck.get(run.start.agent)
+            or run.problem
+            or lost.get(run.start.agent.partition("/")[0], "")
             for epoch, run in self.runs.items()
         }
 

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from typing import Any
 
+import anyio
 import msgspec
 import pytest
 import trio
@@ -221,3 +222,23 @@ async def test_a_server_that_is_away_is_asked_again(autojump_clock: Any) -> None
         async with AgentHarness(Asker()) as harness:
             await harness.call("Ask")
     assert len(tries) == 3
+
+
+async def test_a_plain_action_may_run_its_own_event_loop(autojump_clock: Any) -> None:
+    async def library(*, is_cancelled: bool) -> str:
+        async with anyio.create_task_group() as group:
+            group.start_soon(anyio.sleep, 0.001)
+        if is_cancelled:
+            raise asyncio.CancelledError
+        return "answer"
+
+    class Chat(muster.Agent):
+        @muster.action
+        def ask(self, is_cancelled: bool = False) -> str:
+            return asyncio.run(library(is_cancelled=is_cancelled))
+
+    async with Cluster(Chat) as cluster:
+        with pytest.raises(muster.Refused, match="cancelled by its own code"):
+            await cluster.agent("chat").call(Chat.ask, is_cancelled=True)
+        assert await cluster.agent("chat").call(Chat.ask) == "answer"
+        await anyio.sleep(1)  # it finds trio again
