@@ -43,7 +43,7 @@ from muster.runtime import asyncio_actions
 from muster.runtime.directives import Fail, Forget, Reply
 from muster.runtime.slots import Slots, SlotTable
 from muster.runtime.tracing import TRACE
-from muster_protocol.agents import values
+from muster_protocol.agents import constraints, values
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE, AsyncCalls
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import Effect, Notify
@@ -287,16 +287,20 @@ class Action:
         is_one = self.answer is not None and len(types) == 1 and not isinstance(raw, Mapping)
         return is_one and (not isinstance(raw, msgspec.Struct) or type(raw) in types.values())
 
-    def validate(self, raw: Any, *, allow_unknown: bool, is_text: bool = False) -> msgspec.Struct:
+    def validate(
+        self, raw: Any, *, allow_unknown: bool, is_text: bool = False, is_final: bool = False
+    ) -> msgspec.Struct:
         """Convert `raw`, a mapping or a struct, to this action's parameters. The only parameter of
         a method can also be `raw` itself: another value, or a struct of its type.
 
         `allow_unknown`: skip unknown fields, because a member with another version may have sent
         them. Refuse them in a client's request. `is_text`: "3" is also a number, and "true" a bool.
+        `is_final`: the action gets this result. Otherwise pydantic's validators only check the
+        values, because the result is validated again, and they must not change a value twice.
         Errors: ActionParamsInvalid, which names the field.
         """
         if isinstance(raw, self.params):
-            raw = msgspec.structs.asdict(raw)
+            raw = given_arguments(raw)
         elif self._is_only_parameter(raw):
             raw = dict.fromkeys(self.params.__struct_fields__, raw)
         elif isinstance(raw, msgspec.Struct):
@@ -312,9 +316,18 @@ class Action:
                     raise ActionParamsInvalid(f"action {self.name}: unknown parameter {key!r}")
         try:
             params: msgspec.Struct = values.convert(dict(raw), self.params, is_text=is_text)
+            if constraints.has_constraints(self.params):
+                validated = constraints.validated(params)
+                params = validated if is_final else params
         except (msgspec.ValidationError, RecursionError) as error:
             raise ActionParamsInvalid(f"action {self.name}: {_naming_the_field(error)}") from error
         return params
+
+
+def given_arguments(params: msgspec.Struct) -> dict[str, Any]:
+    """The arguments by name, without the omitted ones whose defaults pydantic fills in."""
+    arguments = msgspec.structs.asdict(params)
+    return {name: value for name, value in arguments.items() if value is not msgspec.UNSET}
 
 
 def _naming_the_field(error: Exception) -> str:
@@ -461,6 +474,10 @@ def _check_turn(function: Callable[..., Any], *, name: str, read_only: bool) -> 
 
 class PureActionInvalid(LocalError):
     """A pure action did not return (state, effects). This is a bug in the action."""
+
+
+class SerializationError(PureActionInvalid):
+    """An action has produced a value that cannot be sent or saved."""
 
 
 def apply(

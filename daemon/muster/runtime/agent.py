@@ -40,7 +40,14 @@ import msgspec
 
 from muster.base.polling import next_poll
 from muster.runtime import method_actions, resources
-from muster.runtime.actions import ACTION_TIMEOUT_S, ACTIONS_MAX, Action, ActionContext, apply
+from muster.runtime.actions import (
+    ACTION_TIMEOUT_S,
+    ACTIONS_MAX,
+    Action,
+    ActionContext,
+    apply,
+    given_arguments,
+)
 from muster.runtime.directives import (
     ActionFailed,
     ActionSucceeded,
@@ -65,6 +72,7 @@ from muster.runtime.skills import SKILL_PRIORITY, Skill
 from muster.runtime.triggers import Every as Every
 from muster.runtime.triggers import Target, Targets
 from muster.runtime.unlisted import unlist
+from muster_protocol.agents import constraints
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE
 from muster_protocol.agents.values import as_sent
 from muster_protocol.base.wire.framing import encode
@@ -81,7 +89,7 @@ ASYNC_ACTIONS_LIMIT: Final = 1_024
 
 USER_MEMBERS: Final = frozenset({
     "state", "entries", "name", "key", "current", "cluster",
-    "plan", "emit", "forget", "do", "migrate",
+    "plan", "emit", "forget", "do", "migrate", "migrate_entry",
     "keyed", "entry_schema", "outcomes", "failures", "routes", "schedules", "async_actions_max",
     "actions", "state_schema", "sensors", "readings", "skills",
 })  # fmt: skip
@@ -171,8 +179,9 @@ class Agent(Acting):
 
     An action uses `self.state`, `self.entries`, `self.key`, `self.current` and `self.cluster`, and
     calls `plan`, `emit` and `forget`. A class may set `keyed`, `entry_schema`, `outcomes`,
-    `failures`, `routes`, `schedules` and `async_actions_max`, and override `migrate`. `dir()` and
-    `help()` omit the members that only the runtime and the daemon's components need.
+    `failures`, `routes`, `schedules` and `async_actions_max`, and override `migrate` and
+    `migrate_entry`. `dir()` and `help()` omit the members that only the runtime and the daemon's
+    components need.
 
     Errors: UsageError when the class is defined, if an action has the name of a member of `Agent`
     (such as `post` or `handle`), or annotations that cannot be serialized.
@@ -254,6 +263,9 @@ class Agent(Acting):
         self.surroundings: Surroundings | None = None
         self.own_entries = AgentEntries(self.entry_schema)
         """The entries, for the runtime. Actions use `self.entries`."""
+        is_overridden = type(self).migrate_entry is not Agent.migrate_entry
+        if is_overridden and "migrate_entry" not in self.method_actions:
+            self.own_entries.migrate = self.migrate_entry
         self._wiring = _Wiring(self)
         self.state = self._validated({} if state is None else state)
         self._on_event: Mapping[type[Any], Callable[[Any, float], tuple[Effect, ...]]] = {
@@ -313,7 +325,7 @@ class Agent(Acting):
 
         It is called only if the saved state does not fit the current type. `old` has the saved
         fields by name. Return a dict or the new state; missing fields get their defaults. Entries
-        are not migrated.
+        have `migrate_entry`.
 
             def migrate(self, old):
                 old["sum"] = old.pop("total")
@@ -321,6 +333,23 @@ class Agent(Acting):
 
         If it raises, the earlier version keeps running. A keyed agent migrates when it next wakes,
         and refuses its calls if that fails.
+        """
+        return old
+
+    def migrate_entry(self, old: Any) -> Any:
+        """Convert an entry that another version saved. Override this when you drop or rename a
+        field of `entry_schema`.
+
+        It is called whenever an action uses an entry that has an unknown field, or that does not
+        fit the type. `old` is the saved value, with dicts for its structs. Return a dict or the new
+        value. The result is saved when the entry is next written, so keep this method until then.
+
+            def migrate_entry(self, old):
+                if "text" in old:
+                    old["content"] = old.pop("text")
+                return old
+
+        If it raises, the action fails, and the entry stays as it is.
         """
         return old
 
@@ -408,7 +437,8 @@ class Agent(Acting):
         """The action that runs when a step has failed, with those parameters that it has."""
         declared = self._wiring.failures[failed.action]
         error = (str(failed.error) or type(failed.error).__name__)[:ERROR_CHARS_MAX]
-        given = {**failed.params, "error": error, "may_be_done": failed.may_be_done}
+        defaults = constraints.defaults(self.action(failed.action).params)
+        given = {**defaults, **failed.params, "error": error, "may_be_done": failed.may_be_done}
         known = {name: given[name] for name in declared.params.__struct_fields__ if name in given}
         return Invoke(declared.name, as_sent(known), failed.call_id)
 
@@ -546,9 +576,11 @@ class Agent(Acting):
     def _run(
         self, declared: Action, raw: Any, context: ActionContext, *, strict: bool
     ) -> tuple[Effect, ...]:
-        params = declared.validate(raw, allow_unknown=not strict)
+        params = declared.validate(
+            raw, allow_unknown=not strict, is_final=not declared.is_effectful
+        )
         if declared.is_effectful:
-            values = msgspec.structs.asdict(params)
+            values = given_arguments(params)
             begin = RunAction(
                 declared.name, values, request=context.request, call_id=context.call_id
             )
@@ -558,7 +590,10 @@ class Agent(Acting):
         if declared.read_only:
             why_not = f"action {declared.name} is read_only, so it cannot change entries"
             context = replace(context, entries=self.own_entries.read_only(why_not))
-        after, effects = apply(declared, before, params, context)
+        try:
+            after, effects = apply(declared, before, params, context)
+        finally:
+            self.own_entries.end_action()
         if type(after) is not type(before):
             raise StateInvalid(
                 f"action {declared.name}: returned a {type(after).__name__} as state, "

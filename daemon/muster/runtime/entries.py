@@ -5,19 +5,36 @@
 
 Each value is encoded when it is set, and decoded when it is read. So a value that was read is a
 copy: to change it, set it again.
+
+An entry that another version wrote may have fields that this one does not know. A write keeps them,
+or is refused. Only `Agent.migrate_entry` and the deletion of the entry remove them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, MutableMapping
+import contextlib
+import functools
+import logging
+from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any
 
 import msgspec
+from msgspec.msgpack import decode
 
+from muster_protocol.agents import constraints, unknown_fields
 from muster_protocol.agents.entries import Entries
-from muster_protocol.base.wire.framing import encoded
+from muster_protocol.base.wire.framing import encode, encoded
 from muster_protocol.errors import Refused
 from muster_protocol.programs.agent_names import check_key
+
+
+@functools.lru_cache
+def _warn_once(field: str) -> None:
+    logging.getLogger("muster").warning(
+        "entries have the field %r, which this version does not know: "
+        "it is kept until `migrate_entry` renames or removes it",
+        field,
+    )
 
 
 class AgentEntries(MutableMapping[str, Any]):
@@ -31,24 +48,94 @@ class AgentEntries(MutableMapping[str, Any]):
         self.stores_traces = False
         """As in `AgentOpened`, for jobs and planned actions."""
         self._decoder = msgspec.msgpack.Decoder(kind)
+        self.migrate: Callable[[Any], Any] | None = None
+        """The agent's `migrate_entry`, if it overrides that."""
+        self._origins: dict[int, tuple[Any, bytes]] = {}
+        """The values that this action has read from entries of another version, with those entries,
+        by `id`. Such a value keeps its unknown fields under another key, too."""
 
     def read_only(self, why_not: str) -> AgentEntries:
         """The same entries for somebody who may not change them."""
-        return AgentEntries(self.kind, self.encoded, why_not)
+        return self._view(self.encoded, why_not)
 
     def fork(self) -> AgentEntries:
         """An independent copy."""
-        return AgentEntries(self.kind, self.encoded.fork(), self.why_not)
+        return self._view(self.encoded.fork(), self.why_not)
+
+    def _view(self, entries: Entries, why_not: str) -> AgentEntries:
+        view = AgentEntries(self.kind, entries, why_not)
+        view.migrate = self.migrate
+        return view
+
+    def end_action(self) -> None:
+        """Release the values that the action has read."""
+        self._origins.clear()
 
     def __getitem__(self, key: str) -> Any:
-        return self._decoder.decode(self.encoded[key])
+        stored = self._migrated(key)
+        value = self._decoder.decode(stored)
+        if self.kind is not Any and encode(value) != stored:
+            # Checking only the first one keeps a scan of many entries fast.
+            if not self._origins and (field := self._unknown_field(stored)):
+                _warn_once(field)
+            self._origins[id(value)] = value, stored
+        return value
+
+    def _reencoded(self, data: bytes) -> bytes:
+        """What this version sees of an entry. Errors: ValidationError."""
+        return encode(self._decoder.decode(data))
+
+    def _unknown_field(self, stored: bytes) -> str:
+        """As `unknown_fields.unknown`. Errors: ValidationError."""
+        if (seen := self._reencoded(stored)) == stored:
+            return ""
+        return unknown_fields.unknown(self.kind, decode(stored), decode(seen))
+
+    def _migrated(self, key: str) -> bytes:
+        """The entry, converted by `migrate` if it does not fit. Errors: KeyError, Refused."""
+        stored = self.encoded[key]
+        if self.migrate is None:
+            return stored
+        with contextlib.suppress(msgspec.ValidationError):
+            if not self._unknown_field(stored):
+                return stored
+        try:
+            return encoded(self.migrate(decode(stored)), "its result")
+        except Exception as error:  # a KeyError of the user's code would look like a missing entry
+            raise Refused("failed", f"migrate_entry of the entry {key}: {error!r}") from error
+
+    def _with_unknown_fields(self, key: str, stored: bytes, data: bytes) -> bytes:
+        """The new value `data`, with the fields of `stored` that it lacks. Errors: Refused."""
+        try:
+            field = self._unknown_field(stored)
+        except msgspec.ValidationError:  # the action cannot have read it, so it means to replace it
+            return data
+        if not field:
+            return data
+        _warn_once(field)
+        with contextlib.suppress(LookupError, msgspec.ValidationError):
+            plain = map(decode, (stored, self._reencoded(stored), data))
+            merged = encode(unknown_fields.carried_over(self.kind, *plain))
+            is_equal = self._decoder.decode(merged) == self._decoder.decode(data)
+            if is_equal or self._reencoded(merged) == data:  # NaN does not equal itself
+                return merged
+        why = f"this change of the entry {key} would erase fields that this version does not know"
+        hint = "add them to `entry_schema`, or convert the entry in `migrate_entry`"
+        raise Refused("unknown-field", f"{why}, such as {field!r}: {hint}")
 
     def __setitem__(self, key: str, value: Any) -> None:
         """Errors: Refused; UsageError if no entry can have this key."""
         self._check_change()
         check_key(key)
         data = encoded(value, f"the entry {key}")
-        self._decoder.decode(data)  # with a wrong type, nobody could read it
+        typed = self._decoder.decode(data)  # with a wrong type, nobody could read it
+        if self.kind is not Any:
+            stored = self.encoded.get(key)
+            constraints.check_change(self.kind, typed, stored, f"entries[{key!r}]")
+            if id(value) in self._origins:
+                data = self._with_unknown_fields(key, self._origins[id(value)][1], data)
+            elif stored is not None:
+                data = self._with_unknown_fields(key, self._migrated(key), data)
         self.encoded[key] = data
 
     def __delitem__(self, key: str) -> None:

@@ -455,7 +455,7 @@ class AgentHost:
     async def _outcome(self, declared: Action, effect: RunAction, cause: Cause | None) -> Outcome:
         clock = self._services.clock
         try:
-            params = declared.validate(effect.params, allow_unknown=True)
+            params = declared.validate(effect.params, allow_unknown=True, is_final=True)
         except UsageError as error:
             return Outcome(None, error, 0)
         base_context = self.agent.context(None, clock.now(), request=effect.request)

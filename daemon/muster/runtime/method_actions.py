@@ -18,12 +18,13 @@ An `async` method runs beside the agent. So it gets a copy of the agent, with a 
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
 import inspect
 import logging
 import typing
-from collections.abc import Callable, Mapping, MutableMapping
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -32,9 +33,10 @@ import msgspec
 
 from muster.base.introspection import annotations_of, parameters_of, without_alias
 from muster.runtime import generators
-from muster.runtime.actions import Action, ActionContext, OtherAgents, PureActionInvalid
+from muster.runtime.actions import Action, ActionContext, OtherAgents, SerializationError
+from muster.runtime.actions import PureActionInvalid as PureActionInvalid
 from muster.runtime.directives import Invoke, Reply, Schedule, TurnResult, is_answer
-from muster_protocol.agents import values
+from muster_protocol.agents import constraints, values
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE, Called, P, Plain
 from muster_protocol.base.wire.framing import CannotEncode, encode, encoded
 from muster_protocol.effects import Effect, Emit
@@ -137,7 +139,8 @@ def declared(kind: type, base: type, names: Mapping[str, Any]) -> dict[str, Acti
                 if name in actions:
                     raise UsageError(f"{kind.__name__}.{name} hides an action: add @muster.action")
                 continue
-            if hasattr(base, name) or name in inspect.get_annotations(base):
+            is_taken = hasattr(base, name) or name in inspect.get_annotations(base)
+            if is_taken and name != "migrate_entry":  # older agents may have such an action
                 why = "each agent has something else of this name"
                 raise UsageError(f"{kind.__name__}.{name} cannot be an action: {why}")
             if not action.name:
@@ -179,17 +182,17 @@ def _completed(action: Action, method: Any, place: str, names: Mapping[str, Any]
             )
         if parameter.name == "timeout_s":
             raise UsageError(f"{place}: timeout_s is a parameter of each call: take another name")
-        default = functools.partial(copy.deepcopy, parameter.default)
-        is_required = parameter.default is parameter.empty
-        value = msgspec.field() if is_required else msgspec.field(default_factory=default)
-        fields.append((parameter.name, types.get(parameter.name, Any), value))
+        with _checking_types(place):
+            fields.append((parameter.name, *_field(parameter, types.get(parameter.name, Any))))
     params = msgspec.defstruct(method.__name__, fields, frozen=True, kw_only=True)
     answer = types.get("return", Any)
     if is_stream := inspect.isasyncgenfunction(method):
         answer = generators.item_type(answer, place)
         method = generators.as_coroutine(method)
     is_async = inspect.iscoroutinefunction(method)
-    _check_serializable(place, params, answer)
+    with _checking_types(place):
+        values.check_annotations(params, answer)
+        constraints.prepare(params)
     return replace(
         action,
         name=method.__name__,
@@ -203,6 +206,14 @@ def _completed(action: Action, method: Any, place: str, names: Mapping[str, Any]
     )
 
 
+def _field(parameter: inspect.Parameter, kind: Any) -> tuple[Any, Any]:
+    """The annotation and the default of a parameter in the struct of its action."""
+    if parameter.default is parameter.empty:
+        return constraints.parameter(kind) or (kind, msgspec.field())
+    default = msgspec.field(default_factory=functools.partial(copy.deepcopy, parameter.default))
+    return constraints.parameter(kind, parameter.default) or (kind, default)
+
+
 def _types(annotated: Any, place: str, names: Mapping[str, Any]) -> dict[str, Any]:
     try:
         types = typing.get_type_hints(annotated, localns=dict(names), include_extras=True)
@@ -211,10 +222,11 @@ def _types(annotated: Any, place: str, names: Mapping[str, Any]) -> dict[str, An
         raise UsageError(f"{place}: its types must be known when it runs: {error}") from None
 
 
-def _check_serializable(place: str, *kinds: Any) -> None:
-    """Errors: UsageError if values of these types cannot be sent."""
+@contextlib.contextmanager
+def _checking_types(place: str) -> Iterator[None]:
+    """Errors: UsageError if the block finds types whose values cannot be sent."""
     try:
-        values.check_annotations(*kinds)
+        yield
     except NameError as error:
         raise UsageError(f"{place}: its types must be known when it runs: {error}") from None
     except RecursionError:
@@ -276,7 +288,7 @@ def _as_effectful(method: Callable[..., Any], *, exclusive: bool) -> Callable[..
         try:
             after = encoded(agent.state, "the state")
         except CannotEncode as error:  # a mistake of the agent, not of its caller
-            raise PureActionInvalid(f"action {method.__name__}: {error}") from None
+            raise SerializationError(f"action {method.__name__}: {error}") from None
         return TurnResult(answer, after, entries.encoded.changes(), tuple(effects))
 
     return take_turn if exclusive else act

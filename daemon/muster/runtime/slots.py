@@ -11,14 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
+from muster.base.world import Clock
 from muster.runtime.threads import THREADS, Threads
-
-if TYPE_CHECKING:
-    from muster.base.world import Clock
 
 STUCK_AFTER_S: Final = 10.0
 """A thread that outlasts its action by this time is a problem. One that is a little late is not."""

@@ -62,7 +62,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     import asyncio
 
     class TrackingLoop(asyncio.SelectorEventLoop):
-        def run_in_executor(
+        def run_in_executor(  # type: ignore[override] # mypy cannot match variadic types here
             self, executor: Executor | None, func: Callable[..., Any], *args: Any
         ) -> asyncio.Future[Any]:
             if (threads := THREADS.get(None)) is None:

@@ -14,17 +14,12 @@ from typing import Any, Final
 
 import msgspec
 
-from muster_protocol.agents import arrays
+from muster_protocol.agents import arrays, model_bytes, model_unions
+from muster_protocol.agents.type_hints import is_model as is_model
 from muster_protocol.base.wire.framing import Unsendable
 
 ERRORS_MAX: Final = 3
 """The validation errors that a message lists. A long list may have one for each item."""
-
-
-def is_model(kind: Any) -> bool:
-    """Whether this is the class of a model of pydantic 2."""
-    base = getattr(sys.modules.get("pydantic.main"), "BaseModel", ())
-    return isinstance(kind, type) and issubclass(kind, base) and hasattr(kind, "model_validate")
 
 
 def check_annotation(kind: Any) -> None:
@@ -77,7 +72,24 @@ def pack(model: Any) -> msgspec.Raw:
         fields = model.model_dump(mode="python", by_alias=True, round_trip=True)
     except (TypeError, ValueError) as error:
         raise Unsendable(f"a {type(model).__name__} whose model_dump() fails ({error})") from error
-    return msgspec.Raw(msgspec.msgpack.encode(fields, enc_hook=_pack_field))
+    data = msgspec.msgpack.encode(fields, enc_hook=_pack_field)
+    if model_bytes.has_encoded_bytes(model.__class__):
+        plain = msgspec.msgpack.decode(data)
+        data = msgspec.msgpack.encode(model_bytes.decoded(type(model), plain, type(model).__name__))
+    if model_unions.has_unions(model.__class__):
+        _check_unions(model, data)
+    return msgspec.Raw(data)
+
+
+def _check_unions(model: Any, data: bytes) -> None:
+    """Errors: Unsendable if a value would arrive as another member of its union."""
+    try:
+        built = unpack(type(model), msgspec.msgpack.decode(data))
+    except ValueError:  # a receiver that builds this model reports that
+        return
+    if change := next(model_unions.changes(model, built, type(model).__name__), ""):
+        hint = "use one type, or give each model in the union a Literal field as its tag"
+        raise Unsendable(f"a model with an ambiguous union ({change}: {hint})")
 
 
 def _pack_field(value: Any) -> Any:
@@ -95,14 +107,21 @@ def unpack(kind: Any, value: Any) -> Any:
     """A validated model. Errors: ValueError, in one line."""
     if isinstance(value, kind):
         return value
+    if model_bytes.has_bytes(kind):
+        value = model_bytes.decoded(kind, value, kind.__name__)
     try:
         return kind.model_validate(value, strict=False)
-    except sys.modules["pydantic_core"].ValidationError as error:
-        faults = [
-            f"{'.'.join(map(str, (kind.__name__, *fault['loc'])))}: {fault['msg']}"
-            for fault in error.errors()
-        ]
-        more = f" (and {len(faults) - ERRORS_MAX} more)" if len(faults) > ERRORS_MAX else ""
-        raise ValueError("; ".join(faults[:ERRORS_MAX]) + more) from None
     except Exception as error:  # a validator is the user's code, and must not end the agent
-        raise ValueError(f"A validator of {kind.__name__} raised {error!r}") from error
+        raise ValueError(explained(error, kind.__name__)) from error
+
+
+def explained(error: Exception, place: str, *, skipped: int = 0) -> str:
+    """The error of a validation in one line. `skipped`: the leading steps to omit from paths."""
+    if not isinstance(error, sys.modules["pydantic_core"].ValidationError):
+        return f"A validator of {place} raised {error!r}"
+    faults = [
+        f"{'.'.join(map(str, (place, *fault['loc'][skipped:])))}: {fault['msg']}"
+        for fault in error.errors()
+    ]
+    more = f" (and {len(faults) - ERRORS_MAX} more)" if len(faults) > ERRORS_MAX else ""
+    return "; ".join(faults[:ERRORS_MAX]) + more

@@ -23,6 +23,15 @@ from muster_protocol.base.wire import framing
 _LIST_EXPECTED: Final = re.compile(r"Expected `array( \| null)?`, got `object`")
 """msgspec's words for a numpy array in place of a list. They seem to say the opposite."""
 
+_SERIALIZABLE: Final = (
+    "use numbers, strings, bytes, dates, lists, dicts, msgspec structs, dataclasses, "
+    "pydantic models or numpy arrays"
+)
+
+
+class _UnknownType(TypeError):
+    """No value of this class can be sent."""
+
 
 def _pack(value: Any) -> Any:
     kind = type(value)
@@ -32,7 +41,7 @@ def _pack(value: Any) -> Any:
         return arrays.pack_scalar(value)
     if pydantic_models.is_model(kind):
         return pydantic_models.pack(value)
-    raise TypeError(f"Encoding objects of type {kind.__name__} is unsupported")
+    raise _UnknownType(f"Encoding objects of type {kind.__name__} is unsupported")
 
 
 def _unpack(kind: Any, value: Any, *, is_text: bool = False) -> Any:
@@ -54,7 +63,14 @@ _unpack_text: Final = functools.partial(_unpack, is_text=True)
 
 def encoded(value: Any, name: str, *, around: int = 0) -> bytes:
     """As `framing.encoded`, also for arrays and models. Errors: CannotEncode."""
-    return framing.encoded(value, name, around=around, encoder=_encode)
+    try:
+        return framing.encoded(value, name, around=around, encoder=_encode)
+    except framing.CannotEncode as error:
+        if not isinstance(error.__cause__, _UnknownType):
+            raise
+        raise framing.CannotEncode(
+            f"{error}, which cannot be serialized: {_SERIALIZABLE}"
+        ) from None
 
 
 def as_sent(value: Any, name: str = "the value") -> Any:
@@ -84,12 +100,15 @@ def convert(value: Any, kind: Any, *, is_text: bool = False) -> Any:
             sent = plain(value, "the value")
         except framing.CannotEncode:
             raise error from None
-        if sent is value:
-            if _LIST_EXPECTED.match(str(error)) and arrays.TAG.encode() in _encode(value):
-                hint = "a numpy array needs the annotation NDArray, or tolist()"
-                raise msgspec.ValidationError(f"{error} ({hint})") from None
-            raise
-    return msgspec.convert(sent, kind, strict=not is_text, dec_hook=hook)
+    try:  # JSON has only text as keys, also for a `dict[int, str]`
+        return msgspec.convert(
+            sent, kind, strict=not is_text, dec_hook=hook, str_keys=sent is value
+        )
+    except msgspec.ValidationError as error:
+        if _LIST_EXPECTED.match(str(error)) and arrays.TAG.encode() in _encode(value):
+            hint = "a numpy array needs the annotation NDArray, or tolist()"
+            raise msgspec.ValidationError(f"{error} ({hint})") from None
+        raise
 
 
 def check_annotations(*kinds: Any) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from muster.runtime.agent import Agent
+from muster_protocol.agents import constraints
 from muster_protocol.base.wire.framing import encode, encoded
 
 
@@ -24,7 +25,8 @@ class EncodedState:
         """The state that the agent has now, encoded. Errors: any, if it cannot be saved."""
         value = encoded(self._agent.state, "the state")
         if value != self.value:  # with a wrong type, the next host could not read it
-            msgspec.msgpack.decode(value, type=self._type)
+            state = msgspec.msgpack.decode(value, type=self._type)
+            constraints.check_change(self._type, state, self.value, "state")
         return value
 
     def commit(self, pending: bytes) -> None:

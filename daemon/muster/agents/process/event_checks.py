@@ -8,7 +8,12 @@ from typing import Any, Final
 import msgspec
 
 from muster.agents.process.open_calls import OpenCalls
-from muster.runtime.actions import ERRORS_OF_THE_WORLD, REFUSALS, PureActionInvalid
+from muster.runtime.actions import (
+    ERRORS_OF_THE_WORLD,
+    REFUSALS,
+    PureActionInvalid,
+    SerializationError,
+)
 from muster.runtime.directives import ActionSucceeded, Caused, Fail, Reply
 from muster_protocol.agents import traces, values
 from muster_protocol.agents.link import failure, is_reserved_signal
@@ -64,7 +69,7 @@ def in_action(error: Exception, action: str) -> Exception:
     """Name the action whose values cannot be encoded. This is its mistake, not that of a caller."""
     if not isinstance(error, CannotEncode):
         return error
-    return PureActionInvalid(f"action {action}: {error}" if action else str(error))
+    return SerializationError(f"action {action}: {error}" if action else str(error))
 
 
 def traceback_notice(error: Exception) -> Notify:

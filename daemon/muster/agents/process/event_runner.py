@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from muster.agents.process.event_checks import (
     EXPECTED_ERRORS,
@@ -35,7 +35,7 @@ from muster.agents.process.open_calls import OpenCalls
 from muster.agents.process.plans import Plans, may_repeat, tries_of
 from muster.agents.process.schedules import Schedules
 from muster.agents.process.transactions import Transactions, action_name
-from muster.runtime.actions import PureActionInvalid
+from muster.runtime.actions import PureActionInvalid, SerializationError, given_arguments
 from muster.runtime.agent import Agent, Tick
 from muster.runtime.directives import (
     ActionFailed,
@@ -237,6 +237,8 @@ class EventRunner:
         effects, error = self._transactions.run(event, cause, now, follow_up)
         if error is None:
             return effects
+        if isinstance(error, SerializationError) and self._agent.action(event.action).read_only:
+            return after_error(error, event.request)  # its outcome is known: nothing has changed
         if follow_up is not None and self._plans.fits(follow_up):
             self._plans.retry_later(follow_up, failure(error).why, now)
         elif follow_up is not None and planned is not None:
@@ -249,7 +251,7 @@ class EventRunner:
         if outcome is None:
             return None
         result = outcome.validate({} if event.result is None else event.result, allow_unknown=True)
-        params = msgspec.msgpack.decode(values.encoded(asdict(result), "the result"))
+        params = msgspec.msgpack.decode(values.encoded(given_arguments(result), "the result"))
         follow_up = self._plans.draft(outcome.name, params, self._wall())
         id_ = event.call_id or follow_up.id
         return replace(follow_up, id=id_, next_wall=follow_up.due_wall, follows=True)

@@ -16,7 +16,7 @@ import dataclasses
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from muster.agents.process.encoded_state import EncodedState
 from muster.agents.process.event_checks import (
@@ -30,6 +30,7 @@ from muster.agents.process.event_checks import (
 from muster.agents.process.in_flight import InFlightActions
 from muster.agents.process.open_calls import OpenCalls
 from muster.agents.process.plans import Plans, may_repeat, tries_of
+from muster.runtime.actions import given_arguments
 from muster.runtime.agent import Agent, StateInvalid, Tick
 from muster.runtime.directives import (
     ActionFailed,
@@ -144,7 +145,7 @@ class Transactions:
         declared = self._agent.action(planned.timer.action)
         params = declared.validate(planned.timer.params, allow_unknown=True)
         if declared.is_effectful:
-            self._plans.put(self._as_started(planned, asdict(params)))
+            self._plans.put(self._as_started(planned, given_arguments(params)))
         return declared.is_effectful
 
     def _as_started(self, planned: PlannedAction, params: Mapping[str, Any]) -> PlannedAction:

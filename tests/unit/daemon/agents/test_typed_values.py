@@ -95,3 +95,73 @@ async def test_the_harness_converts_as_a_cluster_does(autojump_clock):
         assert ONES.tolist() == [1, 1, 1]
         with pytest.raises(muster.UsageError, match=r"'scale': Scale\.factor: Input should be"):
             await harness.call("step", vector=[1], scale={"factor": 0})
+
+
+async def test_the_defaults_of_constrained_parameters_are_not_validated(autojump_clock):
+    class Step(muster.Agent):
+        state: Sums
+
+        @muster.action
+        async def step(self, a: pydantic.PositiveInt = 0, b: int = pydantic.Field(7, lt=9)) -> None:
+            raise muster.Refused("no", f"got {a} and {b}")
+
+        @muster.action
+        def undo(self, a: int, b: int) -> None:
+            self.state.sums = [a, b]
+
+        failures = {step: undo}  # noqa: RUF012 (as users write it)
+
+    async with Cluster(Step) as cluster:
+        for name, value in (("a", 0), ("b", 9)):
+            with pytest.raises(muster.UsageError, match=f"step: {name}: Input should be"):
+                await cluster.agent("step").call("step", **{name: value})
+        with pytest.raises(muster.Refused, match="got 0 and 7"):
+            await cluster.agent("step").call("step")
+        await cluster.advance(1)
+        assert cluster.state("step").sums == [0, 7]
+
+
+def account(kind):
+    class Account(muster.Agent):
+        state_schema = msgspec.defstruct("Balance", [("total", kind, 0)])
+
+        @muster.action
+        def add(self, amount: int) -> int:
+            self.state.total += amount
+            return self.state.total
+
+    return Account
+
+
+async def test_a_stored_state_opens_despite_a_constraint_which_then_holds(autojump_clock):
+    async with Cluster(account(int)) as cluster:
+        agent = cluster.agent("account")
+        await agent.call("add", amount=-2)
+        await cluster.replace(account(pydantic.NonNegativeInt))
+        assert [await agent.call("add", amount=1) for _ in range(2)] == [-1, 0]
+        with pytest.raises(muster.Refused, match=r"state\.total: Input should be"):
+            await agent.call("add", amount=-1)
+        assert cluster.state("account").total == 0
+
+
+async def test_a_reply_that_cannot_be_serialized_says_what_can(autojump_clock):
+    class DataFrame: ...
+
+    class Tables(muster.Agent):
+        @muster.action
+        def plain(self):
+            return DataFrame()
+
+        @muster.action(read_only=True)
+        async def read(self):
+            return DataFrame()
+
+        @muster.action
+        async def write(self):
+            return DataFrame()
+
+    errors = {"plain": muster.Refused, "read": muster.Refused, "write": muster.OutcomeUnknown}
+    async with Cluster(Tables) as cluster:
+        for action, error in errors.items():
+            with pytest.raises(error, match=r"DataFrame, which cannot be serialized: use .* dicts"):
+                await cluster.agent("tables").call(action)

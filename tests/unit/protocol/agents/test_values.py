@@ -178,3 +178,56 @@ def test_an_annotation_that_cannot_work_is_refused(kind, why):
 )
 def test_a_mapping_that_is_no_printable_array_is_shown_as_it_is(change):
     assert arrays.readable(PACKED | change) == PACKED | change
+
+
+def test_the_keys_of_json_become_numbers_only_where_text_does_not_fit():
+    assert values.convert({"1": "a"}, dict[int, str]) == {1: "a"}
+    assert values.convert({"1": "a"}, dict[int | str, str]) == {"1": "a"}
+    for wrong in ({"x": 1}, {"1": "1"}):
+        with pytest.raises(msgspec.ValidationError):
+            values.convert(wrong, dict[int, int])
+
+
+class Hex(pydantic.BaseModel):
+    field: bytes
+
+    @pydantic.field_validator("field", mode="before")
+    @classmethod
+    def parse(cls, text):
+        return bytes.fromhex(text)
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "expected"),
+    [
+        (model(bytes | None), "AP8=", b"\x00\xff"),
+        (model(pydantic.RootModel[bytes]), "AP8=", pydantic.RootModel[bytes](b"\x00\xff")),
+        (model(pydantic.Base64Bytes), "AP8=", b"\x00\xff"),
+        (model(bytes | str), "AP8=", "AP8="),
+        (Hex, "00ff", b"\x00\xff"),
+    ],
+)
+def test_text_for_bytes_is_base64_unless_the_field_has_its_own_form(kind, text, expected):
+    assert values.convert({"field": text}, kind).field == expected
+
+
+def test_text_that_is_not_base64_is_refused_with_its_field():
+    with pytest.raises(msgspec.ValidationError, match=r"Model\.field: Invalid base64"):
+        values.convert({"field": "hello"}, model(bytes))
+
+
+class LongTag(Tag):
+    length: int = 0
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (datetime.date | str, datetime.date(2026, 1, 2), "2026-01-02"),
+        (Tag | int, LongTag(), Tag()),
+        (dict[str, Any] | decimal.Decimal, {"a": (Tag(),)}, {"a": [{"name": ""}]}),
+    ],
+)
+def test_the_documented_conversions_are_not_refused_in_unions(annotation, value, expected):
+    kind = model(annotation)
+    assert travelled(kind(field=value), kind).field == expected
