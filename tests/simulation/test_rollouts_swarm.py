@@ -40,15 +40,15 @@ class Story:
     def run(self, for_s, until=lambda: False):
         self.cluster.heap.run_until(self.cluster.heap.now + for_s, until)
 
-    def deploy(self, behaviour, **fields):
-        """Declare the next version, and run until it has started."""
+    def deploy(self, behaviour, until=None, **fields):
+        """Declare the next version, and run until it has started, or `until` is true."""
         number = max(self.cluster.behaviours, default=1) + 1
         self.cluster.behaviours[number] = behaviour
         wanted = replace(with_code(self.program, number, behaviour), number=number, **fields)
         self._put(
             declare.changed(self.program, wanted, has_new_files=False, restart=False, wall=0.0)
         )
-        self.run(14.0, lambda: self.code == number)
+        self.run(25.0, until or (lambda: self.code == number))
 
     @property
     def program(self):
@@ -69,9 +69,13 @@ class Story:
         return host
 
     @property
+    def keepers(self):
+        nodes = self.cluster.stored().places["wiki", "0"].record.origin.kept_on
+        return [host for host in self.cluster.hosts if host.node in nodes]
+
+    @property
     def keeper(self):
-        (node,) = self.cluster.stored().places["wiki", "0"].record.origin.kept_on
-        return next(host for host in self.cluster.hosts if host.node == node)
+        return self.keepers[0]
 
     def overview(self, **asked):
         cluster = self.cluster
@@ -107,7 +111,7 @@ def test_a_version_gets_its_name_and_its_replicas_only_with_its_verdict():
     assert (story.code, story.rollout.state, story.names()) == (2, "trial", ())
     story.run(20.0)
     assert story.names() == (story.host.node,)
-    assert story.cluster.disks[story.keeper.node]["wiki"].mark > kept.mark
+    assert any(story.cluster.disks[each.node]["wiki"].mark > kept.mark for each in story.keepers)
 
 
 def test_a_trial_goes_on_elsewhere_once_a_third_host_has_the_snapshot():
@@ -137,8 +141,28 @@ def test_the_running_version_does_not_stop_while_no_host_can_keep_its_snapshot()
     assert (len(story.cluster.epochs), story.rollout.verdicts[2].state) == (1, "rolled-back")
 
 
-def test_a_rollback_waits_for_the_host_with_the_snapshot():
+@pytest.mark.parametrize("deployments", [1, 2])
+@pytest.mark.parametrize("dead", [0, 1])
+def test_the_death_of_one_host_with_the_snapshot_does_not_block_the_rollback(dead, deployments):
     story = Story()
+    for _ in range(deployments):
+        story.deploy("hangs")
+    story.cluster.reboot(story.keepers[dead], 1_000.0)
+    story.run(40.0)
+    assert story.code == 0
+
+
+@pytest.mark.parametrize("dead", range(3))
+def test_a_rollout_survives_any_host_that_dies_while_the_old_version_stops(dead):
+    story = Story()
+    story.deploy("good", until=lambda: story.overview().leaving)
+    story.cluster.reboot(story.cluster.hosts[dead], 1_000.0)
+    story.run(60.0)
+    assert (story.code, story.rollout.state) == (2, "healthy")
+
+
+def test_a_rollback_waits_for_the_only_host_with_the_snapshot():
+    story = Story(hosts=2)
     story.deploy("hangs")
     story.cluster.reboot(story.keeper, 60.0)
     story.run(50.0)

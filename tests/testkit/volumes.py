@@ -96,6 +96,9 @@ class Connection:
         self._number += 1
         return self._take(TakeSnapshot(self._number + 100 * self.begin.term, os.getpid(), verify))
 
+    def copy_replica(self) -> Report:
+        return self._take(TakeSnapshot(self.begin.base.number))
+
     def finish(self) -> Report:
         return self._take(TakeSnapshot(LIVE))
 

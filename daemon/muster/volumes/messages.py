@@ -21,7 +21,7 @@ from typing import Final
 import msgspec
 
 from muster_protocol.programs.exchange import SetAside
-from muster_protocol.programs.records import NO_MARK, VolumeVersion
+from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
 
 MESSAGE_BYTES_MAX: Final = 128 * 1024
 
@@ -68,6 +68,11 @@ class Begin(msgspec.Struct, frozen=True, omit_defaults=True):
     """Both as `prepare` has found them."""
     takes_progress: bool = False
     """The worker knows `Report.is_busy`."""
+
+    @property
+    def copies_replica(self) -> bool:
+        """Whether this host hands over `base`, a snapshot from a running program."""
+        return self.hands_over and 0 < self.base.number < LIVE
 
 
 class TakeSnapshot(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -41,6 +41,7 @@ from muster.volumes.messages import (
     reason,
 )
 from muster.volumes.metadata import VolumeMetadata
+from muster.volumes.replica import replay_journal
 from muster.volumes.scrub import Scrub
 from muster.volumes.seal import Seal
 from muster.volumes.snapshot import Snapshots
@@ -125,6 +126,8 @@ class Sender:
             try:
                 if order.number == LIVE:
                     self._finish()
+                elif begin.copies_replica:
+                    self._copy_replica()
                 else:
                     self._snapshot(order)
             except (UsageError, OSError) as error:
@@ -132,7 +135,8 @@ class Sender:
 
     def _check_seal(self, local: Report) -> None:
         """Damage must not replace another host's files as an edit would. Errors: UsageError."""
-        if local.mark != VolumeVersion(self._begin.term, LIVE):
+        begin = self._begin
+        if local.mark != (begin.base if begin.copies_replica else VolumeVersion(begin.term, LIVE)):
             raise UsageError("the volume has changed since the move began")
         seal = self._metadata.seal()
         if (
@@ -237,6 +241,18 @@ class Sender:
         link = outside(self._metadata.directories, snapshots.links(), self._begin)
         self._latest = replace(self._latest, warning=self._files_warning(), outside=link)
         self._confirm(pause_s)
+
+    def _copy_replica(self) -> None:
+        """Pass on the snapshot that this host has received, with its own version and time. Errors:
+        also UsageError."""
+        with self._metadata.locked():  # no further snapshot may arrive meanwhile
+            replay_journal(self._metadata, self._heartbeat)
+            state = self._metadata.read()
+            if state.mark != self._begin.base:
+                raise UsageError("the replica has changed since the copy began")
+            self._snapshots.take(None, self._metadata.paths)
+            self._request(End(state.mark, state.wall, self._snapshots.size_bytes))
+        self._confirm()
 
     def _files_warning(self) -> str:
         files = self._snapshots.files

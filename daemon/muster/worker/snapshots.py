@@ -212,8 +212,9 @@ class Replicator:
                     return False
                 while not self._has_ended:
                     await self._send_snapshot(node, process)
-                await process.send(TakeSnapshot(LIVE))
-                return not (await self._await_reply(node, process, LIVE)).why_not
+                number = begin.base.number if begin.copies_replica else LIVE
+                await process.send(TakeSnapshot(number))
+                return not (await self._await_reply(node, process, number)).why_not
         except OSError:
             return False
 

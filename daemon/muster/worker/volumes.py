@@ -327,7 +327,8 @@ class Volumes:
             )
             try:
                 directory = self.paths(check.task)[0]
-                begin = replace(await self.begin(check.task), term=check.send.base.term)
+                base = check.send.base
+                begin = replace(await self.begin(check.task), term=base.term, base=base)
             except LocalError as error:
                 update(replace(data, problem=str(error)))
             else:

@@ -12,14 +12,16 @@ from typing import ClassVar, Final
 
 from msgspec.structs import replace
 
+from muster_protocol.programs.exchange import PULLING
 from muster_protocol.programs.records import Place, Program
 from muster_protocol.programs.rollouts import has_good_data
 from muster_protocol.scheduler.decision import Decision
-from muster_protocol.scheduler.placement import DATA_FIRST, Choice, reasons
+from muster_protocol.scheduler.placement import CHECKING, DATA_FIRST, UNCHECKED, Choice, reasons
+from muster_protocol.scheduler.replicas import KEEPERS
 from muster_protocol.scheduler.stored import InstanceKey
 from muster_protocol.types import NodeId
 
-NEEDS_KEEPER: Final = "the new version starts once a second host has a snapshot"
+NEEDS_KEEPER: Final = "the new version starts once other hosts have a snapshot"
 
 
 class Constraint:
@@ -183,42 +185,58 @@ class Volume(Constraint):
 
 class KeptSnapshot(Volume):
     """A volume whose program is on trial, and may have to return to its good version. It starts
-    only while another host has the same data, and that start is gated (`programs.rollouts`)."""
+    only while another host has the same data, and that start is gated (`programs.rollouts`). It
+    waits for a second such host as long as one is getting ready."""
+
+    _copying = ""
+    """The note about a copy for which the free instance waits."""
 
     def may_replace(self, instance: InstanceKey, place: Place) -> bool:
-        """Only with a replica of this run, so that the final snapshot is small."""
+        """Only with replicas of this run, so that the final snapshots are small."""
         decision = self._decision
         if decision.stored.is_gated(instance):
             return True  # the snapshot is kept already
         lacks = decision.replicas.request_replica(instance, place)
-        if "" in lacks.values():
+        keepers = [node for node, why in lacks.items() if not why]
+        if len(keepers) >= (1 if instance in decision.previous_leaving else KEEPERS):
             return True
-        copying = [node for node, why in lacks.items() if DATA_FIRST in why]
-        if copying:
-            decision.notes[instance] = f"{decision.hosts.name(copying[0])}: {lacks[copying[0]]}"
-        else:
+        if note := self._coming_keeper(instance, lacks):
+            decision.notes[instance] = note
+            return False
+        if not keepers:
             self._note_no_keeper(instance, lacks)
-        return False
+        return bool(keepers)
+
+    def _coming_keeper(self, instance: InstanceKey, lacks: Mapping[NodeId, str]) -> str:
+        """The note about a host that will soon have a replica; "" if there is none."""
+        decision = self._decision
+        if not decision.replicas.has_chosen_keepers(instance, self._program):
+            return CHECKING
+        for node, why in lacks.items():
+            if DATA_FIRST in why:
+                return f"{decision.hosts.name(node)}: {why}"
+        answers = decision.hosts.answers(self._name, self._program)
+        return PULLING if any(lacks.get(n) and answers[n] == PULLING for n in answers) else ""
 
     def restrict(self, instance: InstanceKey, place: Place, choices: list[Choice]) -> list[Choice]:
         choices = super().restrict(instance, place, choices)
-        if not self._only_holder(place):
+        if place.session or any(each.why_not == UNCHECKED for each in choices):
+            self._copying = ""
+        else:
+            self._copying = self._decision.replicas.add_keeper(self._name, self._program, place)
+        if not (self._copying or self._only_holder(place)):
             return choices
         return [replace(each, why_not=each.why_not or NEEDS_KEEPER) for each in choices]
 
     def on_unassigned(self, instance: InstanceKey, place: Place) -> None:
-        """If one host alone has the data, they go to a second one."""
         decision = self._decision
-        holder = self._only_holder(place)
-        if not holder or instance not in decision.refused:
-            super().on_unassigned(instance, place)
-            return
-        _, note = decision.replicas.hand_over(instance, self._program, place, but=holder)
-        if DATA_FIRST in note:
-            decision.notes[instance] = note
-            del decision.refused[instance]
-        else:
+        if self._copying:
+            decision.notes[instance] = self._copying
+            decision.refused.pop(instance, None)
+        elif instance in decision.refused and self._only_holder(place):
             self._note_no_keeper(instance, decision.hosts.answers(self._name, self._program))
+        else:
+            super().on_unassigned(instance, place)
 
     def assigned(self, place: Place, after: Place) -> Place:
         choice = self._decision.replicas.choose(self._name, self._program, place)

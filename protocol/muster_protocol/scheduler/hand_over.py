@@ -41,6 +41,22 @@ def hand_over(
     return HandOver(senders[0], DataOrder((target,), lost=data.origin.lost, base=data.origin.base))
 
 
+def copy_for_trial(
+    data: DataChoice,
+    volumes: Mapping[NodeId, HostData | None],
+    target: NodeId,
+    former: HandOver | None,
+) -> HandOver:
+    """How one more host gets the data with which a trial begins. After a failover, these are not a
+    final snapshot. `former`: the order of the last decision. Another one would restart the copy."""
+    base = data.origin.base
+    is_same = former is not None and (former.order.base, former.order.to) == (base, (target,))
+    if former is not None and is_same and former.node in data.nodes:
+        return former
+    order = DataOrder((target,), lost=data.origin.lost, base=base)
+    return hand_over(data, volumes, target) or HandOver(data.nodes[0], order)
+
+
 def best_target(
     choices: Sequence[Choice], volumes: Mapping[NodeId, HostData | None], former: HandOver | None
 ) -> Choice | None:

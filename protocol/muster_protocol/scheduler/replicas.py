@@ -34,6 +34,7 @@ from muster_protocol.scheduler.gpus import needs_more_gpus
 from muster_protocol.scheduler.hand_over import (
     HandOver,
     best_target,
+    copy_for_trial,
     data_first,
     hand_over,
     progress,
@@ -63,6 +64,10 @@ OLDER: Final = "its muster-worker is older: restart it"
 UNVERIFIED: Final = "its data were not verified, because one of the hosts has an older release"
 EDITED: Final = "its volume was edited while it was stopped"
 
+KEEPERS: Final = 2
+"""So many other hosts keep the snapshot during a trial, if there are enough. Then the death of one
+does not block the rollback."""
+
 REPAIR_REPLAY_S: Final = 30.0
 """A new leader announces repairs of this time again, rather than miss one."""
 
@@ -84,6 +89,8 @@ class Receivers(msgspec.Struct):
     """For each of them: the timeout after which it is replaced, and when that began."""
     is_urgent: bool = False
     """Somebody waits for a snapshot, as a backup does, and cannot wait for a host to boot."""
+    trial_version: int = 0
+    """The version of the program that waits for `KEEPERS` replicas before its trial."""
     lack_gpus: bool = False
     """They could not run the program."""
 
@@ -144,6 +151,8 @@ class Replicas:
         """`DataOrder.verify`, by name and epoch."""
         self._repairs: dict[tuple[str, NodeId], float] = {}
         """The time of the newest repair that was announced, by program and sending node."""
+        self._failed_keepers: dict[str, tuple[int, list[NodeId]]] = {}
+        """By program: the epoch of its last run, and the hosts that took no copy since."""
         self._failures: dict[str, str] = {}
         """See `DataView.failure`."""
         self._wanted_replicas: dict[InstanceKey, None] = {}
@@ -294,7 +303,10 @@ class Replicas:
             receivers = Receivers(entry.revision, tuple(sent))
             self._receivers[instance] = receivers
         receivers.is_urgent &= report.asked < self._sync_requests.get(name, 0)
-        receivers.is_urgent |= instance in self._wanted_replicas
+        if instance in self._wanted_replicas:
+            receivers.trial_version = program.version
+            receivers.is_urgent = True
+            receivers.chosen = -math.inf
         if now - receivers.chosen >= CHOOSE_INTERVAL_S:
             choices = hosts.evaluate(name, program, instead=node)
             choices = [each for each in choices if each.node not in ("", node)]
@@ -311,7 +323,11 @@ class Replicas:
                 each.node: each.why_not for each in choices if not hosts.is_drained(each.node)
             }
             assert program.data is not None
-            receivers.choose(others, program.data.copies, boot_s=self._known.boot_s, now=now)
+            wanted = program.data.copies
+            if receivers.trial_version == program.version:  # it cannot wait for a host to boot
+                receivers.to = tuple(each for each in receivers.to if each in hosts)
+                wanted = max(wanted, KEEPERS)
+            receivers.choose(others, wanted, boot_s=self._known.boot_s, now=now)
         move = self._stored.moves.get(instance)
         more = [each for each in self._known.members if move and hosts.name(each) == move.record]
         return tuple(dict.fromkeys(each for each in (*receivers.to, *more) if each != node))
@@ -402,15 +418,15 @@ class Replicas:
         return {"note": note} if note else {}
 
     def hand_over(
-        self, instance: InstanceKey, program: Program, place: Place, *, but: str = ""
+        self, instance: InstanceKey, program: Program, place: Place
     ) -> tuple[NodeId | None, str]:
         """Bring the volume of a free program to the host that an operator has chosen, or else to
         one that can run it. Returns that host once it has the data, or else a note; "" if there is
-        nothing to do. `but`: a node that has them, if any other one should have them, too."""
+        nothing to do."""
         name = instance[0]
         hosts = self._hosts
-        move = None if but else self._stored.moves.get(instance)
-        choices = [each for each in hosts.evaluate(name, program) if not but or each.node != but]
+        move = self._stored.moves.get(instance)
+        choices = hosts.evaluate(name, program)
         volumes = self._volumes(name, program, place)
         if any(each.why_not == UNCHECKED for each in choices):
             return None, CHECKING if move else ""
@@ -437,6 +453,50 @@ class Replicas:
         self.hand_overs[name] = order
         return None, progress(volumes.get(order.node), target)
 
+    def add_keeper(self, name: str, program: Program, place: Place) -> str:
+        """Copy the data of a free program to one more host, if fewer than `KEEPERS` would keep them
+        during its trial. Returns a note while that goes on; "" if no copy is needed or possible."""
+        hosts = self._hosts
+        data = self.choose(name, program, place)
+        if not 0 < len(data.nodes) <= KEEPERS or data.origin.is_told or data.origin.base == NO_MARK:
+            return ""
+        volumes = self._volumes(name, program, place)
+        former = self._previous_hand_overs.get(name)
+        failed = self._failed_targets(name, place, [volumes.get(node) for node in data.nodes])
+        choices = [
+            each
+            for each in hosts.evaluate(name, program)
+            if not (each.why_not or each.node in data.nodes or hosts.is_older(each.node))
+        ]
+        target = best_target([each for each in choices if each.node not in failed], volumes, former)
+        if target is None and len(data.nodes) == 1:  # it cannot start without one, so try again
+            target = best_target(choices, volumes, former)
+        if target is None:
+            return ""
+        order = copy_for_trial(data, volumes, target.node, former)
+        if hosts.is_older(order.node):
+            return ""
+        self.hand_overs[name] = order
+        return "" if target.node in failed else progress(volumes.get(order.node), target)
+
+    def _failed_targets(
+        self, name: str, place: Place, reports: Sequence[HostData | None]
+    ) -> list[NodeId]:
+        """The hosts that have refused a copy since the program ended. A sender reports only its
+        newest attempt, so two such hosts would otherwise take turns for ever."""
+        epoch = place.ended.epoch if place.ended else 0
+        since, earlier = self._failed_keepers.get(name, (epoch, []))
+        latest = {each.node: each.why_not for data in reports if data for each in data.replicas}
+        failed = [node for node in earlier if since == epoch and node not in latest]
+        failed += [node for node, why_not in latest.items() if why_not]
+        self._failed_keepers[name] = epoch, failed
+        return failed
+
+    def has_chosen_keepers(self, instance: InstanceKey, program: Program) -> bool:
+        """Whether `request_replica` has had its effect, which takes one more decision."""
+        receivers = self._receivers.get(instance)
+        return receivers is not None and receivers.trial_version == program.version
+
     def restrict(
         self, instance: InstanceKey, program: Program, place: Place, choices: Sequence[Choice]
     ) -> list[Choice]:
@@ -456,7 +516,7 @@ class Replicas:
 
     def request_replica(self, instance: InstanceKey, place: Place) -> dict[NodeId, str]:
         """Why each other host that is there has no replica of a running program; "" if it has one.
-        If the hosts that should have one are away, others get it at once."""
+        From now on, `KEEPERS` hosts get one. Those that are away are replaced at once."""
         self._wanted_replicas[instance] = None
         lacks = self._lacks(instance, place)
         return {

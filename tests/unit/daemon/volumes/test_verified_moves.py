@@ -304,6 +304,20 @@ def test_a_changed_replica_starts_no_program(there):
         prepare([there], term=2, base=SEALED)
 
 
+def test_a_replica_is_passed_on_with_its_own_version_and_time(here, there):
+    third = there.parent.with_name("3") / "db"
+    with Connection([here], [there]) as connection:
+        older = connection.snapshot()
+        newest = connection.snapshot()
+    with Connection([there], [third], hands_over=True, base=older.mark) as connection:
+        assert "has changed" in connection.first.why_not
+    with Connection([there], [third], hands_over=True, base=newest.mark) as connection:
+        connection.copy_replica()
+    copy = VolumeMetadata(third).inspect()
+    assert (copy.mark, copy.wall, copy.is_original) == (newest.mark, newest.wall, False)
+    assert (third / "table").read_bytes() == (here / "table").read_bytes()
+
+
 @pytest.mark.usefixtures("_stopped")
 def test_a_changed_original_is_newest_and_can_be_handed_over(here, there):
     (here / "table").write_text("repaired")
