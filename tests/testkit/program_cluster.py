@@ -22,6 +22,7 @@ import trio
 
 from muster.agents.handlers.calls import AgentHandlers
 from muster.agents.handlers.states import StateHandlers
+from muster.backups.handlers.backups import BackupHandlers
 from muster.base.config.schema import Config
 from muster.control.requests import Caller, failure_of, handler_of
 from muster.scheduler.handlers.declarations import DeclarationHandlers
@@ -127,8 +128,8 @@ class ObedientCluster(ProgramCluster):
 class ProgramsDaemon:
     """A daemon on the first host, with as much of a node as the methods use."""
 
-    def __init__(self) -> None:
-        self.cluster = ObedientCluster()
+    def __init__(self, cluster: Any = None) -> None:
+        self.cluster: ObedientCluster = cluster or ObedientCluster()
         self.cluster.registry.version = NEWEST
         self.audited: list[str] = []
         self.written: list[Output | MusterError] = []
@@ -193,6 +194,7 @@ class ProgramsDaemon:
         answering = (
             ProgramHandlers(self.node, audit, nursery),
             DeclarationHandlers(self.node, audit),
+            BackupHandlers(self.node, audit),
             DataHandlers(self.node, audit),
             AgentHandlers(self.node, audit),
             StateHandlers(self.node, audit),

@@ -9,7 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from msgspec.structs import replace
+
 from muster_protocol.base.wire.framing import Decoder
+from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import HISTORY, Program, Record, Wall
 from muster_protocol.programs.rollouts import Rollout
 from muster_protocol.types import UInt
@@ -55,15 +58,43 @@ def surplus(history: History, program: Program, rollout: Rollout | None) -> list
     return others[: max(0, len(history) + 1 - DECLARATIONS_MAX)]
 
 
+def with_volume_of(program: Program, earlier: Program) -> Program:
+    """An earlier declaration, with the directories that were appended to the volume since. Errors:
+    UsageError if it had another volume, or none."""
+    had = earlier.task.volume
+    has = program.task.volume
+    if had[: len(has)] == has:
+        return earlier
+    if not had or has[: len(had)] != had:
+        options = " ".join(f"--data {directory}" for directory in has)
+        raise UsageError(
+            f"version {earlier.number} lacks the present volume: to keep these data, deploy that "
+            f"version again with muster run --replace {options}"
+        )
+    return replace(earlier, task=replace(earlier.task, more_data=program.task.more_data))
+
+
+def is_good(declaration: Declaration, rollout: Rollout | None) -> bool:
+    """Whether a rollback may choose this declaration: it has passed its trial, or it never had one,
+    like a job or a program from before `ROLLOUTS_SINCE`."""
+    program = declaration.program
+    verdict = rollout.verdicts.get(program.number) if rollout is not None else None
+    if verdict is not None:
+        return verdict.state == "healthy"
+    predates_history = program.number == 1 and not declaration.user
+    return predates_history or not program.has_trial
+
+
 def previous(history: History, program: Program, rollout: Rollout | None) -> int:
-    """The declaration to which a rollback returns: the good one, or else the one that was in force
-    before, unless it has failed. So never one that a rollback has left. 0 if there is none."""
-    verdicts = rollout.verdicts if rollout is not None else {}
+    """The declaration to which a rollback returns: the last good one that was in force before the
+    present one. This skips those that an earlier rollback has left. 0 if there is none."""
     good = rollout.good if rollout is not None else None
     if good is not None and good.number < program.number and good.number in history:
         return good.number
     number = program.number
-    while (number := history[number].replaces or number - 1) in history:
-        if number not in verdicts or verdicts[number].state == "healthy":
+    while True:
+        replaced = history[number].replaces or number - 1
+        # After many failed deployments, the history has a gap above the last good one.
+        number = max((each for each in history if each <= replaced), default=0)
+        if not number or is_good(history[number], rollout):
             return number
-    return 0

@@ -95,6 +95,11 @@ class Rollout(Record, frozen=True, kw_only=True):
         return self.state in ("trial", "failed")
 
     @property
+    def is_change(self) -> bool:
+        """Whether a rollback has something to undo: new code, or other options such as labels."""
+        return self.is_new or (self.good is not None and self.good.number != self.number)
+
+    @property
     def continuing(self) -> tuple[int, ...]:
         """The earlier versions whose instances are as good as those of this one."""
         return self.good_versions if self.is_return else ()
@@ -117,6 +122,11 @@ def deadline_s(program: Program) -> float:
 def has_same_code(one: Program, other: Program) -> bool:
     """Whether the instances of two declarations run the same, with the same secrets."""
     return one.task == other.task and one.secrets_id == other.secrets_id
+
+
+def has_same_hosts(one: Program, other: Program) -> bool:
+    """Whether two declarations allow the same hosts."""
+    return one.on == other.on and one.labels == other.labels
 
 
 def is_gated(rollout: Rollout | None, place: Place, cluster: str) -> bool:
@@ -147,12 +157,18 @@ def current(
     if stored.version != program.version:
         return _of_new_version(stored, program, places, cluster)
     if stored.number == program.number:
-        return stored
-    # A declaration that needs no restart, such as one with more instances or with `on_failure`.
-    rollout = replace(stored, number=program.number, failure=None)
-    if stored.state == "healthy":
-        return with_verdict(replace(rollout, good=program), Verdict(state="healthy"))
-    return replace(rollout, state="trial") if stored.state == "failed" else rollout
+        good = stored.good
+        if good is None or good.number != program.number or has_same_hosts(good, program):
+            return stored
+        return replace(stored, good=replace(good, on=program.on))  # a restore has renamed them
+    # This declaration needs no restart. It has a trial all the same: it may exclude all hosts.
+    return replace(
+        stored,
+        number=program.number,
+        state="trial" if program.has_trial else "untried",
+        is_new=stored.is_new and stored.is_open,
+        failure=None,
+    )
 
 
 def _of_new_version(
@@ -163,6 +179,7 @@ def _of_new_version(
         good = None
     is_good = good is not None and has_same_code(good, program)
     is_restart = before.number == program.number and before.good is None
+    is_rollback = good is not None and before.number != program.number == good.number
     in_use = {place.version for place in places}
     good_versions = [each for each in before.good_versions if each in in_use] if good else []
     return Rollout(
@@ -172,7 +189,7 @@ def _of_new_version(
         is_new=before.is_new if is_restart else not is_good,
         good=good,
         good_versions=(*good_versions, program.version) if is_good else tuple(good_versions),
-        is_return=is_good and before.is_new and before.is_open,
+        is_return=is_good and before.is_open and (before.is_new or is_rollback),
         passed=before.passed,
         verdicts=before.verdicts,
     )

@@ -182,16 +182,23 @@ def strays(candidates: Sequence[CandidateHost]) -> list[str]:
     return sorted(each.name for each in candidates if each.runs_unit and not each.siblings)
 
 
+def mismatch(program: Program, host_name: str, labels: Mapping[str, str]) -> str:
+    """Why a declaration does not allow a host with this name and these labels; "" if it does."""
+    if program.on and host_name not in program.on:
+        return f"it may run on {', '.join(program.on)} only"
+    for label, wanted in program.labels.items():
+        if labels.get(label) != wanted:
+            return f"the host lacks the label {label}={wanted}"
+    return ""
+
+
 def excluded(program: Program, host: CandidateHost) -> str:
     """Why an operator does not want this program on this host, or has not equipped the host for it;
     "" if there is no reason."""
     if host.is_drained:
         return "the host is drained"
-    if program.on and host.name not in program.on:
-        return f"it may run on {', '.join(program.on)} only"
-    for label, wanted in program.labels.items():
-        if host.labels.get(label) != wanted:
-            return f"the host lacks the label {label}={wanted}"
+    if why_not := mismatch(program, host.name, host.labels):
+        return why_not
     return why_too_few(needed=program.task.gpus, installed=host.gpus) if program.task.needs else ""
 
 

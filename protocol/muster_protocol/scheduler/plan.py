@@ -21,7 +21,7 @@ from muster_protocol.programs.addresses import address_conflicts
 from muster_protocol.programs.exchange import InstanceState, Phase
 from muster_protocol.programs.loading import is_building
 from muster_protocol.programs.records import SAVED_BY_AGENTS, InstanceEnd, Place, StoredRecord
-from muster_protocol.scheduler import instances, placement
+from muster_protocol.scheduler import instances, placement, rollout
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.constraints import constraints_of
 from muster_protocol.scheduler.decision import Decision
@@ -85,6 +85,14 @@ class Plan:
                 self._reconcile_assigned(instance, self._stored.places[instance])
             else:
                 self._reconcile_free(instance)
+        self._keep_stand_ins()
+
+    def _keep_stand_ins(self) -> None:
+        decision = self._decision
+        for name in decision.rollouts:
+            if instance := rollout.stand_in(decision, name, self._kinds[name].program):
+                del decision.leaving[instance]
+                decision.notes[instance] = rollout.KEEPS_EARLIER.format("the new one")
 
     def _reconcile_free(self, instance: InstanceKey) -> None:
         """Start an instance that should run, unless a worker holds it."""

@@ -60,6 +60,34 @@ def is_its_turn(
     return True
 
 
+def stand_in(decision: Decision, name: str, program: Program) -> InstanceKey | None:
+    """The surplus instance that keeps running after a program was scaled down during a rollout.
+
+    One of the remaining instances is on trial, and may never work. So one instance of the good
+    version stays until the verdict, unless the new version needs its host. Agents have no stand-in,
+    because each of their instances has its own state. Call this after all other decisions.
+    """
+    rollout = decision.rollouts.get(name)
+    if rollout is None or not (rollout.is_new and rollout.is_open and program.is_wanted):
+        return None
+    if program.everywhere or program.task.agent or program.task.data or program.task.address:
+        return None
+    wanted = [(name, slot) for slot in decision.slots(name, program)]
+    lacks_host = any(each in decision.refused or each in decision.awaiting_gpus for each in wanted)
+    answers = decision.hosts.answers(name, program) if lacks_host else {}
+    needed = [node for node, why_not in answers.items() if not why_not]
+
+    def may_stay(instance: InstanceKey) -> bool:
+        state = decision.state(instance)  # None until its host has reported to a new leader
+        serves = state is None or state.phase is Phase.RUNNING
+        place = decision.place(instance)
+        return serves and place.version in rollout.good_versions and place.node not in needed
+
+    surplus = [each for each in decision.leaving if each[0] == name and each not in wanted]
+    surplus = [each for each in surplus if each not in decision.previous_leaving]
+    return min(filter(may_stay, surplus), default=None)
+
+
 def _is_available(decision: Decision, instance: InstanceKey, program: Program) -> bool:
     if instance in decision.leaving or instance in decision.previous_leaving:
         return False

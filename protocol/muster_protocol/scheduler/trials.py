@@ -6,6 +6,7 @@ A trial passes when each instance that has a host is healthy. It fails when
 - an instance of the new version fails: it exits, or its health check ends it;
 - an instance is not healthy within the deadline;
 - the hosts refuse the version, such as for an image that they cannot pull;
+- its labels or its list of hosts leave an instance no host to move to;
 - no other host can keep the snapshot for its rollback.
 
 An instance that was interrupted has not failed, so a host that dies is no verdict. The deadline
@@ -38,7 +39,7 @@ from muster_protocol.programs.rollouts import UP_S, Failure, Rollout, Verdict
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.overview import RolloutView
-from muster_protocol.scheduler.placement import Choice, explained, is_refusal
+from muster_protocol.scheduler.placement import Choice, explained, is_refusal, mismatch
 from muster_protocol.scheduler.rollout import has_failures, min_healthy_s
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.store.commands import Condition, Delete, Put, Transaction
@@ -50,6 +51,10 @@ REFUSAL_TIMEOUT_S: Final = 3.0
 NO_KEEPER_TIMEOUT_S: Final = 15.0
 """How long a rollout waits for a host that could keep its snapshot. The leader takes 10 s to notice
 that the one with the replica has died."""
+
+MISPLACED_TIMEOUT_S: Final = 30.0
+"""How long an instance that has to move waits for a host that fits, but does not take it. Such a
+host may first need a replica of the volume, which it begins to get within 17 s."""
 
 ROLLOUT_FAILED: Final = "cluster.rollout.failed"
 
@@ -74,17 +79,8 @@ class Trials:
         return self._cluster_version() >= ROLLOUTS_SINCE
 
     def rollouts(self, stored: StoredPrograms) -> dict[str, Rollout]:
-        """The rollouts of these programs, also those that are not stored yet."""
-        if not self.are_on:
-            return {}
-        places = collections.defaultdict(list)
-        for (name, _), entry in stored.places.items():
-            places[name].append(entry.record)
-        found = {
-            name: rollouts.current(stored.rollout(name), entry.record, places[name], stored.cluster)
-            for name, entry in stored.programs.items()
-        }
-        return {name: rollout for name, rollout in found.items() if rollout is not None}
+        """As `rollouts_of`, but none before all members know the records."""
+        return rollouts_of(stored) if self.are_on else {}
 
     def views(self, stored: StoredPrograms) -> dict[str, RolloutView]:
         """What users may see of all rollouts."""
@@ -93,7 +89,7 @@ class Trials:
                 number=rollout.number,
                 state=rollout.state,
                 good=rollout.good.number if rollout.good is not None else 0,
-                is_new=rollout.is_new,
+                is_new=rollout.is_change,
                 is_gated=stored.is_gated((name, "0")),
                 continuing=rollout.continuing,
                 failure=rollout.failure,
@@ -142,20 +138,20 @@ class Trials:
         rollout = trial.rollout
         good = rollout.good
         did_not_load = trial.program.task.agent is not None and is_failed_load(failure.why)
-        if rollout.is_new and (trial.program.on_failure == "rollback" or did_not_load):
+        if rollout.is_change and (trial.program.on_failure == "rollback" or did_not_load):
             why_not = trial.why_no_rollback() or self._why_agent_stays(trial)
             if good is not None and not why_not:
                 return trial.roll_back(good, failure)
             failure = replace(failure, note=f"there is no rollback: {why_not}")
         failed = replace(rollout, state="failed", failure=failure)
         failed = rollouts.with_verdict(failed, Verdict(state="failed", why=failure.why))
-        return trial.verdict(failed, signals=(trial.signal(failure),) if rollout.is_new else ())
+        return trial.verdict(failed, signals=(trial.signal(failure),) if rollout.is_change else ())
 
     def _why_agent_stays(self, trial: _Trial) -> str:
         """Why an agent keeps its failed version; "" if that has handled no event."""
         code = trial.program.task.agent
         good = trial.rollout.good
-        if code is None or good is None:
+        if code is None or good is None or not trial.rollout.is_new:
             return ""
         if any(trial.is_up(instance) for instance in trial.instances):
             return "an instance of the new version takes calls"
@@ -163,6 +159,18 @@ class Trials:
             return ""
         has_saved = self._has_saved(trial.name, code.identity)
         return "the new version has saved a state" if has_saved else ""
+
+
+def rollouts_of(stored: StoredPrograms) -> dict[str, Rollout]:
+    """The rollouts of these programs, also those that are not stored yet."""
+    places = collections.defaultdict(list)
+    for (name, _), entry in stored.places.items():
+        places[name].append(entry.record)
+    found = {
+        name: rollouts.current(stored.rollout(name), entry.record, places[name], stored.cluster)
+        for name, entry in stored.programs.items()
+    }
+    return {name: rollout for name, rollout in found.items() if rollout is not None}
 
 
 def stale_rollouts(stored: StoredPrograms) -> list[PlannedChange]:
@@ -228,7 +236,16 @@ class _Trial:
         state = self.decision.state(instance)
         if state is None or not self.is_up(instance) or instance in self.decision.written:
             return False
-        return not self._is_ill(state) and state.age_s >= self._min_age_s(instance)
+        if self._is_ill(state) or self._is_misplaced(instance):
+            return False
+        return state.age_s >= self._min_age_s(instance)
+
+    def _is_misplaced(self, instance: InstanceKey) -> bool:
+        """Whether the declaration excludes the host on which an instance runs, or ran last."""
+        hosts = self.decision.hosts
+        node = self.decision.place(instance).node
+        facts = hosts.facts(node)
+        return facts is not None and bool(mismatch(self.program, hosts.name(node), facts.labels))
 
     def _is_ill(self, state: InstanceState) -> bool:
         """An agent's problems are those of its planned actions, perhaps of an earlier version."""
@@ -249,7 +266,8 @@ class _Trial:
         decision = self.decision
         for instance in self.instances:
             place = decision.place(instance)
-            if place.version == self.program.version and place.failures and place.ended:
+            has_failed = has_failures(self.program, place)
+            if has_failed and place.ended and self._is_on_trial(place.ended.epoch):
                 yield self._failure(instance, _how_it_ended(place.ended), place.ended.epoch), 0.0
             elif why := self._why_late(instance):
                 yield self._failure(instance, why, decision.stored.places[instance].revision), 0.0
@@ -257,6 +275,29 @@ class _Trial:
                 yield self._failure(instance, why), REFUSAL_TIMEOUT_S
             elif instance in decision.without_keeper:
                 yield self._failure(instance, decision.notes[instance]), NO_KEEPER_TIMEOUT_S
+        yield from self._placement_failures()
+
+    def _is_on_trial(self, epoch: int) -> bool:
+        """Whether the run with this epoch counts. If only the options of a healthy version have
+        changed, they are not to blame for runs that began earlier."""
+        is_proven = self.program.version <= self.rollout.passed
+        return not is_proven or epoch > self.decision.stored.programs[self.name].revision
+
+    def _placement_failures(self) -> Iterator[tuple[Failure, float]]:
+        """The failure of a declaration that excludes an instance's host, and offers it no other."""
+        decision = self.decision
+        good = self.rollout.good
+        stuck = [each for each in self.instances if each in decision.refused]
+        stuck = list(filter(self._is_misplaced, stuck))
+        if not self.instances and good and not rollouts.has_same_hosts(good, self.program):
+            stuck = [(self.name, "")]  # it runs everywhere, so excluded hosts have no instance
+        if not stuck or any(name == self.name for name, _ in decision.leaving):
+            return
+        if all(map(is_refusal, decision.hosts.answers(self.name, self.program).values())):
+            why = explained("no host can run it", decision.hosts.evaluate(self.name, self.program))
+            yield self._failure(stuck[0], why), REFUSAL_TIMEOUT_S
+        elif running := [each for each in stuck if decision.place(each).session]:
+            yield self._failure(running[0], decision.notes[running[0]]), MISPLACED_TIMEOUT_S
 
     def _why_late(self, instance: InstanceKey) -> str:
         """Why an instance of this version has missed the deadline; "" if it has not."""
@@ -268,6 +309,8 @@ class _Trial:
             deadline_s = START_GRACE_S
         is_started = self.decision.place(instance).version == self.program.version
         if state is None or not is_started or state.age_s <= deadline_s:
+            return ""
+        if not self._is_on_trial(state.epoch):
             return ""
         if state.phase is not Phase.STARTING and not (self.is_up(instance) and self._is_ill(state)):
             return ""

@@ -82,9 +82,10 @@ def run(args: argparse.Namespace, context: Context) -> int:
         and not context.is_confirmed("Make these changes?")
     ):
         return Exit.FAILED
-    numbers = _change(context, [wanted[name] for name in changes], plan.removed)
+    numbers = {step.name: step.number for step in plan.programs}
+    numbers |= _change(context, [wanted[name] for name in changes], plan.removed)
     listed = ask_patiently(context, "programs.list").programs
-    down = [row.name for row in listed if _is_down(row)]  # also if this file changed nothing
+    down = [row.name for row in listed if _is_down(row, numbers.get(row.name, 0))]
     waited_for = [name for name in wanted if name in changes or name in down]
     programs = {name: wanted[name]["program"] for name in waited_for}
     return _wait(context, programs, numbers, plan.removed)
@@ -96,8 +97,13 @@ def _show(context: Context, plan: ApplyResult) -> None:
     context.show(replace(plan, programs=steps), lambda _: views.planned(plan))
 
 
-def _is_down(row: ProgramRow) -> bool:
-    """Whether a program does not run, or not yet in the version that is declared."""
+def _is_down(row: ProgramRow, number: int) -> bool:
+    """Whether a program does not run the declaration with this number, or not yet. That may also be
+    so if the file has changed nothing."""
+    if number and row.program is not None and row.program.number != number:
+        return True
+    if row.rollout is not None and row.rollout.state == "rolled-back":
+        return True  # the failed version may still run
     return row.state not in UP or (
         row.rollout is not None and row.rollout.state in views.UNFINISHED
     )
@@ -105,10 +111,9 @@ def _is_down(row: ProgramRow) -> bool:
 
 def _change(context: Context, wanted: list[dict[str, Any]], removed: list[str]) -> dict[str, int]:
     """Declare and remove these programs. If the daemon fails meanwhile, a note names those that
-    are missing. Returns the `rollout_number` of each declared one. Errors: as `Context.ask`."""
+    are missing. Returns the number of each declaration. Errors: as `Context.ask`."""
     from muster.client.errors import Forbidden
     from muster.scheduler.commands import repeats
-    from muster.scheduler.commands.verdicts import rollout_number
     from muster_protocol.programs.pools import queue_name
 
     numbers = {}
@@ -117,7 +122,7 @@ def _change(context: Context, wanted: list[dict[str, Any]], removed: list[str]) 
     missing = [fields["name"] for fields in wanted] + removed
     try:
         for fields in wanted:
-            numbers[missing[0]] = rollout_number(repeats.put(context, replace=True, **fields))
+            numbers[missing[0]] = repeats.put(context, replace=True, **fields).number
             del missing[0]
         for name in removed:
             repeats.end(context, "programs.remove", name)

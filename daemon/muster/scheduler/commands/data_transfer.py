@@ -186,7 +186,7 @@ def run_import(args: argparse.Namespace, context: Context) -> int:
     if listed.is_held:
         context.show(DoneResult(message=f"{name} starts after: muster resume"), render.done)
         return Exit.OK
-    return await_start(context, name, program.task, number=None)
+    return await_start(context, name, program.task, number=program.number)
 
 
 def send_archive(context: Context, name: str, node: str, parts: Iterable[bytes]) -> None:

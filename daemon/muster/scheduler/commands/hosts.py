@@ -271,7 +271,7 @@ def _drain(args: argparse.Namespace, context: Context) -> int:
     bound = [
         row.name
         for row in data_of(context, listed)
-        if row.node == host and not current_replicas(row)
+        if row.node == host and not (row.kept_on or current_replicas(row))
     ]
     if bound:
         context.terminal.note(f"no other host has the data of {', '.join(bound)}")
@@ -284,9 +284,38 @@ def _drain(args: argparse.Namespace, context: Context) -> int:
     if bound:
         context.terminal.note(f"when {host} is back: muster start {' '.join(bound)}")
         context.terminal.note(f"to run it elsewhere, first: muster move {bound[0]} --to HOST")
+    if any(row.program is not None and row.program.data for row in listed.programs):
+        _await_trials(context, host)
     _until_drained(context, host, [row for row in listed.programs if row.name not in bound])
     context.show(DoneResult(message=f"{host} is empty"), render.done)
     return Exit.OK
+
+
+def _await_trials(context: Context, host: str) -> None:
+    """Wait for the verdicts on versions whose volume is on this host. Until then, such a version
+    cannot move, and its rollback may need the snapshot here. Errors: NotDone if neither the new
+    version nor the good one runs afterwards."""
+    from muster.scheduler.commands.verdicts import Start, until_all_over
+    from muster.scheduler.commands.volume_status import data_of
+    from muster.scheduler.commands.waiting import NotDone, ask_patiently
+
+    listed = ask_patiently(context, "programs.list")
+    wanted = [row.name for row in listed.programs if row.program and row.program.is_wanted]
+    starts = [
+        Start(row.name)
+        for row in data_of(context, listed)
+        if row.name in wanted and row.kept_on and host in (row.node, *row.kept_on)
+    ]
+    if not starts:
+        return
+    for start in starts:
+        context.terminal.note(f"a new version of {start.name} is on trial: waiting for its verdict")
+    until_all_over(context, starts)
+    for start in starts:
+        if start.row is None:
+            raise NotDone(str(start.error), f"{host} stays drained: repeat this command")
+        if start.error is not None:
+            context.terminal.note(f"the new version of {start.name} has failed, and is rolled back")
 
 
 def _until_drained(context: Context, host: str, before: list[ProgramRow]) -> None:

@@ -59,8 +59,7 @@ def _begin(context: Context, method: str, names: list[str]) -> int:
                 context.terminal.note(
                     f"{name} runs already, and another command may get its output"
                 )
-            is_new = method == "programs.restart" or not (is_running and program.is_wanted)
-            return await_start(context, name, program.task, number=None if is_new else 0)
+            return await_start(context, name, program.task, number=program.number)
         ask_hosts(context, name)
         context.show(done, render.done)
         return Exit.OK

@@ -179,7 +179,7 @@ def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any])
     from muster.client.errors import Conflict
     from muster.scheduler.commands import repeats
     from muster.scheduler.commands.pools import queues_of
-    from muster.scheduler.commands.verdicts import rollout_number, until_up
+    from muster.scheduler.commands.verdicts import until_up
     from muster.scheduler.commands.waiting import ask_hosts, ask_patiently
 
     name = fields["name"]
@@ -195,7 +195,7 @@ def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any])
     for queue, declaration in queues.items():
         stored = repeats.put(context, replace=True, **declaration)
         if not args.detach:
-            until_up(context, queue, number=rollout_number(stored))
+            until_up(context, queue, number=stored.number)
     if result.note:
         context.terminal.note(result.note)
     _note_dropped(context, program, result.changes)
@@ -206,7 +206,7 @@ def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any])
     else:
         if result.outcome == "unchanged":
             ask_patiently(context, "programs.explain", name=name)  # the hosts check it again
-        return await_start(context, name, program.task, number=rollout_number(result))
+        return await_start(context, name, program.task, number=result.number)
     return Exit.OK
 
 
@@ -221,7 +221,7 @@ def _note_dropped(context: Context, program: Program, changes: list[str]) -> Non
         context.terminal.note(f"--replace has reset {', '.join(dropped)}: it keeps no option")
 
 
-def await_start(context: Context, name: str, task: Task, *, number: int | None = 0) -> int:
+def await_start(context: Context, name: str, task: Task, *, number: int = 0) -> int:
     """Wait until a program runs, or until a job has ended. `number`: as in `verdicts.Start`.
     Returns the exit code."""
     from muster.client.errors import NotQuorate, TimedOut, Unreachable

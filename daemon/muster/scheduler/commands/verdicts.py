@@ -1,8 +1,9 @@
 """Waits for programs that start or move, and turns the outcome into the command's verdict.
 
-If the command has made a new version, the leader judges it (`RolloutRow`). After that, in all other
-cases, and in a cluster without rollouts, the command's own rule applies: each instance has to run
-for `UP_S`, and the first failure ends the wait.
+The leader judges each declaration (`RolloutRow`), and a command reports that verdict, whether it
+has made the declaration or only repeated it. After the verdict, for a move, and for a program
+without trials, the command's own rule applies: each instance has to run for `UP_S`, and the first
+failure ends the wait.
 """
 
 from __future__ import annotations
@@ -33,7 +34,6 @@ if TYPE_CHECKING:
         InstanceRow,
         ProgramRow,
         ProgramsResult,
-        PutResult,
         RolloutRow,
     )
     from muster_protocol.programs.records import Program
@@ -49,16 +49,15 @@ class Start:
     """The wait for one program. Once `is_over`, `error` is None if the program runs, and `row` then
     says where."""
 
-    def __init__(self, name: str, *, number: int | None = 0, slots: Collection[str] = ()) -> None:
-        """`number`: the declaration whose rollout this command has begun; None for the one that is
-        under way; 0 if it has begun none. `slots`: only these instances count, and all of them have
-        to run."""
+    def __init__(self, name: str, *, number: int = 0, slots: Collection[str] = ()) -> None:
+        """`number`: the declaration that has to run; 0 for the present one. `slots`: only these
+        instances count, and all of them have to run, whatever the leader's verdict is."""
         self.name = name
         self.is_over = False
         self.error: NotDone | None = None
         self.row: ProgramRow | None = None
         self._number = number
-        self._may_be_repeat = number == 0 and not slots
+        self._has_seen_trial = False
         self._version = 0
         self._slots = slots
         self._stall = Stall()
@@ -94,32 +93,30 @@ class Start:
             raise NotDone(f"{self.name} was removed", "")
         if not row.program.is_wanted:
             raise NotDone(f"somebody has stopped {self.name}", f"muster start {self.name}")
-        if self._may_be_repeat:
-            self._may_be_repeat = False
-            _report_standing_failure(context, row)
-        rollout = self._own_rollout(row, row.program)
-        if rollout is None or rollout.state == "healthy":  # a declaration may also add instances
-            self._number = 0
+        needs_verdict = not self._slots and self._rolled_back is None
+        rollout = self._own_rollout(row, row.program) if needs_verdict else None
+        if rollout is None or rollout.state == "healthy":
             return self._by_own_rule(context, row)
-        if rollout.state == "trial":
-            return self._on_trial(row, rollout)
+        self._has_seen_trial |= rollout.state == "trial"
+        # The cause of a failure from before this command may be fixed by now.
+        if rollout.state == "trial" or (not self._has_seen_trial and _may_recover(row, rollout)):
+            return self._on_trial(context, row, rollout)
         error = _failed_rollout(context, row, rollout)
         if rollout.state != "rolled-back":
             raise error
         self._rolled_back = error
-        self._number = 0
         self._stall = Stall()
         return self._by_own_rule(context, row)
 
     def _own_rollout(self, row: ProgramRow, program: Program) -> RolloutRow | None:
-        """The rollout that this command has begun. Errors: NotDone if another one has replaced
+        """The rollout of this command's declaration. Errors: NotDone if another one has replaced
         it."""
         rollout = row.rollout
-        if self._number is None:
-            self._number = rollout.number if rollout is not None else 0
-        if rollout is None or not self._number:
+        self._number = self._number or program.number
+        if rollout is None:
             return None
-        if program.version == self._version:  # a later declaration may need no new instances
+        # A later declaration may have the same code, and need no new instances.
+        if program.version == self._version and program.number > self._number:
             self._number = program.number
         if rollout.number == self._number:
             self._version = program.version if program.number == self._number else 0
@@ -130,11 +127,16 @@ class Start:
         what = f"somebody has replaced version {self._number} of {self.name} by version {declared}"
         raise NotDone(f"{what} before its verdict", f"muster history {self.name}")
 
-    def _on_trial(self, row: ProgramRow, rollout: RolloutRow) -> list[Activity]:
+    def _on_trial(self, context: Context, row: ProgramRow, rollout: RolloutRow) -> list[Activity]:
         """Errors: NotDone if the trial does not get on."""
+        for instance in row.copies:
+            if instance.state == "failed":
+                raise _has_ended(context, row, instance)  # it waits for an operator
         current = activities((row, instance) for instance in row.copies)
         current += [
-            unhealthy(row, instance) for instance in row.copies if _has_problem(row, instance)
+            unhealthy(row, each)
+            for each in row.copies
+            if _has_problem(row, each) and not each.is_refused
         ]
         is_coming = any(_is_coming(row, instance) for instance in row.copies)
         lacks_gpus = all(
@@ -174,14 +176,10 @@ class Start:
             ]
         if not is_hopeless and (error := waiting.stalled(current)):
             raise error
-        if self._slots or len(others) == len(instances):
+        is_outdated = any(each.node and not _is_new(row, each) for each in others)
+        if self._slots or is_outdated or len(others) == len(instances):
             raise waiting.waits(self.name, [replace(row, copies=others)])
         return None
-
-
-def rollout_number(result: PutResult) -> int:
-    """The `number` of `Start` after this declaration."""
-    return 0 if result.outcome == "unchanged" else result.number
 
 
 def until_all_over(context: Context, starts: Sequence[Start]) -> ProgramsResult:
@@ -212,7 +210,7 @@ def until_all_over(context: Context, starts: Sequence[Start]) -> ProgramsResult:
         reporter.clear()
 
 
-def until_up(context: Context, name: str, *, number: int | None = 0) -> ProgramsResult:
+def until_up(context: Context, name: str, *, number: int = 0) -> ProgramsResult:
     """Wait until a program runs. `number`: as in `Start`. Errors: NotDone."""
     start = Start(name, number=number)
     result = until_all_over(context, [start])
@@ -321,15 +319,20 @@ def _has_ended(context: Context, row: ProgramRow, instance: InstanceRow) -> NotD
     return NotDone("\n".join(lines), _after_failure(row))
 
 
-def _report_standing_failure(context: Context, row: ProgramRow) -> None:
-    """Errors: NotDone if the present version has failed its trial on a host, and its instances are
-    not up again."""
-    rollout = row.rollout
-    if rollout is None or rollout.state != "failed" or not rollout.epoch:
-        return
+def _may_recover(row: ProgramRow, rollout: RolloutRow) -> bool:
+    """Whether a version that has failed is on its way to becoming healthy after all."""
+    if rollout.state != "failed":
+        return False
+    placed = [each for each in row.copies if each.node]
+    if all(waiting.is_refused(row, each) for each in row.copies):
+        return False
+    if any(waiting.is_refused(row, each) for each in placed):
+        return False
     tried = [each for each in row.copies if _is_new(row, each) and (each.node or each.failures)]
-    if not tried or not all(is_up(row, each) and not _has_problem(row, each) for each in tried):
-        raise _failed_rollout(context, row, rollout)
+    if not rollout.epoch:  # the hosts had refused it
+        return not any(map(_has_crashed, tried))
+    failed = [each for each in tried if each.failures or each.copy == rollout.copy] or tried
+    return bool(failed) and all(is_up(row, each) and not _has_problem(row, each) for each in failed)
 
 
 def _failed_rollout(context: Context, row: ProgramRow, rollout: RolloutRow) -> NotDone:

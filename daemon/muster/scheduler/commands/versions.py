@@ -119,7 +119,7 @@ def _who(row: DeclarationRow) -> str:
 # --- muster rollback ------------------------------------------------------------------------------
 
 ROLLBACK_EXAMPLES = """
-muster rollback web             # return to the last earlier version that is not known to fail
+muster rollback web             # return to the last earlier version that was healthy
 muster rollback web --to 5      # muster history web lists the versions
 """
 

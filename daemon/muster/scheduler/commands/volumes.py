@@ -74,7 +74,7 @@ def _run(args: argparse.Namespace, context: Context) -> int:
     context.ask("programs.explain", name=name)  # so that the hosts inspect their volumes again
     context.ask("programs.use", name=name, node=node)
     (row,) = ask_patiently(context, "programs.list", name=name).programs
-    return await_start(context, name, row.program.task, number=None)
+    return await_start(context, name, row.program.task, number=row.program.number)
 
 
 DATA = Command(_run, EXAMPLES, _arguments)

@@ -11,7 +11,14 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from muster.client.errors import NotFound, NotQuorate, SocketForbidden, TimedOut, Unreachable
+from muster.client.errors import (
+    Forbidden,
+    NotFound,
+    NotQuorate,
+    SocketForbidden,
+    TimedOut,
+    Unreachable,
+)
 from muster.control.cli import render
 from muster.control.cli.context import Exit, exit_of, hint_of
 from muster.scheduler.commands import repeats
@@ -112,8 +119,8 @@ def ask_patiently(
                 context.terminal.note(f"the change is stored, but no leader answers: {OPEN}")
                 raise
             awaited = NO_LEADER
-        except Unreachable as error:
-            if isinstance(error, SocketForbidden) or now() - began > DAEMON_TIMEOUT_S:
+        except (Unreachable, Forbidden) as error:  # Forbidden: the token may have expired since
+            if isinstance(error, SocketForbidden | Forbidden) or now() - began > DAEMON_TIMEOUT_S:
                 reporter.clear()
                 command = f"muster ps {fields.get('name', '')}".rstrip()
                 context.terminal.note(
@@ -263,8 +270,8 @@ def until_empty(context: Context, host: str) -> None:
         if not left:
             return "done"
         jobs = {row.name: row for row, _ in left if row.program and row.program.task.once}
-        if any(is_refused(*each) for each in left):
-            is_over = all(row.name in jobs or is_refused(row, each) for row, each in left)
+        if any(_cannot_leave(*each) for each in left):
+            is_over = all(row.name in jobs or _cannot_leave(row, each) for row, each in left)
             return "refused" if is_over else "quiet"
         if len(jobs) == len(left) and not reported:
             names = ", ".join(jobs)
@@ -278,7 +285,7 @@ def until_empty(context: Context, host: str) -> None:
     if is_empty:
         return
     left = list(instances_of(result, host))
-    is_hopeless = any(is_refused(*each) for each in left)
+    is_hopeless = any(_cannot_leave(*each) for each in left)
     if not is_hopeless and (error := stalled(activities(left))):
         raise error
     lines = [
@@ -286,6 +293,14 @@ def until_empty(context: Context, host: str) -> None:
     ]
     hint = f"{host} stays drained, and is emptied as soon as possible; muster stop ends them"
     raise NotDone("\n".join(lines), hint)
+
+
+def _cannot_leave(row: ProgramRow, instance: InstanceRow) -> bool:
+    """Whether no other host takes an instance. Waiting for its health check would not change that,
+    unless it has a volume, which is replicated once it has started."""
+    if instance.state == "starting" and row.program is not None and row.program.data is None:
+        return instance.is_refused and step_of(instance.note) is None
+    return is_refused(row, instance)
 
 
 def instances_of(

@@ -173,10 +173,9 @@ class DeclarationHandlers(LeaderHandlers):
     ) -> Program:
         """The record that replaces `before`. Errors: UsageError."""
         wall = self._clock.wall()
-        has_data = any(place.origin is not None for place in versions.places)
         return declare.changed(
             before,
-            declare.with_choice(wanted, before, has_data=has_data, wall=wall),
+            declare.with_choice(wanted, before, has_data=versions.has_data, wall=wall),
             has_new_files=has_new_files,
             restart=restart,
             may_go_on=self._node.cluster_version() >= NEEDED["alike_since"],
@@ -273,6 +272,8 @@ class DeclarationHandlers(LeaderHandlers):
                 records, name, program, target, chosen=bool(params.to)
             )
             if earlier is not None:
+                if earlier is not target:
+                    _refuse_unproven(versions, name, earlier)
                 earlier = await self._permitted_rollback(caller, program, earlier)
                 self._audit.command(caller, "rollback", {"agent": name})
                 message = await agents.roll_back(self._node, records, name, earlier)
@@ -280,6 +281,9 @@ class DeclarationHandlers(LeaderHandlers):
                 break
             if target is None:
                 raise Refused("not-found", _no_earlier_version(versions, name))
+            added = program.task.volume[len(target.task.volume) :] if versions.has_data else ()
+            if versions.has_data:
+                target = history.with_volume_of(program, target)
             target = await self._permitted_rollback(caller, program, target)
             await self._check_others(records, name, target)
             has_new_files = target.secrets_id != program.secrets_id
@@ -290,6 +294,7 @@ class DeclarationHandlers(LeaderHandlers):
                 await agents.retain(records, name, program, is_withdrawn=True)
             if await versions.store(after, await versions.restored(target.number, caller)):
                 message = f"{name} returns to version {target.number}"
+                message += f", and its volume keeps {', '.join(added)}" if added else ""
                 break
         await versions.delete_unused(retained)
         return DoneResult(message=message)
@@ -325,6 +330,14 @@ def _target(versions: Versions, program: Program, params: RollbackParams) -> Pro
         raise Refused("not-found", f"{params.name} has no version {params.to}, only {numbers}")
     number = params.to or history.previous(declarations, program, versions.rollout)
     return declarations[number].program if number else None
+
+
+def _refuse_unproven(versions: Versions, name: str, earlier: Program) -> None:
+    """Errors: Refused if the version whose state an agent has kept was never healthy."""
+    declaration = versions.history.get(earlier.number)
+    if declaration is not None and not history.is_good(declaration, versions.rollout):
+        why = f"{name} has kept only the state of version {earlier.number}, which was never healthy"
+        raise Refused("not-found", f"{why}: muster history {name} lists the versions for --to")
 
 
 def _no_earlier_version(versions: Versions, name: str) -> str:

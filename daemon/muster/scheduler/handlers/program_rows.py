@@ -36,7 +36,14 @@ from muster_protocol.scheduler.overview import (
     choices_now,
     gpus_in_use,
 )
-from muster_protocol.scheduler.placement import DATA_FIRST, NO_WORKER, Choice, is_refusal, reasons
+from muster_protocol.scheduler.placement import (
+    DATA_FIRST,
+    NO_WORKER,
+    Choice,
+    is_refusal,
+    mismatch,
+    reasons,
+)
 from muster_protocol.scheduler.progress_notes import UNRESPONSIVE, awaits_health, is_awaiting_health
 from muster_protocol.types import NodeId
 from muster_protocol.volumes.start_rules import FORMER
@@ -135,7 +142,12 @@ class ProgramRows:
             for instance in self._overview.instances
             if instance.name == name and instance.epoch
         ]
-        holders = [instance.place.node for instance in instances]
+        allowed = {
+            host.node
+            for host in self._overview.hosts
+            if not mismatch(program, self._name(host.node), host.labels)
+        }
+        holders = [each.place.node for each in instances if each.place.node in allowed]
         fitting = [choice for choice in choices if not choice.why_not or choice.node in holders]
         others = [choice for choice in choices if choice not in fitting]
         is_known = all(is_refusal(choice.why_not) for choice in others)

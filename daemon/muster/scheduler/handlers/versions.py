@@ -91,6 +91,11 @@ class Versions:
         return history.with_current(self._stored, self.program) if self.program else {}
 
     @property
+    def has_data(self) -> bool:
+        """Whether the program has run with a volume."""
+        return any(place.origin is not None for place in self.places)
+
+    @property
     def is_gated(self) -> bool:
         """Whether the next start gets the snapshot from before the newest one."""
         return any(rollouts.is_gated(self.rollout, place, self._cluster) for place in self.places)

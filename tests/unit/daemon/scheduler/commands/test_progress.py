@@ -436,8 +436,22 @@ def test_a_repeated_failure_is_reported_at_once_unless_it_is_up_again(
     assert (outcome.code, clock.now) == (1, 0.0)
     assert "version 2 of web has failed on n1" in outcome.stderr
     steps = [on("n2", version=8), on("n2", "starting"), on("n2")]
-    daemon.answers("programs.list", *(web(on("n1"), each, rollout=FAILED) for each in steps))
+    recovering = [web(on("n1"), each, rollout=FAILED) for each in steps]
+    daemon.answers("programs.list", *recovering, web(on("n1"), on("n2"), rollout=HEALTHY))
     assert at(*RUN).code == 0
+    daemon.answers("programs.list", *recovering, web(CRASHED, on("n2"), rollout=FAILED))
+    assert at(*RUN).code == 1
+
+
+def test_a_command_whose_token_expires_says_that_the_rollout_goes_on(
+    at: Muster, daemon: FakeDaemon
+) -> None:
+    expired = refusal(Code.PERMISSION, "the token ci has expired")
+    daemon.answers("programs.list", web(on("n1", "starting"), rollout=TRIAL), expired)
+    outcome = at(*RUN)
+    assert outcome.code != 0
+    assert "the token ci has expired" in outcome.stderr
+    assert "the change is stored, and goes on: muster ps web" in outcome.stderr
 
 
 @pytest.mark.parametrize("state", ["starting", "running"])

@@ -190,6 +190,23 @@ async def test_an_agent_is_rolled_back_only_before_it_has_saved_a_state(daemon, 
     assert ("has saved a state" in found.rollout.note) is has_saved
 
 
+async def test_an_agent_does_not_return_to_an_unproven_version_for_the_sake_of_its_state(daemon):
+    for module, for_s in (("one", 20.0), ("two", 0.0), ("three", 20.0)):
+        await deploy(daemon, task={"agent": AgentCode(module=module)}, for_s=for_s)
+        daemon.cluster.change(Put(STATES + "web", encode(SavedState(1, f"{module}:", b""))))
+    with pytest.raises(Refused, match="only the state of version 2, which was never healthy"):
+        await daemon.ask("programs.rollback", name="web")
+
+
+async def test_an_automatic_rollback_uses_the_hosts_that_a_restore_has_renamed(daemon):
+    await deploy(daemon, "one", on=("h0",))
+    await daemon.ask("programs.rehome", name="web", on=["h1"], prefer=[], is_wanted=True)
+    daemon.run(20.0)
+    await deploy(daemon, *CRASHES, on=("h1",), on_failure="rollback")
+    program = (await row(daemon)).program
+    assert (program.number, program.on) == (1, ("h1",))
+
+
 async def test_an_instance_leaves_dns_before_it_is_stopped(daemon):
     await deploy(daemon, "one", replicas=2, task=CHECKED)
     await deploy(daemon, "two", replicas=2, task=CHECKED, for_s=0.0)
