@@ -57,10 +57,12 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class VolumePart(Part, frozen=True, kw_only=True):
-    """The archive of a volume. `home`: where its program ran last."""
+    """The archive of a volume. `home`: where its program ran last. `predates_trial`: a new version
+    was declared, but had not written these data. Backups of release 0.4.0 do not record that."""
 
     directories: list[str]
     home: str = ""
+    predates_trial: bool = False
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):

@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from muster.backups.commands import manifest as m
+from muster.backups.commands.open_rollouts import open_rollouts
 from muster.backups.commands.saving import read_store
 from muster.client.errors import RequestError
 from muster.control.cli import render
@@ -24,7 +25,8 @@ from muster.scheduler.commands import program_views, waiting
 from muster.scheduler.commands.data_transfer import REPLY_TIMEOUT_S, send_archive
 from muster.store.commands.contents import listed, programs_of
 from muster_protocol.errors import LocalError, UsageError
-from muster_protocol.programs.rollouts import UP_S
+from muster_protocol.programs.rollouts import UP_S, deadline_s
+from muster_protocol.scheduler.instances import FAILURES_PER_HOST, STABLE_S
 from muster_protocol.volumes.import_hosts import choose_host
 
 if TYPE_CHECKING:
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
     from muster.control.cli.context import Context
     from muster_protocol.control.programs import InstanceRow, ProgramRow, ProgramsResult
     from muster_protocol.programs.records import Program
+    from muster_protocol.store.registry import Registry
 
 FIX_HINT: Final = (
     "nothing changed. Fix this and repeat the command; --skip NAME leaves a program stopped"
@@ -41,10 +44,12 @@ FIX_HINT: Final = (
 
 class Plan(msgspec.Struct):
     """`programs`: the declarations to store. `hosts`: where each volume goes. `problems`: why the
-    restore cannot go on. `notes`: for the user."""
+    restore cannot go on. `notes`: for the user. `rollbacks`: the programs that return to their good
+    version."""
 
     programs: dict[str, Program] = {}
     hosts: dict[str, str] = {}
+    rollbacks: list[str] = []
     problems: list[str] = []
     notes: list[str] = []
 
@@ -53,14 +58,14 @@ def restore_programs(args: argparse.Namespace, context: Context, backup: Path) -
     """Returns the exit code. Errors: MusterError, OSError."""
     manifest = m.read_manifest(backup)
     current: ProgramsResult = context.ask("programs.list")
-    plan = _plan(args, context, manifest, programs_of(read_store(backup, manifest)), current)
+    plan = _plan(args, context, manifest, read_store(backup, manifest), current)
     if plan.problems:
         for problem in plan.problems[:-1]:
             context.terminal.error(problem)
         raise waiting.NotDone(plan.problems[-1], FIX_HINT)
     if not (current.is_held or plan.programs):
         context.terminal.note(f"all of {backup} is restored already")
-        return _report(context)
+        return _report(context, manifest)
     for line in (*plan.notes, *manifest.contents.repeats()):
         context.terminal.note(line)
     question = "Start the programs? No host of the old cluster may still run them."
@@ -74,6 +79,8 @@ def restore_programs(args: argparse.Namespace, context: Context, backup: Path) -
             except RequestError as error:
                 hint = "fix this and repeat the command: it goes on with this volume"
                 raise waiting.NotDone(f"the volume of {name}: {error}", hint) from error
+        if name in plan.rollbacks:
+            context.ask("programs.rollback", name=name, to=program.number)
         context.ask(
             "programs.rehome",
             name=name,
@@ -85,7 +92,7 @@ def restore_programs(args: argparse.Namespace, context: Context, backup: Path) -
         if node:
             context.terminal.note(f"{name}: its volume is on {node}")
     context.ask("programs.resume")
-    return _report(context)
+    return _report(context, manifest)
 
 
 # --- the plan -------------------------------------------------------------------------------------
@@ -95,11 +102,13 @@ def _plan(
     args: argparse.Namespace,
     context: Context,
     manifest: m.Manifest,
-    saved: dict[str, Program],
+    state: Registry,
     current: ProgramsResult,
 ) -> Plan:
     members = [member.name for member in context.ask("members").members if member.state == "alive"]
     new_names = dict(args.rename)
+    saved = programs_of(state)
+    unfinished = open_rollouts(state, manifest)
     plan = Plan()
     due = {}
     _check_options(args, manifest, saved, members)
@@ -109,10 +118,17 @@ def _plan(
         present = row.program
         if present is None or name not in saved:
             continue
-        on = [new_names.get(host, host) for host in present.on]
-        prefer = [new_names.get(host, host) for host in present.prefer]
-        program = replace(present, on=tuple(on), prefer=tuple(prefer))
         is_due = _lacks_volume(context, row, saved[name], manifest, is_held=current.is_held)
+        program = present
+        is_restored_now = (is_due or current.is_held) and name not in args.skip
+        if name in unfinished and is_restored_now and present.number == saved[name].number:
+            plan.notes.append(unfinished[name].note)
+            if (good := unfinished[name].good) is not None:
+                program = good
+                plan.rollbacks.append(name)
+        on = [new_names.get(host, host) for host in program.on]
+        prefer = [new_names.get(host, host) for host in program.prefer]
+        program = replace(program, on=tuple(on), prefer=tuple(prefer))
         if is_due or current.is_held:  # an earlier run may have skipped it
             program = replace(program, is_wanted=saved[name].is_wanted)
         absent = [host for host in (*on, *prefer) if host not in members]
@@ -208,16 +224,16 @@ def _place(
 # --- the end --------------------------------------------------------------------------------------
 
 
-def _report(context: Context) -> int:
+def _report(context: Context, manifest: m.Manifest) -> int:
     """Wait until all services run, or nothing happens any more. Returns the exit code."""
 
     def classify(result: ProgramsResult) -> waiting.Progress:
         late = [row for row in result.programs if not _is_restored(row)]
-        instances = [instance for row in late for instance in row.copies]
-        if result.is_held or any(
-            instance.node and _is_starting(instance) for instance in instances
-        ):
+        coming = [row for row in late if not _has_failed(row, after=manifest.revision)]
+        if result.is_held or any(_is_starting(row, each) for row in coming for each in row.copies):
             return "busy"
+        if late and not coming:
+            return "refused"
         return "quiet" if late else "done"
 
     result, is_done = waiting.until(context, classify)
@@ -227,9 +243,34 @@ def _report(context: Context) -> int:
     return Exit.FAILED if late else Exit.OK
 
 
-def _is_starting(instance: InstanceRow) -> bool:
+def _is_starting(row: ProgramRow, instance: InstanceRow) -> bool:
     """Whether an instance starts for the first time, or has not shown yet that it stays."""
-    return not instance.failures and (instance.state != "running" or (instance.age_s or 0.0) < UP_S)
+    if instance.state == "running":
+        return (instance.age_s or 0.0) < (STABLE_S + UP_S if _is_unproven(row) else UP_S)
+    return bool(instance.node) and not instance.failures
+
+
+def _is_unproven(row: ProgramRow) -> bool:
+    """Whether a program has a new version that has not been healthy yet."""
+    rollout = row.rollout
+    return rollout is not None and rollout.is_new and rollout.state in program_views.UNFINISHED
+
+
+def _has_failed(row: ProgramRow, *, after: int) -> bool:
+    """Whether a program is not worth more waiting. One that has worked before gets several
+    attempts, because it may need another one that still starts. `after`: the backup's revision."""
+    assert row.program is not None
+    timeout_s = deadline_s(row.program)
+    attempts = 1 if _is_unproven(row) else FAILURES_PER_HOST
+
+    def has_failed(instance: InstanceRow) -> bool:
+        if instance.state == "starting" and (instance.age_s or 0.0) > timeout_s:
+            return True
+        has_ended_here = instance.ended is not None and instance.ended.epoch > after
+        return has_ended_here and instance.failures >= attempts
+
+    failed = list(map(has_failed, row.copies))
+    return any(failed) and (_is_unproven(row) or all(failed))
 
 
 def _is_restored(row: ProgramRow) -> bool:
@@ -237,6 +278,6 @@ def _is_restored(row: ProgramRow) -> bool:
     program = row.program
     if program is None or not program.is_wanted or program.task.once:
         return True
-    return any(
+    return not _is_unproven(row) and any(
         instance.state == "running" and (instance.age_s or 0.0) >= UP_S for instance in row.copies
     )

@@ -11,6 +11,8 @@ from muster_protocol.errors import RemoteError
 
 if TYPE_CHECKING:
     from muster_protocol.programs.records import Program
+    from muster_protocol.programs.rollouts import Rollout
+    from muster_protocol.scheduler.stored import StoredPrograms
     from muster_protocol.store.registry import Registry
 
 NAMES_MAX: Final = 10
@@ -20,7 +22,8 @@ NAMES_MAX: Final = 10
 class Contents(msgspec.Struct, frozen=True, kw_only=True):
     """`agents`: how many have a saved state. `queued`: the unfinished jobs of each queue.
     `planned`: the planned actions of each program's agents. `jobs`: the programs that run once and
-    had not ended. `schedules`: those that run at their times. `sealed`: those with secret files."""
+    had not ended. `schedules`: those that run at their times. `sealed`: those with secret files.
+    `rollouts`: those whose newest version was on trial, or had failed."""
 
     keys: int
     programs: list[str] = []
@@ -30,6 +33,7 @@ class Contents(msgspec.Struct, frozen=True, kw_only=True):
     jobs: list[str] = []
     schedules: list[str] = []
     sealed: list[str] = []
+    rollouts: list[str] = []
 
     def summary(self) -> str:
         """Such as "3 keys, 2 programs, 1 agent, 0 queued jobs"."""
@@ -39,7 +43,8 @@ class Contents(msgspec.Struct, frozen=True, kw_only=True):
             "agent": self.agents,
             "queued job": sum(self.queued.values()),
         }
-        return ", ".join(counted(number, word) for word, number in counts.items())
+        text = ", ".join(counted(number, word) for word, number in counts.items())
+        return f"{text}; unfinished rollouts: {listed(self.rollouts)}" if self.rollouts else text
 
     def repeats(self) -> list[str]:
         """A line for each kind of work that a restored cluster may do a second time."""
@@ -71,6 +76,15 @@ def programs_of(state: Registry) -> dict[str, Program]:
 
     stored = StoredReader().read(state.read, "")
     return {name: entry.record for name, entry in stored.programs.items()}
+
+
+def unfinished_rollouts(stored: StoredPrograms) -> dict[str, Rollout]:
+    """The rollouts of changes that are on trial or have failed, by program."""
+    from muster_protocol.scheduler.trials import rollouts_of
+
+    return {
+        name: each for name, each in rollouts_of(stored).items() if each.is_open and each.is_change
+    }
 
 
 def contents_of(state: Registry) -> Contents:
@@ -117,6 +131,7 @@ def contents_of(state: Registry) -> Contents:
             name for name, program in once.items() if program.has_schedule and not program.is_paused
         ],
         sealed=[name for name in dict.fromkeys(sealed) if name in programs],
+        rollouts=list(unfinished_rollouts(stored)),
     )
 
 

@@ -1,0 +1,284 @@
+"""The exit codes of commands, and the choice of the last good version: random sequences of
+commands, and chosen ones. The judge is what the simulated hosts really run."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from muster.client.errors import OutcomeUnknown
+from muster.control.cli.context import Context
+from muster_simulator.machines.rollouts_swarm import BEHAVIOURS, WORKING
+from testkit.deployments import HOSTS, Deployments, Release
+
+ROLLBACK = ("--on-failure", "rollback")
+DATA = ("--data", "/srv/web")
+VOLUME = (*ROLLBACK, *DATA)
+TYPO = "disk=sdd"
+
+
+def running_first(monkeypatch, *options, replicas=1, seed=1):
+    """A cluster in which code 1 is healthy."""
+    site = Deployments(monkeypatch, *options, seed=seed)
+    outcome = site.deploy(Release(1, replicas=replicas))
+    assert outcome.code == 0, outcome.stderr
+    return site
+
+
+# --- random commands ------------------------------------------------------------------------------
+
+
+class Operator:
+    """Gives random commands, and checks each against a model that knows no verdict of muster's."""
+
+    def __init__(self, monkeypatch, seed):
+        self.rng = random.Random(seed)
+        options = ((), ROLLBACK, VOLUME)[seed % 3]
+        self.has_volume = options == VOLUME
+        self.last = Release(1, replicas=1 if self.has_volume else 3)
+        self.site = running_first(monkeypatch, *options, replicas=self.last.replicas, seed=seed)
+        self.behaviours = {1: "good"}
+        self.backup = self.site.back_up()
+
+    def step(self):
+        steps = [self.deploy] * 4 + [self.repeat, self.scale, self.roll_back, self.back_up] * 2
+        step = self.rng.choice([*steps, self.mistype, self.drain, self.restore])
+        step()
+        self.site.run(self.rng.choice((0.0, 1.0, 8.0, 12.0, 30.0)))
+        for code, writers in self.site.hosts.starts:
+            spoilers = [by for by in writers if self.behaviours[by] not in WORKING]
+            assert not spoilers, f"code {code} has met the data of a version that never worked"
+
+    def _log(self, what, outcome):
+        print(f"{self.site.hosts.heap.now:.0f} s: {what}: exit code {outcome.code}")
+        print(outcome.stderr, end="")
+        return outcome.code
+
+    def _check_runs(self, release):
+        assert release.works, "exit code 0 for a version that cannot work"
+        assert set(self.site.running().values()) == {release.code}
+        assert len(self.site.serving()) >= release.replicas  # surplus ones may still be stopping
+
+    def _declare(self, release, *, waits):
+        self.last = release
+        outcome = self.site.deploy(release, *(() if waits else ("--detach",)))
+        code = self._log(f"{release}, {waits=}", outcome)
+        assert code == (1 if waits and not release.works else 0)
+        if waits and code == 0:
+            self._check_runs(release)
+
+    def deploy(self):
+        code = len(self.behaviours) + 1
+        self.behaviours[code] = self.rng.choice((*BEHAVIOURS, "good", "hangs"))
+        release = Release(code, self.behaviours[code], self.last.replicas)
+        self._declare(release, waits=release.works and self.rng.random() < 0.7)
+
+    def repeat(self):
+        self._declare(self.last, waits=True)
+
+    def mistype(self):
+        self._declare(replace(self.last, label=TYPO), waits=self.rng.random() < 0.5)
+
+    def scale(self):
+        if self.has_volume:
+            return
+        present = self.site.declared()
+        has_spare = present.replicas == 3 and len(self.site.serving()) >= 2
+        self._declare(replace(present, replicas=self.rng.choice((1, 1, 2, 3))), waits=True)
+        self.site.run(15.0)
+        assert self.site.serving() or not has_spare, "scaling has stopped all healthy instances"
+
+    def drain(self):
+        host = self.rng.choice(list(self.site.running()) or HOSTS)
+        is_unproven = self.site.running() and not self.site.serving()
+        outcome = self.site.muster("drain", host)
+        if self._log(f"drain {host}", outcome) == 0:
+            assert host not in self.site.running()
+        if is_unproven and self.site.declared().behaviour == "hangs":
+            assert "no other host has the data" not in outcome.stderr
+        assert self.site.muster("undrain", host).code == 0
+
+    def roll_back(self):
+        were_healthy = set(self.site.hosts.healthy_codes)
+        outcome = self.site.muster("rollback", "web", "--yes")
+        self._log("rollback", outcome)
+        if "there is no earlier version" not in outcome.stderr:
+            assert outcome.code == 0
+            assert self.site.declared().code in were_healthy
+            self._check_runs(self.site.declared())
+
+    def back_up(self):
+        print(f"backup of {self.site.declared()} with {self.site.running()}")
+        self.backup = self.site.back_up()
+
+    def restore(self):
+        if self._log("restore", self.site.restore(self.backup)) == 0:
+            assert self.site.declared().works
+            assert self.site.declared().code in self.site.serving()
+        else:
+            assert "rollback" not in self.site.options
+            assert not self.site.declared().works
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_random_commands_report_what_runs_and_return_only_to_healthy_versions(monkeypatch, seed):
+    operator = Operator(monkeypatch, seed)
+    for _ in range(20):
+        operator.step()
+
+
+# --- repeated commands ----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("behaviour", "code"), [("hangs", 1), ("slow", 0)])
+@pytest.mark.parametrize("command", ["run", "apply", "start"])
+def test_a_repeat_reports_the_open_trial(monkeypatch, tmp_path, command, behaviour, code):
+    site = running_first(monkeypatch, *ROLLBACK)
+    site.begin(Release(2, behaviour))
+    file = tmp_path / "web.toml"
+    file.write_text(
+        f'[web]\ncommand = "x 2 {behaviour}"\non-failure = "rollback"\n'
+        'health = "127.0.0.1:1"\nhealthy-within = "15s"\n'
+    )
+    if command == "run":
+        outcome = site.deploy(Release(2, behaviour))
+    else:
+        outcome = site.muster(command, str(file) if command == "apply" else "web")
+    assert (outcome.code, "was rolled back" in outcome.stderr) == (code, bool(code))
+    assert site.serving() == [1 if code else 2]
+
+
+def test_a_remote_command_that_repeats_its_request_reports_the_trial(monkeypatch):
+    site = running_first(monkeypatch, *ROLLBACK)
+    outcomes = []
+
+    def call(method, **params):
+        result = site.ask(method, **params)
+        if method == "programs.put":
+            outcomes.append(result.outcome)
+            if len(outcomes) == 1:
+                raise OutcomeUnknown("the host has died")
+        return result
+
+    monkeypatch.setattr(Context.client, "call", call)
+    monkeypatch.setattr("muster.client.target.Target.has_failover", True)
+    monkeypatch.setattr("muster.control.cli.failover._await_host", lambda *_: None)
+    assert site.deploy(Release(2, "hangs")).code == 1
+    assert outcomes == ["changed", "unchanged"]
+
+
+# --- the last good version ------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("unproven", [1, 7])
+def test_a_rollback_skips_versions_that_were_replaced_before_their_verdict(monkeypatch, unproven):
+    site = running_first(monkeypatch)
+    for code in range(2, 2 + unproven):
+        site.begin(Release(code, "hangs"))
+    assert site.deploy(Release(20)).code == 0
+    assert site.muster("rollback", "web").code == 0
+    assert site.serving() == [1]
+
+
+@pytest.mark.parametrize("code", [1, 2])
+@pytest.mark.parametrize("options", [(), ROLLBACK, VOLUME, (*ROLLBACK, "--everywhere")])
+def test_a_label_that_no_host_has_fails_and_never_becomes_good(monkeypatch, options, code):
+    site = running_first(monkeypatch, *options)
+    for _ in range(2):
+        outcome = site.deploy(Release(code, label=TYPO))
+        assert (outcome.code, f"lacks the label {TYPO}" in outcome.stderr) == (1, True)
+    assert len(site.hosts.starts) == 1 or "--everywhere" in options
+    assert "no host but" not in site.ask("programs.explain", name="web").note
+    site.options = options or ROLLBACK
+    assert site.deploy(Release(3, "crashes")).code == 1
+    assert (site.declared(), set(site.serving())) == (Release(1), {1})
+
+
+@pytest.mark.parametrize("host", HOSTS)
+@pytest.mark.parametrize(("options", "replicas", "code"), [(DATA, 1, 1), ((), 3, 1), ((), 3, 2)])
+def test_a_change_of_hosts_passes_once_it_has_moved(monkeypatch, options, replicas, code, host):
+    site = running_first(monkeypatch, *options, replicas=replicas)
+    assert site.deploy(Release(code), "--on", host).code == 0
+    assert site.running()[host] == code
+
+
+def test_an_earlier_crash_does_not_fail_a_change_of_options(monkeypatch):
+    site = running_first(monkeypatch, *ROLLBACK)
+    ((host, process),) = site.hosts.running()
+    site.hosts._exit(host, host.machine, process, 1)
+    site.run(5.0)
+    assert site.deploy(Release(1, replicas=2)).code == 0
+    assert site.serving() == [1, 1]
+
+
+def test_a_rollback_keeps_a_directory_that_was_appended(monkeypatch):
+    site = running_first(monkeypatch, *DATA)
+    assert site.deploy(Release(2), "--data", "/srv/more").code == 0
+    outcome = site.muster("rollback", "web", "--yes")
+    assert outcome.out == "web returns to version 1, and its volume keeps /srv/more\n"
+    assert site.ask("programs.data").programs[0].directories == ["/srv/web", "/srv/more"]
+    assert site.serving() == [1]
+
+
+def test_a_rollback_to_a_version_without_the_volume_names_the_command_for_that(monkeypatch):
+    site = running_first(monkeypatch)
+    assert site.deploy(Release(2), *DATA).code == 0
+    assert "muster run --replace --data /srv/web" in site.muster("rollback", "web", "--yes").stderr
+    assert site.serving() == [2]
+
+
+# --- scaling, draining and restoring during a trial -----------------------------------------------
+
+
+@pytest.mark.parametrize("behaviour", ["crashes", "hangs"])
+def test_scaling_down_a_paused_rollout_keeps_a_healthy_instance(monkeypatch, behaviour):
+    site = running_first(monkeypatch, replicas=3)
+    assert site.deploy(Release(2, behaviour, replicas=3)).code == 1
+    assert site.deploy(Release(2, behaviour)).code == 1
+    site.run(20.0)
+    site.hosts.elect()
+    site.run(20.0)
+    assert site.serving() == [1]
+    assert site.deploy(Release(3)).code == 0
+    assert list(site.running().values()) == [3]
+
+
+@pytest.mark.parametrize("host", HOSTS)
+@pytest.mark.parametrize(("behaviour", "code"), [("hangs", 1), ("slow", 2)])
+def test_a_drain_waits_for_the_verdict_on_a_volume(monkeypatch, behaviour, code, host):
+    site = running_first(monkeypatch, *VOLUME)
+    site.begin(Release(2, behaviour))
+    outcome = site.muster("drain", host)
+    assert (outcome.code, "web is on trial" in outcome.stderr) == (0, True), outcome.stderr
+    assert (site.serving(), host in site.running()) == ([code], False)
+
+
+@pytest.mark.parametrize(("options", "replicas", "wait_s"), [(VOLUME, 1, 1.0), ((), 2, 30.0)])
+def test_a_restore_brings_back_the_good_version(monkeypatch, options, replicas, wait_s):
+    site = running_first(monkeypatch, *options, replicas=replicas)
+    site.begin(Release(2, "hangs", replicas))
+    site.run(wait_s)
+    backup = site.back_up()
+    assert "unfinished rollouts: web" in backup.contents.summary()
+    outcome = site.restore(backup)
+    assert (outcome.code, "version 1 comes back" in outcome.stderr) == (0, True)
+    assert site.hosts.starts[-1] == (1, {1} if options else set())
+    assert "is restored already" in site.muster("restore", "backup").stderr
+
+
+def test_a_restore_keeps_a_version_that_passed_its_trial_during_the_backup(monkeypatch):
+    site = running_first(monkeypatch, *VOLUME)
+    site.begin(Release(2, "slow"))
+    outcome = site.restore(site.back_up(takes_s=30.0))
+    assert (outcome.code, "may have migrated" in outcome.stderr) == (0, True)
+    assert site.serving() == [2]
+
+
+@pytest.mark.parametrize("behaviour", ["crashes", "hangs"])
+def test_a_restore_ends_when_a_version_that_had_failed_fails_again(monkeypatch, behaviour):
+    site = running_first(monkeypatch, *DATA)
+    assert site.deploy(Release(2, behaviour)).code == 1
+    outcome = site.restore(site.back_up())
+    assert (outcome.code, "version 2 had failed; it stays" in outcome.stderr) == (1, True)
