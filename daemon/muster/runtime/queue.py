@@ -390,8 +390,12 @@ class Queue(Agent):
             del self._groups[wait.group][request]
             if not self._groups[wait.group]:
                 del self._groups[wait.group]
-            if self.surroundings is None or self.surroundings.is_awaited(request):
+            if wait.id or self.surroundings is None or self.surroundings.is_awaited(request):
                 effects.append(self._answer(request, wait, at))
+            else:
+                # The consumer has left, so it gets no job. Its call still needs a reply: an open
+                # call counts against the agent's limit, and a retry would wait for it for ever.
+                effects.append(Reply(request, [], is_kept=False))
         due = (self._jobs.due(group) for group in self._groups if isinstance(group, tuple))
         until = self._deadlines[0][0] if self._deadlines else math.inf
         wakes = min((self._jobs.deadline, until, *due))

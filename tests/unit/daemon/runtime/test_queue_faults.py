@@ -9,6 +9,7 @@ import pytest
 import trio
 
 import muster
+from muster.agents.process.open_calls import CALLS_MAX
 from muster.testing import Cluster, simulate
 from muster_protocol.store.commands import Rejected
 
@@ -203,3 +204,21 @@ def test_a_queue_that_cannot_read_its_jobs_does_not_run(
 
     simulate(scenario)
     assert "this release cannot read the saved jobs" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("action", "params"), [("take", {}), ("result", {"id": "later"})])
+def test_callers_that_have_left_do_not_keep_their_calls_open(action: str, params: Any) -> None:
+    """A retry would wait for such a call for ever, and enough of them would block the queue."""
+
+    async def scenario() -> None:
+        async with Cluster(Mails) as cluster:
+            queue = cluster.agent("mails")
+            await queue.call("put", id="later", in_s=1e6)
+            for _ in range(CALLS_MAX + 1):
+                with trio.move_on_after(1.0):
+                    await queue.call(action, within_s=5.0, **params)
+            await queue.call("put", data="anna")
+            [job] = await queue.call("take")
+            assert (job["data"], job["tries"]) == ("anna", 1)
+
+    simulate(scenario)
