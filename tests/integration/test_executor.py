@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import json
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -56,6 +58,12 @@ INTERRUPTED = """
 import signal, sys, muster
 muster.Client(sys.argv[1]).executor("pool").submit(signal.pause)
 raise KeyboardInterrupt
+"""
+
+AT_EXIT = """
+import atexit, sys, muster
+pool = muster.Client(sys.argv[1]).executor("pool")
+atexit.register(pool.submit, abs, -1)
 """
 
 
@@ -163,6 +171,45 @@ def test_an_interrupt_ends_a_script_that_has_no_with_block(node: LocalNode) -> N
     assert done.stderr.endswith(b"KeyboardInterrupt\n")
     with node.client(IN_TIME_S) as client:
         wait_for(lambda: not client.queue("pool.queue").view().jobs, IN_TIME_S, "jobs are left")
+
+
+def test_a_call_from_an_atexit_handler_is_refused(node: LocalNode) -> None:
+    command = [sys.executable, "-c", AT_EXIT, str(node.socket)]
+    done = subprocess.run(command, capture_output=True, timeout=IN_TIME_S, check=False)
+    assert b"RuntimeError: cannot schedule new futures after interpreter shutdown" in done.stderr
+
+
+def test_ordinary_functions_give_the_results_of_a_process_pool_executor(
+    node: LocalNode, tmp_path: Path
+) -> None:
+    script = shutil.copy(Path(__file__).with_name("ordinary_functions.py"), tmp_path)
+    muster(node, "run", "--pool", str(tmp_path), "--name", "single", "--processes", "1")
+
+    def outcomes(*arguments: str) -> dict[str, list[str]]:
+        command = [sys.executable, script, *arguments]
+        return json.loads(subprocess.check_output(command, timeout=IN_TIME_S))
+
+    expected = outcomes()
+    assert len(expected) >= 40
+    for _ in range(2):  # the first client must leave nothing behind for the second
+        assert outcomes(str(node.socket), "single") == expected
+    muster(node, "rm", "single")
+
+
+def test_an_open_executor_refuses_a_function_that_was_patched_in_place(
+    node: LocalNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (file := tmp_path / "patched.py").write_text("def answer(): return 1")
+    monkeypatch.syspath_prepend(tmp_path)
+    answer = importlib.import_module("patched").answer
+    muster(node, "run", "--pool", str(tmp_path), "--name", "edited")
+    with node.client(IN_TIME_S) as client, client.executor("edited") as pool:
+        assert pool.submit(answer).result() == 1
+        file.write_text("def answer(): return 2")
+        answer.__code__ = (lambda: 2).__code__
+        for function in (answer, lambda: -answer()):
+            assert "another version of" in str(pool.submit(function).exception())
+    muster(node, "rm", "edited")
 
 
 def test_a_function_that_forks_answers_once(pool: Executor) -> None:

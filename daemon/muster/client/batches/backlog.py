@@ -11,7 +11,7 @@ and several executors share a pool.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from concurrent.futures import Future
 from typing import Any, Final
 
@@ -45,20 +45,29 @@ CRASHES_MAX: Final = 3
 
 
 class Function(msgspec.Struct, frozen=True):
-    """A pickled function. `name`: for messages and estimates. `calls_max`: in one chunk."""
+    """A pickled function. `name`: for messages. `calls_max`: in one chunk. `code`: a hash of its
+    code, without the data that it uses."""
 
     name: str
     data: bytes
     calls_max: int = CHUNK_CALLS_MAX
+    code: int = 0
 
 
 class Call(msgspec.Struct):
-    """One call with its pickled arguments."""
+    """One call with its pickled arguments. `code`: a hash of the functions among them."""
 
     future: Future[Any]
     function: Function
     arguments: bytes
+    code: int = 0
     crashes: int = 0
+
+    @property
+    def kind(self) -> Hashable:
+        """Calls of one kind run the same code, so they share an estimate. The name alone would not
+        tell two lambdas apart, and the pickle of a closure changes with its data."""
+        return self.function.name, self.function.code, self.code
 
     def begin(self) -> bool:
         """Mark the future as running. False if it is cancelled: then forget this call."""
@@ -77,8 +86,8 @@ class Backlog:
         self._executor = executor
         self._number = 0
         self._processes = 1
-        self._weights: dict[str, float] = {}
-        """The part of a chunk that one call fills, by the name of its function."""
+        self._weights: dict[Hashable, float] = {}
+        """The part of a chunk that one call fills, by its kind."""
 
     def new_jobs(self, digest: str) -> dict[str, Chunk]:
         """Fill the window. Returns the jobs to put, by id. `digest`: as in `Chunk`."""
@@ -126,7 +135,7 @@ class Backlog:
             its_size = len(call.arguments)
             if function.data not in functions:
                 its_size += len(function.data)
-            its_weight = max(self._weights.get(function.name, 1.0), 1 / function.calls_max)
+            its_weight = max(self._weights.get(call.kind, 1.0), 1 / function.calls_max)
             if calls and (size + its_size > PICKLE_BYTES_MAX or round(weight + its_weight, 6) > 1):
                 break
             if self.waiting.popleft().begin():
@@ -143,7 +152,7 @@ class Backlog:
         count = len(result.returned)
         weight = max(result.seconds / CHUNK_S, len(encode(result.returned)) / RESULTS_BYTES)
         for call, returned in zip(calls, result.returned, strict=False):
-            self._weights[call.function.name] = weight / count
+            self._weights[call.kind] = weight / count
             yield call, returned
         rest = calls[count:]
         if result.crash and rest:

@@ -23,7 +23,7 @@ import msgspec
 from muster.client.agents import CallRefused
 from muster.client.batches.backlog import Backlog, Call
 from muster.client.batches.futures import PicklingExecutor, resolve
-from muster.client.batches.project import check_current
+from muster.client.batches.project import LocalProject
 from muster.client.blocking_base import BaseClient
 from muster.client.errors import Conflict, NotFound, NotQuorate, TimedOut, Unreachable
 from muster.client.target import Target
@@ -44,6 +44,10 @@ RETRY_INTERVAL_S: Final = 0.5
 WARN_AFTER_S: Final = 30.0
 """A batch that stands still for longer than a failover logs the reason."""
 
+CHECK_INTERVAL_S: Final = 0.05
+"""While calls are open, `submit` checks the project's files at most this often. Nobody edits and
+reloads a file faster, and a check for each call would slow a large batch down."""
+
 PASSING: Final = ("overload", "full", "not-saved")
 """Refusals of the queue that end by themselves."""
 
@@ -52,12 +56,13 @@ class PoolExecutor(PicklingExecutor):
     """A `concurrent.futures.Executor` whose functions run on a pool. Threads may share it."""
 
     def __init__(self, target: Target, name: str) -> None:
+        super().__init__()
         self._name = name
         self._client = BaseClient(target)
         self._code = PoolCode("", {})
         self._connecting = threading.Lock()
-        self._specs: dict[str, object] = {}
-        """The `__spec__` of each module when it was checked. A reload makes a new one."""
+        self._project: LocalProject | None = None
+        self._checked_at = 0.0
         self._id = os.urandom(8).hex()
         self._pid = os.getpid()
         self._served_at = time.monotonic()
@@ -78,7 +83,7 @@ class PoolExecutor(PicklingExecutor):
             if not self._code.digest:
                 with self._client:
                     code = _code_of(self._client, self._name)
-                check_current(self._name, code)
+                self._project = LocalProject(self._name, code)
                 self._code = code
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
@@ -109,12 +114,14 @@ class PoolExecutor(PicklingExecutor):
         if self._why_broken:
             raise BrokenExecutor(self._why_broken)
         super()._check_open()
+        if _is_exiting():
+            raise RuntimeError("cannot schedule new futures after interpreter shutdown")
 
-    def _check_module(self, name: str) -> None:
-        spec = getattr(sys.modules.get(name), "__spec__", None)
-        if self._specs.get(name) is not spec:
-            check_current(self._name, self._code)
-            self._specs[name] = spec
+    def _check_code(self) -> None:
+        is_due = not self._is_busy or time.monotonic() >= self._checked_at + CHECK_INTERVAL_S
+        if self._project is not None and is_due:
+            self._project.check()
+            self._checked_at = time.monotonic()
 
     def _add(self, call: Call) -> None:
         with self._changed:
@@ -225,6 +232,13 @@ class PoolExecutor(PicklingExecutor):
         for _, error in ends:
             error.__cause__ = cause
         resolve(ends)
+
+
+def _is_exiting() -> bool:
+    """Whether Python has finished waiting for threads, so that it would not wait for a new call."""
+    if threading.main_thread().is_alive():
+        return False
+    return not any(each.is_alive() and not each.daemon for each in threading.enumerate())
 
 
 def _exits_by_interrupt() -> bool:

@@ -10,7 +10,8 @@ from concurrent.futures import Executor, Future
 from typing import Any, ParamSpec, TypeVar, cast
 
 from muster.client.batches.backlog import CHUNK_CALLS_MAX, Call, End, Function
-from muster.client.batches.pickling import pickled, unpickled
+from muster.client.batches.generators import GeneratorIds
+from muster.client.batches.pickling import pickled_input, unpickled
 from muster_protocol.errors import UsageError
 
 P = ParamSpec("P")
@@ -20,24 +21,29 @@ T = TypeVar("T")
 class PicklingExecutor(Executor, abc.ABC):
     """Turns `submit` and `map` into pickled calls."""
 
-    _is_shut_down = False
+    def __init__(self) -> None:
+        self._is_shut_down = False
+        self._generators = GeneratorIds()
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule `fn(*args, **kwargs)`, and return its future at once. If the call cannot be
         pickled, or is too large, the future has that error.
 
-        Errors: RuntimeError after `shutdown`; BrokenExecutor if the pool is gone.
+        Errors: RuntimeError after `shutdown`, or in an `atexit` handler;
+        BrokenExecutor if the pool is gone.
         """
         self._check_open()
         future = Future[T]()
         try:
             function = self._prepared(fn)
             what = f"the call of {function.name}"
-            arguments = pickled((args, kwargs), what, beside=len(function.data))
+            arguments, code = pickled_input(
+                (args, kwargs), what, self._generators, beside=len(function.data)
+            )
         except Exception as error:  # noqa: BLE001 (the user's classes; the future gets it)
             future.set_exception(error)
         else:
-            self._add(Call(future, function, arguments))
+            self._add(Call(future, function, arguments, code))
         return future
 
     def map(
@@ -61,14 +67,16 @@ class PicklingExecutor(Executor, abc.ABC):
         name = getattr(inner, "__qualname__", type(inner).__qualname__)
         if inspect.iscoroutinefunction(inner):
             raise UsageError(f"{name} is async: submit a plain function that calls asyncio.run")
-        self._check_module(getattr(inner, "__module__", ""))
-        return Function(name, pickled(function, f"{name}, with the data that it uses,"), calls_max)
+        self._check_code()
+        what = f"{name}, with the data that it uses,"
+        data, code = pickled_input(function, what, self._generators)
+        return Function(name, data, calls_max, code)
 
     def _check_open(self) -> None:
         if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
 
-    def _check_module(self, name: str) -> None:
+    def _check_code(self) -> None:
         """Errors: UsageError if the pool has other code than this process."""
 
     @abc.abstractmethod

@@ -11,19 +11,28 @@ import dis
 import functools
 import io
 import marshal
+import operator
 import os
 import pickle
+import pkgutil
+import random
 import sys
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, MemberDescriptorType
 from typing import Any, Final, ForwardRef
 from weakref import WeakKeyDictionary
 
 import cloudpickle
 
 from muster.base.introspection import annotations_of
+from muster.client.batches.generators import (
+    GENERATORS_MAX,
+    GeneratorIds,
+    generator_classes,
+    importable_name,
+)
 from muster_protocol.agents.batches import (
     CHUNK_S_MAX,
     PICKLE_BYTES_MAX,
@@ -47,6 +56,9 @@ PROTOCOL: Final = 5
 TEXT_BYTES_MAX: Final = 8 * 1024
 """A traceback, or the message of an exception that is too large. Both fit one result."""
 
+MEMBERS_MAX: Final = 16
+"""An exception group that is too large keeps so many members. A traceback shows about as many."""
+
 _IS_OURS: Final = WeakKeyDictionary[type, bool]()
 """For each class that has travelled as bytecode: whether this process has defined it. This is
 module state, because cloudpickle also tracks classes for the whole process."""
@@ -59,13 +71,34 @@ class PoolTraceback(Exception):
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
     """Keeps the file names in bytecode, for tracebacks. cloudpickle drops them."""
 
-    def __init__(self, file: io.BytesIO, python: str) -> None:
+    def __init__(
+        self, value: object, python: str = PYTHON, ids: dict[int, bytes] | None = None
+    ) -> None:
+        """Pickle `value`. `ids`: of the generators that a process keeps, by their addresses."""
+        file = io.BytesIO()
         super().__init__(file, PROTOCOL)
         self._python = python
+        self._ids = ids or {}
         self.functions = list[FunctionType]()
         """Those that travel as bytecode, with their globals."""
+        self.classes = list[type]()
+        """Those that travel with their attributes."""
+        self.codes = list[CodeType]()
+        """The code of all functions, also of those that travel by name."""
+        self.generators = list[object]()
+        """The random generators that travel with their state."""
+        self.dump(value)
+        self.data = file.getvalue()
+
+    @functools.cached_property
+    def _generator_classes(self) -> tuple[type, ...]:
+        return generator_classes()
 
     def reducer_override(self, value: object) -> Any:
+        if isinstance(value, FunctionType):
+            self.codes.append(value.__code__)
+        elif isinstance(value, self._generator_classes):
+            return self._reduce_generator(value)
         if isinstance(value, CodeType):
             if self._python != PYTHON:
                 raise UsageError(NO_BYTECODE)
@@ -83,9 +116,28 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
             case FunctionType() as function, tuple():
                 self.functions.append(function)
             case type() as kind, (_, _, _, _, _, set_state):
+                self.classes.append(kind)
                 _IS_OURS.setdefault(kind, True)
                 return (*reduced[:-1], functools.partial(_fill_class, set_state))
         return reduced
+
+    def _reduce_generator(self, generator: object) -> Any:
+        if type(generator) is random.SystemRandom:  # it has no state, and refuses to be pickled
+            return random.SystemRandom, ()
+        if name := importable_name(generator):
+            return pkgutil.resolve_name, (name,)
+        if id_ := self._ids.get(id(generator)):
+            # A pool of an earlier release lacks the function, and loads a copy for each call.
+            load = _Reduced(getattr, (sys.modules[__name__], "_kept_generator", pickle.loads))
+            return operator.call, (load, _Pickler(generator).data + id_)
+        self.generators.append(generator)
+        return NotImplemented
+
+
+@functools.lru_cache(GENERATORS_MAX)
+def _kept_generator(data: bytes) -> object:
+    """This process's copy of a generator. `data` ends with its id, which unpickling ignores."""
+    return _loads(data)
 
 
 def _fill_class(set_state: Callable[[type, object], object], kind: type, state: object) -> None:
@@ -113,14 +165,19 @@ class _NamesOnly(_Unpickler):
         return super().find_class(module, name)
 
 
-class _Bare:
-    """Pickles as an exception that is rebuilt without its constructor."""
+class _Reduced:
+    """Is unpickled as `function(*args)`, with the attributes in `state`."""
 
-    def __init__(self, kind: type, args: tuple[Any, ...], attributes: dict[str, Any]) -> None:
-        self._parts = kind, args, attributes
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        state: dict[str, Any] | None = None,
+    ) -> None:
+        self._parts = function, args, state or None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _rebuilt, self._parts
+        return self._parts
 
 
 def _rebuilt(kind: type[Exception], args: tuple[Any, ...], attributes: dict[str, Any]) -> Exception:
@@ -133,10 +190,25 @@ def _rebuilt(kind: type[Exception], args: tuple[Any, ...], attributes: dict[str,
 def pickled(value: object, what: str, *, beside: int = 0, python: str = PYTHON) -> bytes:
     """`beside`: bytes that count against the same limit. `python`: the reader's. Errors: UsageError
     if it is too large, or has bytecode for another Python; whatever pickling raises."""
-    file = io.BytesIO()
-    pickler = _Pickler(file, python)
-    pickler.dump(value)
-    data = file.getvalue()
+    return _within_limit(_Pickler(value, python), what, beside)
+
+
+def pickled_input(
+    value: object, what: str, generators: GeneratorIds, *, beside: int = 0
+) -> tuple[bytes, int]:
+    """As `pickled`, for a function or its arguments. Also returns a hash of the code in them."""
+    pickler = _Pickler(value)
+    code: list[FunctionType | type] = [*pickler.functions, *pickler.classes]
+    if pickler.generators and code:
+        # The generators that the code alone brings along are those from its outer scopes.
+        outer = _Pickler(code).generators
+        ids = {id(each): generators.id_of(each, code[0].__qualname__) for each in outer}
+        pickler = _Pickler(value, ids=ids)
+    return _within_limit(pickler, what, beside), hash(frozenset(pickler.codes))
+
+
+def _within_limit(pickler: _Pickler, what: str, beside: int) -> bytes:
+    data = pickler.data
     if (size := len(data) + beside) > PICKLE_BYTES_MAX:
         why = f"{what} has {size} bytes when pickled, and {PICKLE_BYTES_MAX} fit"
         for function, name in _large_variables(pickler.functions):
@@ -158,7 +230,7 @@ def _large_variables(functions: list[FunctionType]) -> Iterator[tuple[str, str]]
             with contextlib.suppress(ValueError):  # the cell has no value yet
                 value = cells[name].cell_contents if name in cells else outer.get(name)
                 is_code = isinstance(value, FunctionType | type)
-                if not is_code and len(cloudpickle.dumps(value)) > PICKLE_BYTES_MAX // 2:
+                if not is_code and len(_Pickler(value).data) > PICKLE_BYTES_MAX // 2:
                     yield function.__name__, name
 
 
@@ -223,30 +295,88 @@ def _load_input(data: bytes, python: str) -> Any:
 
 
 def _raised(error: BaseException, node: str, python: str) -> Returned:
-    """Keep as much of an exception as survives pickling. Many have a constructor that does not take
-    their own `args`, or an attribute such as a socket."""
     assert error.__traceback__ is not None
     lines = traceback.format_exception(type(error), error, error.__traceback__.tb_next)
     text = _shortened(f"on {node}\n{''.join(lines).rstrip()}")
+    bytes_max = PICKLE_BYTES_MAX - len(text.encode())
+    with contextlib.suppress(Exception):  # the user's class must not end the process
+        return Returned(_Pickler(_portable(error, python, bytes_max), python).data, text)
+    return Returned(_Pickler(_substitute(error, bytes_max)).data, text)
+
+
+def _portable(error: BaseException, python: str, bytes_max: int) -> object:
+    """Keep as much of an exception as survives pickling. Many have a constructor that does not take
+    their own `args`, or an attribute such as a socket."""
+    for form in _forms(error, python, bytes_max):
+        copy = _copied(form, python, bytes_max)
+        if type(copy) is type(error) and (form is not error or _facts(copy) == _facts(error)):
+            return form
+    return _substitute(error, bytes_max)
+
+
+def _substitute(error: BaseException, bytes_max: int) -> RuntimeError:
+    """Stands in for an exception whose class cannot travel."""
+    summary = f"{type(error).__qualname__}: {_message_of(error)}"
+    return RuntimeError(_shortened(summary, min(TEXT_BYTES_MAX, bytes_max // 2)))
+
+
+def _forms(error: BaseException, python: str, bytes_max: int) -> Iterator[object]:
+    """Ways to pickle an exception, the most complete one first."""
+    yield error
     kind = type(error)
-    size = len(text.encode())
-    for form in (error, _Bare(kind, error.args, vars(error))):
-        with contextlib.suppress(Exception):  # the next form asks for less
-            data = pickled(form, "the exception", beside=size, python=python)
-            copy = _loads(data)
-            if type(copy) is kind and (form is not error or str(copy) == str(error)):
-                return Returned(data, text)
-    with contextlib.suppress(Exception):  # not even its class travels; the traceback names it
-        data = pickled(
-            _Bare(kind, (_shortened(str(error)),), {}), "the exception", beside=size, python=python
-        )
-        _loads(data)
-        return Returned(data, text)
-    return Returned(pickled(RuntimeError(_shortened(lines[-1].strip())), "the exception"), text)
+    attributes = _surviving(vars(error), python, bytes_max)
+    if isinstance(error, BaseExceptionGroup):
+        new = BaseExceptionGroup.__new__
+        members = [_portable(each, python, bytes_max) for each in error.exceptions]
+        yield _Reduced(new, (kind, error.message, members), attributes)
+        first = error.exceptions[:MEMBERS_MAX]
+        note = f"shortened to fit: it has {len(first)} of its {len(members)} exceptions"
+        members = [_portable(each, python, bytes_max // 2 // len(first)) for each in first]
+        yield _Reduced(new, (kind, _shortened(error.message), members), {"__notes__": [note]})
+        return
+    slots = _surviving(_slots_of(error), python, bytes_max)
+    yield _Reduced(_rebuilt, (kind, error.args, attributes), slots)
+    message = (_shortened(_message_of(error), min(TEXT_BYTES_MAX, bytes_max // 2)),)
+    yield _Reduced(_rebuilt, (kind, message, attributes), slots)
+    yield _Reduced(_rebuilt, (kind, message, {}))
 
 
-def _shortened(text: str) -> str:
+def _slots_of(error: BaseException) -> dict[str, Any]:
+    """The attributes that `vars` does not list, such as `errno` and `filename`."""
+    kind = type(error)
+    names = (name for name in dir(kind) if not name.startswith("__"))
+    slots = (name for name in names if isinstance(getattr(kind, name, None), MemberDescriptorType))
+    return {name: value for name in slots if (value := getattr(error, name, None)) is not None}
+
+
+def _facts(error: BaseException) -> object:
+    """What a constructor may get wrong when it is called with the exception's `args`."""
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    return type(error), _message_of(error), getattr(error, "errno", None), [*map(_facts, members)]
+
+
+def _message_of(error: BaseException) -> str:
+    try:
+        return str(error)
+    except Exception:  # noqa: BLE001 (the user's `__str__`)
+        return "<exception str() failed>"
+
+
+def _surviving(values: dict[str, Any], python: str, bytes_max: int) -> dict[str, Any]:
+    return dict(item for item in values.items() if _copied(item, python, bytes_max))
+
+
+def _copied(value: object, python: str, bytes_max: int) -> Any:
+    """The value as the client would get it; None if it cannot travel."""
+    try:
+        data = _Pickler(value, python).data
+        return _loads(data) if len(data) <= bytes_max else None
+    except Exception:  # noqa: BLE001 (the user's classes; the caller then tries with less)
+        return None
+
+
+def _shortened(text: str, bytes_max: int = TEXT_BYTES_MAX) -> str:
     data = text.encode(errors="backslashreplace")
-    if len(data) > TEXT_BYTES_MAX:
-        data = data[: TEXT_BYTES_MAX // 2] + b" ... " + data[-TEXT_BYTES_MAX // 2 :]
+    if len(data) > bytes_max:
+        data = data[: bytes_max // 2] + b" ... " + data[-bytes_max // 2 :]
     return data.decode(errors="ignore")

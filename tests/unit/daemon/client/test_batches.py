@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import random
 import sys
@@ -10,6 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from muster.agents.pool.cores import usable_cores, with_thread_limits
@@ -222,3 +224,90 @@ def test_the_lowest_quota_limits_the_cores(
 def test_the_users_thread_limit_applies_to_all_libraries() -> None:
     assert with_thread_limits({}, 2)["OPENBLAS_NUM_THREADS"] == "2"
     assert with_thread_limits({"OMP_NUM_THREADS": "4"}, 2)["OPENBLAS_NUM_THREADS"] == "4"
+
+
+class DiskFull(OSError):
+    def __init__(self, path: str) -> None:
+        super().__init__(28, "the disk is full", path)
+        self.lock = threading.Lock()
+        self.free = 0
+
+
+class Several(ExceptionGroup):
+    def __new__(cls, errors: list[Exception]) -> Several:
+        return super().__new__(cls, "several", errors)
+
+
+def raised_in_a_pool(make: Callable[[], BaseException]) -> BaseException | None:
+    def fail() -> None:
+        raise make()
+
+    return InlineExecutor().submit(fail).exception()
+
+
+def random_error(rng: random.Random, depth: int = 3) -> Exception:
+    if not depth or rng.random() < 0.3:
+        return rng.choice([DiskFull("/a"), Worded(4, held=5), KeyError(1), OSError(2, "gone")])
+    members = [random_error(rng, depth - 1) for _ in range(rng.randint(1, 3))]
+    return rng.choice([Several(members), ExceptionGroup("plain", members)])
+
+
+def described(error: object) -> object:
+    attributes = [getattr(error, name, None) for name in ("errno", "filename", "free", "held")]
+    return type(error), str(error), attributes, [*map(described, getattr(error, "exceptions", ()))]
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_exceptions_with_own_constructors_arrive_whole_also_in_groups(seed: int) -> None:
+    def make() -> Exception:
+        return random_error(random.Random(seed))
+
+    assert described(raised_in_a_pool(make)) == described(make())
+
+
+def test_a_group_that_is_too_large_keeps_its_first_members() -> None:
+    error = raised_in_a_pool(lambda: Several([ValueError(f"{n}" * 9_000) for n in range(100)]))
+    assert type(error) is Several
+    assert [type(each) for each in error.exceptions] == [ValueError] * 16
+    assert "16 of its 100" in error.__notes__[0]
+
+
+def test_only_calls_of_the_same_code_share_an_estimate() -> None:
+    backlog = Backlog("e")
+    pool = InlineExecutor()
+    pool._add = backlog.waiting.append
+
+    def chunk_size(submit: Callable[[int], object]) -> int:
+        for number in range(10):
+            submit(number)
+        id_, chunk = next(iter(backlog.new_jobs("").items()))
+        backlog.receive(Collected({id_: ChunkResult([Returned(b"")] * len(chunk.calls), 1e-6)}))
+        backlog.clear()
+        return len(chunk.calls)
+
+    for submit in (
+        lambda number: pool.submit(lambda: number),
+        lambda number: pool.submit(lambda: -number),
+        lambda _: pool.submit(functools.partial(map, described)),
+        lambda _: pool.submit(functools.partial(map, random_error)),
+        lambda _: pool.submit(map, described),
+        lambda _: pool.submit(map, random_error),
+    ):
+        assert [chunk_size(submit), chunk_size(submit)] == [1, 10]
+
+
+def test_the_functions_of_a_library_draw_new_numbers(caplog: pytest.LogCaptureFixture) -> None:
+    pool = InlineExecutor()
+    for draw in (random.random, random.gauss, np.random.normal, random.SystemRandom().random):
+        assert len({*pool.map(lambda _, draw=draw: draw(), range(20))}) == 20
+        assert pool.submit(draw).result() != pool.submit(draw).result()
+    assert not caplog.messages
+
+
+def test_a_generator_of_a_closure_advances_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    rng = np.random.default_rng(1)
+    pool = InlineExecutor()
+    numbers = [pool.submit(lambda: -rng.random()).result() for _ in range(5)]
+    assert numbers == [-rng.random() for _ in range(5)]
+    [warning] = caplog.messages
+    assert "<lambda> uses a random generator" in warning
