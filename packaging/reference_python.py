@@ -81,7 +81,8 @@ SECTIONS: Final = {
     "Queues": (
         _handle("Queue handle", "typed.queue.AsyncQueue", "queue"),
         _handle("Consumer", "typed.queue.AsyncWork", "work"),
-        _handle("Job", "typed.queue.AsyncJob", "job"),
+        _handle("muster.AsyncJob", "typed.queue.AsyncJob", "job"),
+        Item("muster.Job", "muster.Job", members=""),
     ),
     "The store": (
         _handle("cluster.kv", "typed.store.AsyncKv"),

@@ -49,7 +49,9 @@ if TYPE_CHECKING:
         Unreachable,
     )
     from muster.client.shared_values import ConflictingValue, Rival
+    from muster.client.typed.blocking.queue import Job
     from muster.client.typed.leases import Lock
+    from muster.client.typed.queue import AsyncJob
     from muster.runtime.actions import Action, ActionContext, Backoff, action
     from muster.runtime.agent import Agent
     from muster.runtime.directives import Invoke, Schedule
@@ -98,6 +100,8 @@ _PLACES = {
     "ChangesForgotten": "muster.client.errors",
     "KeyChange": "muster_protocol.control.store",
     "KeyRow": "muster_protocol.control.store",
+    "Job": "muster.client.typed.blocking.queue",
+    "AsyncJob": "muster.client.typed.queue",
     "Lock": "muster.client.typed.leases",
     "ConflictingValue": "muster.client.shared_values",
     "Rival": "muster.client.shared_values",
@@ -143,6 +147,7 @@ __all__ = [
     "Agent",
     "AnswerLost",
     "AsyncClient",
+    "AsyncJob",
     "Backoff",
     "ChangesForgotten",
     "Client",
@@ -158,6 +163,7 @@ __all__ = [
     "Forbidden",
     "Health",
     "Invoke",
+    "Job",
     "KeyChange",
     "KeyRow",
     "LeaseLost",

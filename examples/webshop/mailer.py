@@ -1,10 +1,8 @@
 """A consumer of the mail queue. Start as many as you need, on any hosts."""
 
-import asyncio
 import os
 import smtplib
 from email.message import EmailMessage
-from typing import Any
 
 import muster
 
@@ -12,13 +10,13 @@ SMTP = os.environ.get("SHOP_SMTP", "")
 """HOST:PORT of a mail server. Without one, the mails are printed."""
 
 
-def send(data: dict[str, Any], key: str) -> None:
+def send(job: muster.Job) -> None:
     mail = EmailMessage()
     mail["From"] = "shop@example.org"
-    mail["To"] = data["to"]
-    mail["Subject"] = data["subject"]
-    mail["Message-ID"] = f"<{key}@example.org>"  # a mail that is sent twice shows up once
-    mail.set_content(data["text"])
+    mail["To"] = job.data["to"]
+    mail["Subject"] = job.data["subject"]
+    mail["Message-ID"] = f"<{job.id}@example.org>"  # a mail that is sent twice shows up once
+    mail.set_content(job.data["text"])
     if not SMTP:
         print(mail, flush=True)
         return
@@ -27,14 +25,6 @@ def send(data: dict[str, Any], key: str) -> None:
         server.send_message(mail)
 
 
-async def main() -> None:
-    async with muster.connect() as cluster:
-        async for job in cluster.queue("mails").work():
-            try:
-                await asyncio.to_thread(send, job.data, job.id)
-            except (OSError, smtplib.SMTPException) as error:
-                await job.failed(error)  # the queue retries it after a backoff
-
-
 if __name__ == "__main__":
-    asyncio.run(main())
+    with muster.Client() as cluster:
+        cluster.queue("mails").consume(send)  # after an exception, the queue retries the mail

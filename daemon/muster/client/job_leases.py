@@ -47,6 +47,10 @@ class Attempt:
         self.job = job
         self.batch = 0
         """The same for the jobs that were taken together."""
+        self.is_alone = True
+        """No other job was taken together with this one."""
+        self.reporting_s = 0.0
+        """How long the end of its `with` block has waited for the queue."""
         self.stage = BEGUN
         self.begin_by = 0.0
         """After this time, no job of its batch begins."""
@@ -118,6 +122,7 @@ class Leases:
         begin_by = min(self._now() + PREFETCH_HOLD_S, batch[0].renew_at)
         for attempt in batch:
             attempt.batch = number
+            attempt.is_alone = len(batch) == 1
             attempt.begin_by = begin_by
             attempt.stage = BEGUN if attempt is batch[0] else PREFETCHED
         self.attempts.update(dict.fromkeys(batch))

@@ -282,3 +282,29 @@ def test_a_result_comes_when_the_job_has_ended(
             mails.result("7")
         with pytest.raises(muster.TimedOut, match="it is waiting"):
             mails.result("7", timeout_s=0.0)
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_consume_survives_an_error_and_ends_at_a_cancellation(
+    daemon: FakeDaemon, backend: str
+) -> None:
+    mails = Mails(daemon, 0, 2, None, 4)
+
+    async def work() -> None:
+        async def divide(job: muster.AsyncJob) -> float:
+            if job.data is None:
+                scope.cancel()
+                await anyio.sleep_forever()
+            return 1 / job.data
+
+        async with muster.connect(str(daemon.path)) as cluster:
+            with anyio.CancelScope() as scope:
+                await cluster.queue("mails").consume(divide)
+            await anyio.to_thread.run_sync(wait_for, lambda: len(mails.ended) >= 3)
+
+    anyio.run(work, backend=backend)
+    failed, done, cancelled = mails.ended[:3]
+    assert "return 1 / job.data" in failed.traceback
+    assert done == EndedJob("1", 1, result=0.5)
+    assert cancelled.why.startswith("Cancelled")
+    assert len(mails.waiting) == 1

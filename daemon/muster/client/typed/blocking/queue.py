@@ -4,10 +4,11 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 import msgspec
 
@@ -54,6 +55,13 @@ NEXT_ITERATION: Final = "the next iteration of its loop has marked it as done"
 
 _DONE: Final = "it is done already"
 
+_UNSEEN_END: Final = (
+    "the job %s of %s counts as done, but its loop has ended early. If an exception has ended it, "
+    "a wrapper such as map() has hidden that: use `with job:` or queue.consume(handler)"
+)
+
+_LOG: Final = logging.getLogger("muster")
+
 
 class QueueClient(Protocol):
     """What a queue's handle needs from its client."""
@@ -76,6 +84,8 @@ class Queue:
         self._client = client
         self._agent = client.agent(name)
         self._has_answered = False
+        self._has_warned = False
+        self._is_async = inspect.iscoroutinefunction(client._pause)
 
     def put(
         self,
@@ -118,16 +128,51 @@ class Queue:
             ids += self._call("put_all", data=batch, kind=kind, in_s=_seconds(in_s))
         return ids
 
+    def consume(
+        self,
+        handler: Callable[[Job], Any],
+        kinds: str | Sequence[str] = (),
+        *,
+        prefetch: int = PREFETCH_MAX,
+        until: Callable[[], object] = lambda: False,
+    ) -> None:
+        """Call `handler(job)` for one job after the other.
+
+        If the handler returns, the job is done, and the returned value is its result. If it raises
+        an exception, the job fails with the traceback, the error is logged, and the next job
+        follows. `KeyboardInterrupt`, `SystemExit` and a cancellation also end this call.
+
+        - `handler`: a function. With `muster.connect()`, it may be a coroutine function.
+        - `kinds`, `prefetch`: as for `work`.
+        - `until`: a function such as an event's `is_set`. Once it returns true, `consume` returns
+          after the current job, or within 3 s if it is idle.
+
+        Errors: UsageError for an invalid argument; NotFound if there is no such queue.
+        """
+        _check_handler(handler, is_async=self._is_async)
+        if not callable(until) or inspect.iscoroutinefunction(until):
+            raise UsageError(f"until is a plain function, such as event.is_set, but not {until!r}")
+        consumer = _Consumer(self, kinds, prefetch, until)
+        try:
+            while (attempt := consumer.take(may_prefetch=True)) is not None:
+                Job(self, attempt)._run(handler)
+        finally:
+            consumer.leave()
+
     def work(self, kinds: str | Sequence[str] = (), *, prefetch: int = PREFETCH_MAX) -> Work:
         """Iterate over jobs, one at a time, until you leave the loop or call `stop()` on the
         iterator. `kinds` selects one kind or several; by default, all jobs are taken.
 
             for job in cluster.queue("mails").work():
-                print("a mail to", job.data)
+                with job:
+                    print("a mail to", job.data)
 
-        The next iteration marks the previous job as done. Leaving the loop by an exception or
-        `break` fails it. So finish each job inside the loop, and do not hand it to a pool. For
-        concurrency, run several loops in tasks or threads.
+        Without that block, the next iteration marks the previous job as done, and leaving the loop
+        by an exception or `break` fails it. A wrapper around the iterator, such as `map`, can hide
+        the exception, and then the job counts as done.
+
+        Finish each job inside the loop, and do not hand it to a pool. For concurrency, run several
+        loops in tasks or threads.
 
         A loop over short jobs takes up to `prefetch` jobs ahead (0 to 30), and reports their ends
         together. If this process dies, that whole batch runs again. 0 turns this off.
@@ -140,11 +185,7 @@ class Queue:
 
         Errors: UsageError if `prefetch` is out of range.
         """
-        if type(prefetch) is not int or not 0 <= prefetch <= PREFETCH_MAX:
-            rule = f"prefetch is a number of jobs from 0 to {PREFETCH_MAX}"
-            raise UsageError(f"{rule}, but not {prefetch!r}")
-        chosen = [kinds] if isinstance(kinds, str) else [*kinds]
-        return Work(_Consumer(self, chosen, prefetch))
+        return Work(_Consumer(self, kinds, prefetch))
 
     def result(self, job: str, *, timeout_s: float = CALL_S) -> Any:
         """Wait up to `timeout_s` seconds for the job with the id `job`, and return what its
@@ -206,6 +247,10 @@ class Job:
     than once. Its `id` stays the same, so use that as an idempotency key. `trace_id` is that of the
     call that put it: `muster logs --call` finds each line that contains it.
 
+    `with job:` marks the job as done when the block ends. If the block raises an exception,
+    the job fails with the traceback, and the exception propagates. A job that you have ended inside
+    the block stays as it is. If the job is lost, the end of the block logs a warning.
+
     An attempt ends once. Repeating the same end is harmless. Any other end that changes nothing
     raises `LeaseLost`, which gives the reason.
     """
@@ -248,15 +293,7 @@ class Job:
 
         Errors: LeaseLost if the job is lost, or this attempt has already ended in another way.
         """
-        text = f"{type(why).__name__}: {why}" if isinstance(why, Exception) else str(why)
-        # An error may quote a file name that is not UTF-8.
-        text = text.encode(errors="backslashreplace").decode() or "failed"
-        self._attempt.failure = text
-        delay_s = None if again_in_s is None else _seconds(again_in_s)
-        traceback = ""
-        if isinstance(why, Exception) and why.__traceback__ is not None:
-            traceback = traces.shortened(traces.format_error(why)[0], ERROR_BYTES_MAX)
-        end = self._attempt.ending(why=text, again_in_s=delay_s, traceback=traceback)
+        end = self._failure(why, None if again_in_s is None else _seconds(again_in_s))
         self._end(end, f"it has failed already: {end.why}")
 
     def requeue(self) -> None:
@@ -267,6 +304,57 @@ class Job:
         self._end(self._attempt.ending(is_back=True), "it was given back already")
 
     give_back = requeue
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        attempt = self._attempt
+        renewer = self._queue._client._renewer
+        if attempt.ended_by:
+            if error is not None and attempt.ended_by is NEXT_ITERATION:
+                _LOG.warning("the job %s has raised %r, but %s", self.id, error, NEXT_ITERATION)
+            return
+        end = attempt.ending(why=attempt.failure) if error is None else self._failure(error)
+        attempt.end = end
+        attempt.ended_by = f"its `with` block has marked it as {'failed' if end.why else 'done'}"
+        if not (end.why or attempt.is_alone or attempt.is_lost):
+            renewer.finish(attempt)  # the ends of a batch are reported together
+            return
+        began_at = renewer.now()
+        try:
+            if isinstance(error, Exception | None):  # Ctrl-C and a cancellation must not wait
+                self._end(end, attempt.ended_by)
+        except MusterError as refusal:
+            _LOG.warning("the job %s of %s may run again: %s", self.id, self._queue.name, refusal)
+        finally:
+            attempt.reporting_s = renewer.now() - began_at
+            renewer.leave(attempt)  # if the queue does not have the end yet, the thread sends it
+
+    def _run(self, handler: Callable[[Job], Any]) -> None:
+        try:
+            with self:
+                returned = handler(self)
+                result = returned
+                if inspect.isawaitable(returned):
+                    result = returned
+                if result is not None:
+                    self.done(result)
+        except Exception:  # noqa: BLE001 (the user's handler; one job must not stop the others)
+            text = "the job %s of %s has raised an exception in try %d (call %s)"
+            _LOG.exception(text, self.id, self._queue.name, self.tries, self.trace_id)
+
+    def _failure(self, why: object, again_in_s: float | None = None) -> EndedJob:
+        """Note that this attempt must not count as done, and return its end."""
+        self._attempt.failure = type(why).__name__  # in case that its `__str__` raises
+        text = f"{type(why).__name__}: {why}" if isinstance(why, BaseException) else str(why)
+        # An error may quote a file name that is not UTF-8, or be too large for a call.
+        text = text[:ERROR_BYTES_MAX].encode(errors="backslashreplace").decode() or "failed"
+        self._attempt.failure = text
+        traceback = ""
+        if isinstance(why, BaseException) and why.__traceback__ is not None:
+            traceback = traces.shortened(traces.format_error(why)[0], ERROR_BYTES_MAX)
+        return self._attempt.ending(why=text, again_in_s=again_in_s, traceback=traceback)
 
     def _end(self, end: EndedJob, outcome: str) -> None:
         attempt = self._attempt
@@ -300,6 +388,8 @@ class Work:
     def __init__(self, consumer: _Consumer, parent: Work | None = None) -> None:
         self._consumer = consumer
         self._parent = parent
+        self._identity = object()
+        """Stands for this iterator without keeping it alive."""
         self._in_loop: tuple[Attempt, Position] | None = None
         """The job that a loop has taken last, and where that loop asks for its jobs."""
 
@@ -316,6 +406,7 @@ class Work:
         consumer = self._consumer
         called_at = position()
         is_held = self._parent is None or is_explicit_call()
+        consumer.note_loop((self._identity, None if is_held else called_at))
         try:
             if (attempt := consumer.take(may_prefetch=not is_held)) is not None:
                 self._in_loop = None if is_held else (attempt, called_at)
@@ -343,13 +434,24 @@ class Work:
 class _Consumer:
     """Takes one batch of jobs after the other for an iterator."""
 
-    def __init__(self, queue: Queue, kinds: list[str], prefetch: int) -> None:
+    def __init__(
+        self,
+        queue: Queue,
+        kinds: str | Sequence[str],
+        prefetch: int,
+        until: Callable[[], object] = lambda: False,
+    ) -> None:
+        if type(prefetch) is not int or not 0 <= prefetch <= PREFETCH_MAX:
+            rule = f"prefetch is a number of jobs from 0 to {PREFETCH_MAX}"
+            raise UsageError(f"{rule}, but not {prefetch!r}")
         self.queue = queue
         self.is_stopping = False
         """A flag, because an `Event` is not safe in a signal handler."""
         self._renewer = queue._client._renewer
-        self._is_async = inspect.iscoroutinefunction(queue._client._pause)
-        self._kinds = kinds
+        self._kinds = [kinds] if isinstance(kinds, str) else [*kinds]
+        self._until = until
+        self._loop: object = None
+        """Identifies the loop that has asked for a job last."""
         self._batch: list[Attempt] = []
         self._begun = 0
         """The number of jobs of the batch that have begun."""
@@ -364,6 +466,22 @@ class _Consumer:
         """The job that has begun last."""
         return self._batch[self._begun - 1] if self._batch else None
 
+    def note_loop(self, loop: object) -> None:
+        """Warn once if a loop is about to mark the job of another loop as done. The other loop may
+        have ended by an exception, which looks the same from here as the end of an `islice`."""
+        attempt = self.attempt
+        if attempt is not None and loop != self._loop:
+            is_open = not (attempt.ended_by or attempt.failure or attempt.is_lost)
+            if is_open and not self.queue._has_warned:
+                self.queue._has_warned = True
+                _LOG.warning(_UNSEEN_END, attempt.job.id, self.queue.name)
+        self._loop = loop
+
+    def _goes_on(self) -> bool:
+        if self._until():
+            self.is_stopping = True
+        return not self.is_stopping
+
     def take(self, *, may_prefetch: bool) -> Attempt | None:
         """End the previous job, and begin the next one. None if the loop has stopped."""
         if self._advance():
@@ -373,7 +491,7 @@ class _Consumer:
             for each in self._batch
             if not (each.has_ended or each.is_reported or each.is_lost)
         ]
-        while not self.is_stopping:
+        while self._goes_on():
             requested_at = self._renewer.now()
             taken = self._request_jobs(ended, self._prefetch if may_prefetch else 0)
             if taken is None:
@@ -412,9 +530,9 @@ class _Consumer:
         if len(self._batch) > 1 and not is_failing:
             self._renewer.finish(attempt)
             has_next = self._begun < len(self._batch)
-            if has_next and self._is_async:
+            if has_next and self.queue._is_async:
                 self.queue._client._pause(0.0)  # for other tasks, and for a cancellation
-            if has_next and not self.is_stopping and self._renewer.begin(self._batch[self._begun]):
+            if has_next and self._goes_on() and self._renewer.begin(self._batch[self._begun]):
                 self._begun += 1
                 return True
         self._adapt(attempt)
@@ -425,7 +543,7 @@ class _Consumer:
 
     def _adapt(self, last: Attempt) -> None:
         """Choose the size of the next batch from the speed of this one. It grows step by step."""
-        job_s = (self._renewer.now() - self._begun_at) / self._begun
+        job_s = (self._renewer.now() - self._begun_at - last.reporting_s) / self._begun
         size = 2 * (1 + self._prefetch)
         if size * job_s > BATCH_S:
             size = max(1, int(BATCH_S / job_s))
@@ -487,6 +605,16 @@ class _Consumer:
         if self._batch:
             self._renewer.leave(self._batch[0], self._batch[1:])
         self._batch = []
+
+
+def _check_handler(handler: object, *, is_async: bool) -> None:
+    """Errors: UsageError if calling the handler would not run its code."""
+    if not callable(handler):
+        raise UsageError(f"the handler is a function that takes a job, but not {handler!r}")
+    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+        raise UsageError("the handler must return its result, and cannot yield")
+    if inspect.iscoroutinefunction(handler) and not is_async:
+        raise UsageError("the handler is async: use muster.connect() instead of muster.Client()")
 
 
 def _fitting(sizes: Iterable[int]) -> int:
