@@ -104,7 +104,8 @@ async def check_remote(node, token, kind):
 
 
 def check_earlier_release(node, directory):
-    earlier = releases.environment(releases.unpack(releases.RELEASES[-1], directory / "earlier"))
+    without_chunks = "3abc00f7"
+    earlier = releases.environment(releases.unpack(without_chunks, directory / "earlier"))
     script = f"import muster; muster.Client({str(node.socket)!r}).agent('model').call('zeros')"
     done = subprocess.run(
         [sys.executable, "-c", script], env=os.environ | earlier, capture_output=True, text=True
