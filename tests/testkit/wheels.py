@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import importlib.metadata
 import zipfile
 from collections.abc import Sequence
@@ -12,15 +13,22 @@ from packaging.requirements import Requirement
 from muster_protocol.programs.dependencies import MINIMUM_VERSIONS, RUNTIME_REQUIREMENTS
 
 
-def write_wheel(directory: Path, name: str, version: str, requires: Sequence[str] = ()) -> Path:
-    """A package whose module has its `VERSION`."""
+def write_wheel(
+    directory: Path,
+    name: str,
+    version: str,
+    requires: Sequence[str] = (),
+    *,
+    tag: str = "py3-none-any",
+) -> Path:
+    """A package whose module has its `VERSION` and its `ORIGIN`."""
     directory.mkdir(exist_ok=True)
-    path = directory / f"{name}-{version}-py3-none-any.whl"
+    path = directory / f"{name}-{version}-{tag}.whl"
     info = f"{name}-{version}.dist-info"
     metadata = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
     metadata += "".join(f"Requires-Dist: {each}\n" for each in requires)
     with zipfile.ZipFile(path, "w") as wheel:
-        wheel.writestr(f"{name}.py", f"VERSION = {version!r}\n")
+        wheel.writestr(f"{name}.py", f"VERSION = {version!r}\nORIGIN = {(directory.name, tag)!r}\n")
         wheel.writestr(f"{info}/METADATA", metadata)
         wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
         wheel.writestr(f"{info}/RECORD", "")
@@ -45,9 +53,23 @@ def write_runtime(directory: Path, requirements: Sequence[str] = RUNTIME_REQUIRE
             for file in package.files or ():
                 if file.name == "RECORD":
                     wheel.writestr(str(file), "")
-                elif file.suffix != ".pyc":
+                elif file.suffix != ".pyc" and ".." not in file.parts:
                     wheel.write(file.locate(), str(file))
         write_runtime(directory, package.requires or ())
+
+
+def sha256(file: Path) -> str:
+    return hashlib.sha256(file.read_bytes()).hexdigest()
+
+
+def write_index(directory: Path) -> str:
+    """Turn a directory of wheels into an index, and return its URL."""
+    for wheel in sorted(directory.glob("*.whl")):
+        page = directory / wheel.name.split("-")[0].replace("_", "-").lower() / "index.html"
+        page.parent.mkdir(exist_ok=True)
+        with page.open("a") as file:
+            file.write(f'<a href="../{wheel.name}#sha256={sha256(wheel)}">{wheel.name}</a>\n')
+    return directory.as_uri()
 
 
 def only_wheels(directory: Path) -> dict[str, str]:

@@ -13,6 +13,7 @@ import fcntl
 import hashlib
 import io
 import os
+import platform
 import re
 import shutil
 import sys
@@ -26,13 +27,9 @@ import msgspec
 import muster_protocol
 from muster.base.uv import OWN_PYTHON, UvFailed, run_uv
 from muster.worker.environment_files import COMPLETE, FILES, VENV
+from muster.worker.environment_packages import Installer, local_packages
 from muster_protocol.errors import LocalError
-from muster_protocol.programs.dependencies import (
-    HASHED_FILE,
-    MINIMUM_VERSIONS,
-    PYTHON_FILE,
-    UNHASHED_FILE,
-)
+from muster_protocol.programs.dependencies import MINIMUM_VERSIONS, PYTHON_FILE
 
 UNPACKED_BYTES_MAX: Final = 20_000_000
 """As for the code of an agent."""
@@ -73,6 +70,10 @@ def build(order: BuildOrder) -> None:
     packages = Path(order.packages)
     with (packages / "building").open("w") as guard:
         fcntl.flock(guard, fcntl.LOCK_EX)  # other programs may have the same lock
+        is_built = (packages / COMPLETE).exists()
+        local = local_packages(packages / "lock", Path(order.project)) if is_built else []
+        if order.project and _unpack_project(order) and any(each.project for each in local):
+            (packages / COMPLETE).unlink(missing_ok=True)  # its build may write into the project
         if not ((packages / COMPLETE).exists() and (packages / VENV / "bin/python").exists()):
             if _began_before_boot(packages):  # uv does not sync its cache
                 _clean_cache(packages)
@@ -80,13 +81,18 @@ def build(order: BuildOrder) -> None:
             _install_or_clean_up(packages, order)
             _mark_complete(packages)
         _add_muster(packages)
-    if order.project:
-        project = Path(order.project)
-        with (project / "building").open("w") as guard:
-            fcntl.flock(guard, fcntl.LOCK_EX)
-            if not (project / COMPLETE).exists():
-                _unpack(order.code, project / FILES)
-                _mark_complete(project)
+
+
+def _unpack_project(order: BuildOrder) -> bool:
+    """Returns whether it was missing."""
+    project = Path(order.project)
+    with (project / "building").open("w") as guard:
+        fcntl.flock(guard, fcntl.LOCK_EX)
+        if (project / COMPLETE).exists():
+            return False
+        _unpack(order.code, project / FILES)
+        _mark_complete(project)
+        return True
 
 
 def _began_before_boot(packages: Path) -> bool:
@@ -119,25 +125,21 @@ def _install(packages: Path, order: BuildOrder) -> None:
     _remove(venv)
     version = (lock / PYTHON_FILE).read_text(encoding="utf-8").strip()
     python = sys.executable if version == OWN_PYTHON else version
+    # For a range of versions, muster's own interpreter is a candidate, too.
+    path = f"{os.environ.get('PATH', os.defpath)}:{Path(sys.executable).resolve().parent}"
+    environ = {**os.environ, "PATH": path}
     try:
-        run_uv(
-            "venv", "--no-project", f"--python={python}", venv, directory=lock, environ=os.environ
-        )
+        run_uv("venv", "--no-project", f"--python={python}", venv, directory=lock, environ=environ)
     except UvFailed as error:
         if version == OWN_PYTHON or "interpreter" not in str(error):
             raise
-        why = f"the host has no working Python {version}: install it, or use --python {OWN_PYTHON}"
-        raise LocalError(why) from error
-    # `torch==2.5` also matches the 2.5+cpu of another index, which has another hash.
-    pins = (lock / HASHED_FILE).read_bytes()
-    (lock / HASHED_FILE).write_bytes(re.sub(rb"(?m)^([\w.-]+)==(?!=)", rb"\1===", pins))
-    install = ("pip", "install", f"--python={venv}", "--no-deps", "--no-sources", *order.options)
-    for file, options in ((HASHED_FILE, ["--require-hashes"]), (UNHASHED_FILE, [])):
-        if (lock / file).stat().st_size:
-            report = _Progress().report
-            run_uv(
-                *install, *options, "-r", file, directory=lock, environ=os.environ, on_line=report
-            )
+        why = f"the host has no working Python {version}: install it"
+        raise LocalError(f"{why}, or use the host's Python {platform.python_version()}") from error
+    report = _Progress().report
+    project = Path(order.project)
+    Installer(
+        lock=lock, venv=venv, project=project, options=order.options, on_line=report
+    ).install()
 
 
 class _Progress:

@@ -19,6 +19,7 @@ from typing import Final
 
 import msgspec
 
+from muster_protocol.programs.dependencies import project_directory
 from muster_protocol.programs.records import Dependencies
 
 COMPLETE: Final = "complete"
@@ -63,7 +64,7 @@ class EnvironmentPaths(msgspec.Struct, frozen=True):
 def paths_of(root: Path, uid: int, name: str, deps: Dependencies) -> EnvironmentPaths:
     """The directories of the program `name`, which runs as this user."""
     of_user = root / str(uid)
-    project = of_user / f"project-{deps.project}-{name}" if deps.project else None
+    project = of_user / project_directory(deps.project, name) if deps.project else None
     return EnvironmentPaths(of_user / f"packages-{deps.lock}", project, of_user / "cache")
 
 

@@ -15,6 +15,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -22,7 +23,7 @@ import trio
 from msgspec.structs import replace
 
 from muster.base.linux import memfd_create
-from muster.base.uv import PackageSources, package_sources, sources_of_pip
+from muster.base.uv import PackageSources, package_sources, sources_of_developer
 from muster.entry_points import ENVIRONMENT_BUILD
 from muster.worker import environment_files
 from muster.worker.environment_build import BuildOrder
@@ -32,8 +33,6 @@ from muster_protocol.programs.loading import BUILD_FAILED, building
 from muster_protocol.programs.records import Task
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from muster.base.config.schema import WorkerSection
     from muster.base.logs import Logger
     from muster.base.world import Clock
@@ -304,9 +303,7 @@ def host_sources(section: WorkerSection, environ: Mapping[str, str]) -> PackageS
     indexes = section.package_indexes
     if section.data_below and not (indexes or section.wheel_dirs):
         # A node of `muster dev` has the settings with which its developer resolves.
-        sources = sources_of_pip(environ)
-        prefixes = ("UV_", "XDG_CONFIG_", "NETRC")
-        variables |= {name: value for name, value in environ.items() if name.startswith(prefixes)}
+        sources = sources_of_developer(environ, Path.cwd())
     else:
         no_index = bool(section.wheel_dirs) and not indexes
         default = indexes[0] if indexes else ""

@@ -35,6 +35,12 @@ class IgnoreFiles:
                 break
         return None
 
+    def keeps_by_name(self, directory: Path) -> bool:
+        """Whether the top ignore file has `!` with this directory's name or path, and no wildcard.
+        Errors: UsageError."""
+        kept = [line[1:].strip("/") for line in self._read(self._top) if line.startswith("!")]
+        return directory.name in kept or str(directory.relative_to(self._top)) in kept
+
     def _read(self, directory: Path) -> list[str]:
         if directory not in self._patterns:
             file = directory / self._name

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import sys
@@ -12,6 +13,7 @@ from msgspec.structs import replace
 from muster_protocol.errors import UsageError
 from muster_protocol.limits import VALUE_BYTES_MAX
 from muster_protocol.programs.records import AgentCode
+from muster_protocol.text import NotUtf8, decode_text
 
 if TYPE_CHECKING:
     import ast
@@ -25,10 +27,12 @@ KINDS: Final = ("Agent", "Variable")
 KEYED_ASSIGNMENT: Final = re.compile(r"keyed\b[^=]*= ")
 """Such as `keyed = True` or `keyed: bool = True`."""
 
-EXCLUDED: Final = ("__pycache__", "node_modules", "venv")
-"""Directories that are no code of an agent, besides those whose names begin with a dot."""
-
-IGNORE_FILE: Final = ".musterignore"
+OUTLINE: Final = re.compile(
+    r"^(?P<imports>from [\w.]+ import \([^)]*\)|(?:from [\w.]+ )?import \w.*)"
+    r"|^class (?P<name>\w+)(?:\[.*?])?(?P<bases>\([^)]*\))?:(?P<body>.*(?:\n(?:[ \t#].*|$))*)",
+    re.MULTILINE,
+)
+"""An import or a class at the top level of a module."""
 
 ENV_FILE: Final = re.compile(r"\.env(\.(?!example$|sample$|template$).+)?")
 """Files that usually hold passwords, such as `.env` and `.env.production`."""
@@ -95,28 +99,41 @@ def check_name(module: str) -> None:
 
 
 def packed(
-    path: str, python: str, module: str = "", kind: str = "", *, files: dict[str, str] | None = None
+    path: str,
+    python: str,
+    module: str = "",
+    kind: str = "",
+    *,
+    files: dict[str, str] | None = None,
+    is_newer: bool = False,
 ) -> tuple[AgentCode, bytes]:
-    """The code in this file or directory, and where its agent is. `files`: only these. Errors:
-    UsageError."""
+    """The code in this file or directory, and where its agent is. `files`: only these. `is_newer`:
+    as for `parsed`. Errors: UsageError."""
     is_file = os.path.isfile(path)
     module = module or (name_of(path) if is_file else MAIN)
     files = files or _files_of(path)
     source = next((file for file in _sources(module) if file in files), None)
     if source == f"{module}.py":
         check_name(module)
-    keyed = source is not None and _is_keyed(parsed(files[source]), module, kind)
+    keyed = source is not None and _is_keyed(parsed(files[source], is_newer=is_newer), module, kind)
     return AgentCode(module=module, kind=kind, python=python, keyed=keyed), zipped(path, files)
 
 
 def _files_of(path: str) -> dict[str, str]:
-    return {os.path.basename(path): path} if os.path.isfile(path) else _files_below(path)
+    from muster.agents.commands.project_tree import ProjectTree
+
+    return {os.path.basename(path): path} if os.path.isfile(path) else ProjectTree(path).files
 
 
-def project_files(path: str) -> dict[str, str]:
+def project_files(path: str, *, with_empty_folders: bool = False) -> dict[str, str]:
     """The files to send with `--deps`, by their names in the archive. uv.lock is large, and the
     hosts do not read it. A resolution may write *.egg-info. Errors: UsageError."""
-    files = _files_of(path).items()
+    from muster.agents.commands.project_tree import ProjectTree
+
+    if os.path.isfile(path):
+        return _files_of(path)
+    tree = ProjectTree(path)
+    files = (tree.files | (tree.empty_folders if with_empty_folders else {})).items()
     return {name: file for name, file in files if name != "uv.lock" and ".egg-info/" not in name}
 
 
@@ -130,6 +147,9 @@ def zipped(path: str, files: dict[str, str], *, with_modes: bool = False) -> byt
     with zipfile.ZipFile(buffer, "w") as archive:
         for name, file in sorted(files.items()):
             info = zipfile.ZipInfo(name, ZIP_DATE)
+            if info.is_dir():
+                archive.writestr(info, b"")
+                continue
             info.compress_type = zipfile.ZIP_DEFLATED
             if with_modes and os.access(file, os.X_OK):
                 info.external_attr = 0o755 << 16
@@ -162,20 +182,38 @@ def _sources(module: str) -> tuple[str, str]:
     return f"{path}.py", f"{path}/__init__.py"
 
 
-def parsed(file: str) -> ast.Module:
-    """The syntax tree of a file. Errors: UsageError, so that nothing is stored which can never
-    run."""
+def parsed(file: str, *, is_newer: bool = False) -> ast.Module:
+    """The syntax tree of a file. `is_newer`: it may be for a later Python, which alone can judge
+    its syntax. Errors: UsageError, so that nothing is stored which can never run."""
     import ast
 
     try:
         with open(file, "rb") as handle:
             content = handle.read()
+        text = decode_text(content, errors="replace")  # the file may declare its own encoding
         compile(content, file, "exec")  # finds more errors than the parser
         return ast.parse(content)
     except SyntaxError as error:
+        if is_newer:
+            return _outline(text.replace("\r\n", "\n"))
         raise UsageError(f"{file}, line {error.lineno}: {error.msg}") from error
+    except (NotUtf8, ValueError) as error:
+        raise UsageError(f"{file}: {error}") from error
     except OSError as error:
         raise UsageError(f"{file}: {error.strerror}") from error
+
+
+def _outline(text: str) -> ast.Module:
+    """The imports and classes of a module that this Python cannot parse. They show its agents."""
+    import ast
+
+    tree = ast.parse("")
+    for found in OUTLINE.finditer(text):
+        keyed = re.findall(r"(?m)^(?: {1,4}|\t)(keyed\b.*=.*)", found["body"] or "") or ["pass"]
+        statement = found["imports"] or f"class {found['name']}{found['bases'] or ''}: {keyed[0]}"
+        with contextlib.suppress(SyntaxError):  # a line of a long string may look like code
+            tree.body += ast.parse(statement).body
+    return tree
 
 
 def _is_keyed(tree: ast.Module, module: str, kind: str) -> bool:
@@ -206,34 +244,25 @@ def _is_keyed(tree: ast.Module, module: str, kind: str) -> bool:
     return any(keyed[name] for name in agents or keyed)
 
 
-def _files_below(directory: str) -> dict[str, str]:
-    """The paths of the files to send, by their names in the archive. Errors: UsageError."""
-    from pathlib import Path
+def warnings(path: str) -> list[str]:
+    """What the user should know about the files of this directory. Errors: UsageError."""
+    from muster.agents.commands.project_tree import IGNORE_FILE, ProjectTree
 
-    from muster.agents.commands.ignoring import IgnoreFiles
-
-    paths = {}
-    ignored = IgnoreFiles(IGNORE_FILE, Path(directory))
-    for folder, folders, files in os.walk(directory):
-        folders[:] = [
-            name
-            for name in folders
-            if name[0] != "." and name not in EXCLUDED
-            if not ignored.is_ignored(Path(folder, name), is_directory=True)
-        ]
-        for file in files:
-            path = os.path.join(folder, file)
-            if not ignored.is_ignored(Path(path)):
-                paths[os.path.relpath(path, directory)] = path
-    return paths
+    tree = ProjectTree(path)
+    found = [
+        f"the hosts do not get {name}, since {why}; list it in {IGNORE_FILE} to end this warning"
+        for name, why in sorted(tree.left_out.items())
+    ]
+    return [each for each in (_private_files(path, tree.files), *found) if each]
 
 
-def private_files(path: str) -> str:
+def _private_files(path: str, files: dict[str, str]) -> str:
     """A warning about `.env` files, and those that git ignores, in this directory; "" if it has
     none. They are sent all the same: agents may rely on them. Errors: UsageError."""
     from pathlib import Path
 
     from muster.agents.commands.ignoring import IgnoreFiles
+    from muster.agents.commands.project_tree import IGNORE_FILE
 
     top = Path(os.path.abspath(path))
     repository = next((folder for folder in (top, *top.parents) if (folder / ".git").exists()), top)
@@ -241,7 +270,7 @@ def private_files(path: str) -> str:
     by_muster = IgnoreFiles(IGNORE_FILE, top)
     names = [
         name
-        for name in sorted(_files_below(path))
+        for name in sorted(files)
         if ENV_FILE.fullmatch(os.path.basename(name)) or by_git.is_ignored(top / name)
         if by_muster.is_ignored(top / name) is None
     ]

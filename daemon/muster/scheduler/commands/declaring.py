@@ -94,12 +94,12 @@ def _with_code(
     if args.deps or args.project:
         from muster.scheduler.commands.deps.bundle import bundled
 
-        return bundled(task, args, context, directory)
+        return bundled(name, task, args, context, directory)
     beside = [] if args.image else [os.path.join(directory, word) for word in task.command]
     agent, code = packing.agent_of(beside, args.module, args.python, keyed=args.keyed)
     if not code:
         return replace(task, agent=agent), {}
-    if warning := packing.private_files(beside[0]):
+    for warning in packing.warnings(beside[0]):
         context.terminal.note(warning)
     return replace(task, command=(), agent=agent), {"code": code}
 

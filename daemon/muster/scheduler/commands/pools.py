@@ -36,15 +36,16 @@ def pool_task(
     """The task of a pool, and the parameters that carry its files. Errors: UsageError."""
     path = os.path.join(directory, args.pool)
     _check(name, path, args)
-    files = {"code": packing.zipped(path, packing.project_files(path))}
-    if warning := packing.private_files(path):
-        context.terminal.note(warning)
+    files = {}
     if args.deps:
         from pathlib import Path
 
         from muster.scheduler.commands.deps.bundle import locked
 
         files["lock"] = locked(Path(path), None, args.python, context, more=[REQUIREMENT])
+    files["code"] = packing.zipped(path, packing.project_files(path))
+    for warning in packing.warnings(path):
+        context.terminal.note(warning)
     variables = {pools.NAME_VARIABLE: name}
     if args.processes:
         variables[pools.PROCESSES_VARIABLE] = str(args.processes)

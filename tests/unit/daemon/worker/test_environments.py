@@ -6,19 +6,21 @@ import os
 import pwd
 import shutil
 import subprocess
+import sys
 import time
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from muster.base.config.schema import WorkerSection
 from muster.base.uv import OWN_PYTHON, UvFailed, run_uv
 from muster.base.world import TrioClock
-from muster.scheduler.commands.deps.requirements import Requirements
-from muster.scheduler.commands.deps.resolving import resolve
-from muster.worker import environment_build, environments
+from muster.scheduler.commands.declaring import declared, from_table
+from muster.scheduler.commands.deps.bundle import locked
+from muster.worker import environment_build, environment_packages, environments
 from muster.worker.environment_build import BuildOrder, build
 from muster.worker.environments import Environments, host_sources
 from muster.worker.host_command import Accounts, Commands
@@ -43,7 +45,7 @@ def order(tmp_path, monkeypatch):
     monkeypatch.setattr(environment_build, "_sync", lambda _directory: None)
     listed = tmp_path / "requirements.txt"
     listed.write_text("colour")
-    lock = resolve(Requirements(file=listed, root=tmp_path), OWN_PYTHON, os.environ)
+    lock = locked(tmp_path, None, "", Mock(environ=os.environ))
     return BuildOrder(packages=str(tmp_path / "packages"), lock=lock)
 
 
@@ -92,7 +94,7 @@ def test_a_build_that_fills_the_disk_frees_it_again(order, tmp_path, monkeypatch
         if "install" in arguments:
             raise UvFailed("No space left on device (os error 28)")
 
-    monkeypatch.setattr(environment_build, "run_uv", run_until_full)
+    monkeypatch.setattr(environment_packages, "run_uv", run_until_full)
     with pytest.raises(LocalError, match="No space"):
         build(order)
     assert not list(tmp_path.rglob("colour.py"))
@@ -111,6 +113,49 @@ def test_a_host_with_only_wheels_asks_no_index_and_ignores_other_settings():
     assert sources.options == ("--no-index",)
     assert sources.variables.keys() & environ.keys() == {"no_proxy"}
     assert host_sources(WorkerSection(data_below="/dev1"), environ).variables == environ
+
+
+@pytest.mark.parametrize("file", ["uv.toml", ".config/uv/uv.toml", ""])
+def test_a_node_of_muster_dev_builds_from_its_developers_wheels(order, tmp_path, monkeypatch, file):
+    home = tmp_path / "home"
+    (home / ".config/uv").mkdir(parents=True)
+    monkeypatch.chdir(home)
+    environ = {"HOME": str(home), "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": "../wheels"}
+    if file:
+        (home / file).write_text(f'no-index = true\nfind-links = ["{tmp_path}/wheels"]')
+    else:
+        environ["UV_FIND_LINKS"] = "../wheels"
+    sources = host_sources(WorkerSection(data_below="/dev1"), environ)
+    assert file or sources.options == ("--no-index",)
+    monkeypatch.delenv("UV_CONFIG_FILE")
+    for name, value in {**sources.variables, "UV_OFFLINE": "1"}.items():
+        monkeypatch.setenv(name, value)
+    build(replace(order, options=sources.options))
+    assert list(tmp_path.glob("packages/venv/**/colour.py"))
+
+
+def test_a_host_needs_the_patch_release_that_a_script_requires(order, tmp_path):
+    def build_for(patch):
+        script = tmp_path / "main.py"
+        header = f'# requires-python = ">={OWN_PYTHON}.{patch}"\n# dependencies = []'
+        script.write_text(f"# /// script\n{header}\n# ///\n")
+        build(replace(order, lock=locked(script, None, "", Mock(environ=os.environ))))
+
+    with pytest.raises(LocalError, match=rf"no working Python .*>={OWN_PYTHON}\.98"):
+        build_for(98)
+    build_for(sys.version_info.micro)
+
+
+def test_a_lock_that_installs_a_project_is_refused_with_other_code(order, tmp_path):
+    (tmp_path / "app/src").mkdir(parents=True)
+    project = '[project]\nname = "app"\nversion = "1"\n[tool.uv]\npackage = true'
+    (tmp_path / "app/pyproject.toml").write_text(project)
+    table = {"deps": True, "project": str(tmp_path / "app"), "command": "serve"}
+    fields = declared("app", from_table(table), Mock(environ=os.environ))
+    other = tmp_path / f"project-{64 * '0'}-app"
+    other.mkdir()
+    with pytest.raises(LocalError, match="made for other code"):
+        build(replace(order, lock=fields["lock"], code=fields["code"], project=str(other)))
 
 
 @pytest.fixture

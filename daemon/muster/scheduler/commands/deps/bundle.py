@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ast
+import hashlib
 import os
+import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -12,9 +14,14 @@ import msgspec
 from msgspec.structs import replace
 
 from muster.agents.commands import packing
+from muster.base.uv import OWN_PYTHON
 from muster.scheduler.commands.deps import requirements
-from muster.scheduler.commands.deps.resolving import resolve
+from muster.scheduler.commands.deps.lock_file import packed_lock
+from muster.scheduler.commands.deps.pylock import Package
+from muster.scheduler.commands.deps.requirements import PYTHONS, Requirements
+from muster.scheduler.commands.deps.resolving import Resolver, write_lines
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.dependencies import project_directory
 from muster_protocol.programs.records import AgentCode, Dependencies, Task
 
 if TYPE_CHECKING:
@@ -23,6 +30,10 @@ if TYPE_CHECKING:
     from muster.control.cli.context import Context
 
 AGENT_BASES: Final = ("muster.Agent", "muster.Variable", "muster.Queue")
+
+VERSIONS_FILE: Final = ".muster-versions"
+"""A build may write the version from git into the project. With this file in the code, each such
+version gets its own copy, so a rollback finds the earlier one unchanged."""
 
 
 class _Source(msgspec.Struct, frozen=True):
@@ -36,7 +47,7 @@ class _Source(msgspec.Struct, frozen=True):
 
 
 def bundled(
-    task: Task, args: argparse.Namespace, context: Context, directory: str
+    name: str, task: Task, args: argparse.Namespace, context: Context, directory: str
 ) -> tuple[Task, dict[str, bytes]]:
     """The task with its dependencies, and the parameters `code` and `lock` of `programs.put`.
     `directory`: where paths begin. Errors: UsageError, LocalError."""
@@ -45,10 +56,27 @@ def bundled(
     if task.unit or task.container or task.members or task.where:
         raise UsageError("only a command or an agent has `deps`")
     source = _source(task.command, args, Path(directory))
-    agent, code = _packed(source, args)
-    if warning := packing.private_files(str(source.path)):
+    if source.command and args.keyed:
+        raise UsageError("--keyed is for Python agents")
+    wanted, python = _wanted(source.path, source.main, args.python)
+    is_newer = PYTHONS.index(python) > PYTHONS.index(OWN_PYTHON)
+    if source.command and source.main and not is_newer:
+        packing.parsed(str(source.main))
+    with tempfile.TemporaryDirectory(prefix="muster-deps-") as temporary:
+        work = Path(temporary).resolve()
+        # The resolution comes first, because a build may write files into the project.
+        packages = _resolved(wanted, python, context, work)
+        agent = None
+        project = ""
+        if source.command:
+            code = _packed_command(source.path, packages, work)
+            project = project_directory(hashlib.sha256(code).hexdigest(), name)
+        else:
+            agent, code = _packed_agent(source, args, is_newer=is_newer)
+        lock = packed_lock(wanted, python, packages, work, project)
+    _note_unused(wanted, source.main, context)
+    for warning in packing.warnings(str(source.path)):
         context.terminal.note(warning)
-    lock = locked(source.path, source.main, args.python, context)
     task = replace(task, command=source.command, agent=agent, deps=Dependencies())
     return task, {"code": code, "lock": lock}
 
@@ -58,18 +86,36 @@ def locked(
 ) -> bytes:
     """The lock of a file or directory. `main`: as in `_Source`. `python`: the option. `more`:
     requirements beside the user's. Errors: UsageError, LocalError."""
+    wanted, python = _wanted(path, main, python)
+    with tempfile.TemporaryDirectory(prefix="muster-deps-") as temporary:
+        work = Path(temporary).resolve()
+        packages = _resolved(wanted, python, context, work, more=more)
+        lock = packed_lock(wanted, python, packages, work)
+    _note_unused(wanted, main, context)
+    return lock
+
+
+def _wanted(path: Path, main: Path | None, python: str) -> tuple[Requirements, str]:
     wanted = (
         requirements.of_directory(path, main) if path.is_dir() else requirements.of_script(path)
     )
-    python = requirements.python_version(wanted, python)
-    context.terminal.progress(f"resolving the packages of {wanted.file}")
+    return wanted, requirements.python_version(wanted, python)
+
+
+def _resolved(
+    wanted: Requirements, python: str, context: Context, work: Path, more: Sequence[str] = ()
+) -> list[Package]:
+    terminal = context.terminal
+    terminal.progress(f"resolving the packages of {wanted.file}")
     try:
-        lock = resolve(wanted, python, context.environ, more)
+        return Resolver(wanted, python, context.environ, work, terminal.note).packages(more)
     finally:
-        context.terminal.progress("")
-    if names := ", ".join(requirements.unlocked(wanted)):
-        context.terminal.note(f"uv.lock lacks {names}, so the hosts get the newest: run `uv lock`")
-    return lock
+        terminal.progress("")
+
+
+def _note_unused(wanted: Requirements, main: Path | None, context: Context) -> None:
+    if names := ", ".join(requirements.unused(wanted, main)):
+        context.terminal.note(f"the hosts get the packages of {wanted.file}, and ignore {names}")
 
 
 def is_script(path: str) -> bool:
@@ -78,7 +124,7 @@ def is_script(path: str) -> bool:
         return False
     imported: dict[str, str] = {}
     bases = []
-    for node in ast.walk(packing.parsed(path)):
+    for node in ast.walk(packing.parsed(path, is_newer=True)):
         if isinstance(node, ast.Import | ast.ImportFrom):
             package = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
             imported |= {each.asname or each.name: package + each.name for each in node.names}
@@ -119,13 +165,18 @@ def _source(command: tuple[str, ...], args: argparse.Namespace, directory: Path)
     return _Source(path, main, module=module)
 
 
-def _packed(source: _Source, args: argparse.Namespace) -> tuple[AgentCode | None, bytes]:
+def _packed_command(path: Path, packages: list[Package], work: Path) -> bytes:
+    files = packing.project_files(str(path), with_empty_folders=True)
+    if versions := [each.version for each in packages if each.is_editable and each.version]:
+        files[VERSIONS_FILE] = str(write_lines(work / VERSIONS_FILE, sorted(versions)))
+    return packing.zipped(str(path), files, with_modes=True)
+
+
+def _packed_agent(
+    source: _Source, args: argparse.Namespace, *, is_newer: bool
+) -> tuple[AgentCode, bytes]:
     path = str(source.path)
     files = packing.project_files(path)
-    if source.command:
-        if args.keyed:
-            raise UsageError("--keyed is for Python agents")
-        return None, packing.zipped(path, files, with_modes=True)
     kind = args.module.partition(":")[2]
-    agent, code = packing.packed(path, "", source.module, kind, files=files)
+    agent, code = packing.packed(path, "", source.module, kind, files=files, is_newer=is_newer)
     return replace(agent, keyed=agent.keyed or args.keyed), code

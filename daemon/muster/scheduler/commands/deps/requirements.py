@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from muster.base.config.text_files import parse_toml, read_text
-from muster.base.uv import OWN_PYTHON
+from muster.base.uv import OWN_PYTHON, UvFailed, run_uv
 from muster_protocol.errors import UsageError
 
 FILE_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -18,6 +18,16 @@ FILE_BYTES_MAX: Final = 16 * 1024 * 1024
 
 PYTHONS: Final = tuple(f"3.{minor}" for minor in range(11, 40))
 """The versions on which muster may run."""
+
+PATCH_RELEASES: Final = 100
+"""More than any minor version of Python gets."""
+
+OTHER_LOCKS: Final = ("pylock.toml", "poetry.lock", "pdm.lock", "Pipfile.lock")
+UNUSED_SETTINGS: Final = (
+    *("default-groups", "build-constraint-dependencies", "no-binary", "no-binary-package"),
+    *("config-settings", "config-settings-package", "extra-build-dependencies"),
+    *("extra-build-variables", "no-build-isolation", "no-build-isolation-package"),
+)
 
 _HEADER: Final = re.compile(r"(?m)^# /// script$\s((?:^#(?: .*)?$\s)*)^# ///$")
 """The inline metadata of PEP 723."""
@@ -36,14 +46,17 @@ _OPERATORS: Final = {
 
 class Requirements(msgspec.Struct, frozen=True, kw_only=True):
     """`file` lists the packages. `root`: the directory that travels; None for a single file.
-    `is_package`: the project works only if it is installed itself. `uv_header`: the TOML of a
-    script's header, if it has settings for uv."""
+    `workspace`: the root of the workspace of which it is a member. `is_package`: uv installs the
+    project itself. `runs_uninstalled`: its modules can be imported without that, too. `uv_header`:
+    the TOML of a script's header, if it has settings for uv."""
 
     file: Path
     root: Path | None
     requires_python: str = ""
     has_uv_lock: bool = False
+    workspace: Path | None = None
     is_package: bool = False
+    runs_uninstalled: bool = False
     uv_header: str = ""
 
 
@@ -52,6 +65,9 @@ def of_script(script: Path, root: Path | None = None) -> Requirements:
     headers = _HEADER.findall(_read(script))
     if len(headers) > 1:
         raise UsageError(f"{script} has more than one `# /// script` header")
+    if not headers and re.search(r"(?m)^# ///( script)?[ \t]+$", _read(script)):
+        why = "a `# ///` line of its header ends with spaces, which PEP 723 does not allow"
+        raise UsageError(f"{script}: {why}: remove them")
     if not headers and re.search(r"(?m)^# /// script$", _read(script)):
         raise UsageError(f"the header of {script} is not closed: end its comments with `# ///`")
     if not headers:
@@ -82,36 +98,43 @@ def of_directory(root: Path, main: Path | None) -> Requirements:
     if not isinstance(project, dict):
         raise UsageError(f"{pyproject}: `project` has to be a table")
     has_uv_lock = (root / "uv.lock").exists()
-    if has_uv_lock and not project:
+    if has_uv_lock and not (project or _nested(tables, "tool", "uv", "workspace")):
         raise UsageError(f"{root / 'uv.lock'} needs a pyproject.toml with [project] beside it")
-    if project and (has_uv_lock or project.get("dependencies") or not listed.exists()):
-        needs_install = "scripts" in project or (root / "src").is_dir()
+    if has_uv_lock or (project and (project.get("dependencies") or not listed.exists())):
+        workspace = _workspace(root.resolve())
+        is_package = _nested(tables, "tool", "uv", "package")
         return Requirements(
             file=pyproject,
             root=root,
             requires_python=_requires_python(project),
-            has_uv_lock=has_uv_lock or _is_in_locked_workspace(root.resolve()),
-            is_package="build-system" in tables and needs_install,
+            has_uv_lock=(workspace / "uv.lock").exists(),
+            workspace=workspace,
+            is_package="build-system" in tables if is_package is None else is_package,
+            runs_uninstalled=not ("scripts" in project or (root / "src").is_dir()),
         )
     if listed.exists():
         return Requirements(file=listed, root=root, requires_python=_requires_python(project))
-    if main is not None and main.is_file() and _HEADER.search(_read(main)):
+    if main is not None and main.is_file() and "# /// script" in _read(main):
         return of_script(main, root)
+    if _nested(tables, "tool", "uv", "workspace"):
+        raise UsageError(f"{root} is a workspace without uv.lock: run `uv lock` there")
     raise UsageError(f"{root} has no requirements.txt, and no pyproject.toml with [project]")
 
 
-def _is_in_locked_workspace(root: Path) -> bool:
-    """The members of a workspace share the uv.lock of the next project above them."""
-    top = next((each for each in root.parents if (each / "pyproject.toml").exists()), None)
-    if top is None or not (lock := top / "uv.lock").exists():
-        return False
-    tables = parse_toml(_read(lock), lock)
-    return any(
-        _nested(package, "source", kind) == str(root.relative_to(top))
-        for package in tables.get("package", ())
-        if _nested(package, "name") in (_nested(tables, "manifest", "members") or ())
-        for kind in ("editable", "virtual")
-    )
+def _workspace(root: Path) -> Path:
+    """A project outside of a workspace is its own. Errors: UsageError."""
+    try:
+        return Path(run_uv("workspace", "dir", "--no-cache", directory=root, environ={}).strip())
+    except UvFailed as error:
+        if setting(root, "tool", "uv", "managed") is False:
+            return root
+        raise UsageError(f"{root / 'pyproject.toml'}: {error}") from error
+
+
+def setting(directory: Path, *keys: str) -> Any:
+    """A value in a directory's pyproject.toml; None if there is none. Errors: UsageError."""
+    file = directory / "pyproject.toml"
+    return _nested(parse_toml(_read(file), file), *keys) if file.exists() else None
 
 
 def _nested(table: Any, *keys: str) -> Any:
@@ -120,27 +143,29 @@ def _nested(table: Any, *keys: str) -> Any:
     return table
 
 
-def unlocked(requirements: Requirements) -> list[str]:
-    """The dependencies of a project that its own uv.lock lacks. Errors: UsageError."""
-    file = requirements.file
-    lock = file.with_name("uv.lock")
-    if file.name != "pyproject.toml" or not lock.exists():
+def unused(requirements: Requirements, main: Path | None) -> list[str]:
+    """What the project has, but hosts do not follow. Errors: UsageError."""
+    root = requirements.root
+    if root is None:
         return []
-    locked = [_nested(each, "name") for each in parse_toml(_read(lock), lock).get("package", ())]
-    listed = _nested(parse_toml(_read(file), file), "project", "dependencies") or ()
-    names = (re.split(r"[^\w.-]", each.strip())[0] for each in listed if ";" not in each)
-    return [name for name in names if re.sub(r"[-_.]+", "-", name).lower() not in locked]
+    files = () if requirements.has_uv_lock else (*OTHER_LOCKS, "requirements.txt")
+    names = [name for name in files if (root / name).exists() and root / name != requirements.file]
+    if "requirements.txt" in str(setting(root, "tool")):  # it has the dynamic dependencies
+        names = [name for name in names if name != "requirements.txt"]
+    is_other = main is not None and main != requirements.file and main.is_file()
+    if main and is_other and b"# /// script" in main.read_bytes():
+        names.append(f"the header of {main.name}")
+    top = requirements.workspace or root
+    return names + [f"tool.uv.{key}" for key in UNUSED_SETTINGS if setting(top, "tool", "uv", key)]
 
 
 def python_version(requirements: Requirements, chosen: str) -> str:
     """The minor version for all hosts: the `chosen` one, that of `.python-version`, this command's
     own, or the oldest that fits. Errors: UsageError."""
     origin = "--python"
-    if (
-        not chosen
-        and requirements.root
-        and (file := requirements.root / ".python-version").exists()
-    ):
+    folders = filter(None, (requirements.root, requirements.workspace))
+    files = (folder / ".python-version" for folder in folders)
+    if not chosen and (file := next(filter(Path.exists, files), None)):
         pinned = re.search(r"(?m)^[^#\d]*(\d+\.\d+)", _read(file))
         chosen = pinned[1] if pinned else ""
         origin = str(file)
@@ -150,17 +175,27 @@ def python_version(requirements: Requirements, chosen: str) -> str:
         )
     required = requirements.requires_python
     for version in [chosen] if chosen else [OWN_PYTHON, *PYTHONS]:
-        if allows(required, version):
+        if releases_of(version, required):
             return version
     other = f"{origin} says {chosen}" if chosen else "muster needs 3.11 or later"
     raise UsageError(f"{requirements.file} requires Python {required}, but {other}")
 
 
-def allows(specifier: str, version: str) -> bool:
-    """Whether any release of a minor version meets a specifier of PEP 440. Errors: UsageError."""
+def python_request(requirements: Requirements, version: str) -> str:
+    """What hosts ask uv for: the minor version, or a range if only some of its releases fit."""
+    required = requirements.requires_python
+    fits_all = len(releases_of(version, required)) == PATCH_RELEASES
+    return version if fits_all else f"=={version}.*,{required.replace(' ', '')}"
+
+
+def releases_of(version: str, specifier: str) -> list[str]:
+    """The releases of a minor version that meet a specifier of PEP 440. Errors: UsageError."""
     clauses = [clause for clause in specifier.split(",") if clause.strip()]
-    releases = [(*map(int, version.split(".")), patch) for patch in range(100)]
-    return any(all(_meets(release, clause) for clause in clauses) for release in releases)
+    return [
+        f"{version}.{patch}"
+        for patch in range(PATCH_RELEASES)
+        if all(_meets((*map(int, version.split(".")), patch), clause) for clause in clauses)
+    ]
 
 
 def _meets(release: tuple[int, ...], clause: str) -> bool:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import functools
+import http.server
 import io
 import os
 import random
 import shlex
 import subprocess
 import sys
+import threading
 import tomllib
 import zipfile
 from pathlib import Path
@@ -23,16 +26,15 @@ from muster.scheduler.commands.declaring import declared, from_table
 from muster.scheduler.commands.deps.bundle import is_script
 from muster.scheduler.commands.deps.requirements import (
     Requirements,
-    allows,
     of_script,
     python_version,
-    unlocked,
+    releases_of,
 )
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.dependencies import MINIMUM_VERSIONS
 from muster_protocol.programs.records import AgentCode
 from testkit.commandline import muster
-from testkit.wheels import only_wheels, write_empty_runtime, write_wheel
+from testkit.wheels import only_wheels, sha256, write_empty_runtime, write_index, write_wheel
 
 HEADER = '# /// script\n# dependencies = ["colour==1", "musterd"]\n# ///\n'
 AGENT = "import muster\nclass Paint(muster.Agent): ...\n"
@@ -110,7 +112,7 @@ def test_a_wheel_in_the_project_travels_and_packages_of_windows_may_be_missing(e
     (app / "requirements.txt").write_text(f"./vendor/{wheel.name}\nmusterd\n")
     fields = declare(environ, project="app", command="serve")
     lock = files(fields["lock"])
-    assert lock[lock["sources.txt"].decode().strip().removeprefix("./")] == wheel.read_bytes()
+    assert lock[lock["sources.txt"].decode().split()[0].removeprefix("./")] == wheel.read_bytes()
     assert pins(fields) == ["portable==1"]
 
 
@@ -165,7 +167,7 @@ def test_requires_python_is_read_as_the_packaging_library_reads_it():
     for _ in range(300):
         text = ", ".join(clause() for _ in range(rng.randrange(4)))
         expected = any(f"3.12.{patch}" in SpecifierSet(text) for patch in range(7))
-        assert allows(text, "3.12") == expected, text
+        assert bool(releases_of("3.12", text)) == expected, text
 
 
 def test_the_version_of_python_is_the_chosen_the_pinned_our_own_or_the_oldest(app):
@@ -255,6 +257,8 @@ def test_a_lock_has_no_extras_whatever_the_settings_of_uv_say(environ, app, tmp_
     ("header", "message"),
     [
         (HEADER.removesuffix("# ///\n"), "is not closed"),
+        (HEADER.replace("script", "script "), "ends with spaces"),
+        (HEADER.replace("///\n", "/// \n"), "ends with spaces"),
         (HEADER.replace("dependencies", "dependancies"), "unknown key 'dependancies'"),
     ],
 )
@@ -264,7 +268,127 @@ def test_a_mistake_in_a_header_is_named(app, header, message):
         of_script(app / "train.py")
 
 
-def test_a_dependency_that_the_lock_lacks_is_found(app):
-    (app / "pyproject.toml").write_text('[project]\ndependencies = ["Py_Yaml[c]>=6", "toolz"]')
-    (app / "uv.lock").write_text('[[package]]\nname = "py-yaml"')
-    assert unlocked(Requirements(file=app / "pyproject.toml", root=app)) == ["toolz"]
+def notes(environ):
+    context = Mock(environ=environ)
+    declared("app", from_table({"deps": True, "project": "app", "command": "serve"}), context)
+    return "\n".join(call.args[0] for call in context.terminal.note.call_args_list)
+
+
+def requirements(environ):
+    return files(declare(environ, command="app")["lock"])["requirements.txt"].decode()
+
+
+def test_an_outdated_lock_is_named_and_followed_but_not_written(environ, app):
+    (app / "pyproject.toml").write_text(PROJECT)
+    uv_lock(environ, app, "--upgrade-package=colour==1")
+    before = (app / "uv.lock").read_bytes()
+    assert not notes(environ)
+    (app / "pyproject.toml").write_text(PROJECT.replace("musterd", "portable"))
+    assert "run `uv lock`" in notes(environ)
+    assert pins(declare(environ, command="app")) == ["colour==1", "portable==1"]
+    assert (app / "uv.lock").read_bytes() == before
+
+
+@pytest.mark.parametrize("name", ["requirements.txt", "pylock.toml", "poetry.lock"])
+def test_pins_that_are_ignored_are_named(environ, app, name):
+    (app / "pyproject.toml").write_text(PROJECT)
+    (app / name).touch()
+    assert f"ignore {name}" in notes(environ)
+
+
+def test_a_flat_project_that_cannot_be_built_runs_with_a_warning(environ, app):
+    (app / "pyproject.toml").write_text(PROJECT + '[build-system]\nrequires = ["absent"]')
+    assert "the project itself is not installed" in notes(environ)
+
+
+def test_directories_that_are_not_sent_are_named(environ, app):
+    (app / "requirements.txt").touch()
+    for folder in ("data", "app/.settings", "app/.venv"):
+        Path(folder).mkdir()
+    Path("data/large").write_bytes(bytes(1_000_000))
+    (app / "data").symlink_to("../data")
+    (app / "loop").symlink_to(".")
+    named = [line.split()[5] for line in notes(environ).splitlines()]
+    assert named == [".settings,", "data,", "loop,"]
+    (app / ".musterignore").write_text("data\nloop\n.settings\n")
+    assert not notes(environ)
+
+
+@pytest.mark.parametrize("option", ["--index-url ", "-i ", "--extra-index-url="])
+@pytest.mark.parametrize("setting", ["PIP_INDEX_URL", "PIP_EXTRA_INDEX_URL"])
+def test_the_index_of_a_requirements_file_wins_over_pips(app, tmp_path, option, setting):
+    write_empty_runtime(tmp_path / "own")
+    write_wheel(tmp_path / "own", "billing", "1")
+    write_wheel(tmp_path / "mirror", "billing", "2")
+    (app / "base.txt").write_text(option + write_index(tmp_path / "own"))
+    (app / "requirements.txt").write_text("-r base.txt\nbilling")
+    environ = {setting: write_index(tmp_path / "mirror"), "HOME": str(tmp_path), "UV_OFFLINE": "1"}
+    assert pins(declare(environ, command="app")) == ["billing==1"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+@pytest.mark.parametrize("line", ["-f w\nMy.Lib[x] == 1", "./w/my_lib-1-py3-none-any.whl"])
+def test_the_hashes_of_a_requirements_file_hold(environ, app, line, encoding):
+    environ = {**environ, "UV_NO_CACHE": "1"}
+    reviewed = sha256(write_wheel(app / "w", "my_lib", "1"))
+    other = sha256(write_wheel(app / "w", "my_lib", "1", tag="py311-none-any"))
+    (app / "requirements.txt").write_text(f"{line} \\\r\n  --hash=sha256:{reviewed}", encoding)
+    lock = str(files(declare(environ, command="app")["lock"]))
+    assert reviewed in lock
+    assert other not in lock
+    write_wheel(app / "w", "my_lib", "1", ["colour"])
+    with pytest.raises(UsageError, match=r"[Hh]ash"):
+        declare(environ, command="app")
+
+
+def test_a_url_keeps_the_hash_of_uvs_lock(environ, app, tmp_path):
+    environ = {**environ, "UV_NO_CACHE": "1", "UV_OFFLINE": "0"}
+    wheel = write_wheel(tmp_path, "billing", "1")
+    reviewed = sha256(wheel)
+    handler = functools.partial(http.server.SimpleHTTPRequestHandler, directory=tmp_path)
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            needed = f"billing @ http://127.0.0.1:{server.server_port}/{wheel.name}"
+            (app / "pyproject.toml").write_text(PROJECT.replace("colour", needed))
+            uv_lock(environ, app)
+            write_wheel(tmp_path, "billing", "1", ["colour"])
+            assert f"{needed} --hash=sha256:{reviewed}\n" in requirements(environ)
+        finally:
+            server.shutdown()
+
+
+@pytest.mark.parametrize("more", ["", "portable"])
+def test_a_lock_has_the_wheels_and_requirements_of_other_architectures(environ, app, more):
+    tags = [f"py3-none-manylinux_2_17_{each}" for each in ("aarch64", "armv7l", "x86_64")]
+    wheels = [write_wheel(app / "w", "fast", "1", tag=tag) for tag in tags]
+    on_arm = "colour==2 ; platform_machine == 'aarch64'"
+    (app / "requirements.txt").write_text(f"-f w\nfast\n{on_arm}\n{more}")
+    lock = requirements(environ)
+    assert all(sha256(wheel) in lock for wheel in wheels)
+    assert on_arm in lock
+
+
+def test_an_architecture_without_its_packages_cannot_install_the_lock(environ, app):
+    (app / "requirements.txt").write_text("absent ; platform_machine == 'aarch64'")
+    assert "for-aarch64==0 ; platform_machine == 'aarch64'" in requirements(environ)
+
+
+def test_only_the_chosen_python_judges_the_syntax(environ, app):
+    future = "syntax of the future\n"
+    (app / "train.py").write_text(HEADER + future)
+    agent = "from muster import (\n Agent,\n)\nclass A[T](Agent):\n\n    keyed = True\n"
+    (app / "agent.py").write_text(HEADER + agent + future)
+    assert declare(environ, command="app/train.py", python="3.30")["program"].task.command
+    assert declare(environ, command="app/agent.py", python="3.30")["program"].task.agent.keyed
+    for file in ("app/train.py", "app/agent.py"):
+        with pytest.raises(UsageError, match="invalid syntax"):
+            declare(environ, command=file)
+
+
+def test_a_script_may_have_a_bom_but_may_not_be_utf_16(environ, app):
+    (app / "train.py").write_text(HEADER, "utf-8-sig")
+    assert pins(declare(environ, command="app/train.py")) == ["colour==1"]
+    (app / "train.py").write_text(HEADER, "utf-16")
+    with pytest.raises(UsageError, match="UTF-16"):
+        declare(environ, command="app/train.py")
