@@ -47,6 +47,7 @@ def host(indexes, tmp_path_factory):
 @pytest.fixture
 def create(indexes, tmp_path, monkeypatch):
     """Writes a layout into a new directory, and returns the one in which its command starts."""
+    monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)  # builds are faster with bytecode
     monkeypatch.delenv("VIRTUAL_ENV", raising=False)
     monkeypatch.setenv("PATH", f"{Path(find_uv_bin()).parent}:{os.environ['PATH']}")
     monkeypatch.setenv("UV_DEFAULT_INDEX", indexes["@MAIN@"])

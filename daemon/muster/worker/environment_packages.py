@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import importlib.metadata
 import os
 import re
@@ -62,8 +63,8 @@ class Installer(msgspec.Struct, frozen=True, kw_only=True):
             self._install_local(package)
 
     def _lines(self, name: str) -> list[str]:
-        lines = (self.lock / name).read_text(encoding="utf-8").replace("\\\n", "").splitlines()
-        return [line for line in lines if line != f"-r {UPGRADE_FILE}"]
+        lines = (self.lock / name).read_text(encoding="utf-8").replace("\\\n", "").split("\n")
+        return [line for line in lines if line not in ("", f"-r {UPGRADE_FILE}")]
 
     def _install_hashed(self, pins: list[str]) -> None:
         """uv takes a version from the first source that has it, even if only another source has the
@@ -75,6 +76,8 @@ class Installer(msgspec.Struct, frozen=True, kw_only=True):
             try:
                 return self._run(pins, sources, "--require-hashes")
             except UvFailed as error:
+                if os.strerror(errno.ENOSPC) in str(error):
+                    raise  # the caller has to free the disk at once
                 errors.append(error)
         if not others or len(pins) == 1:
             raise errors[0]

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import importlib.metadata
 import platform
+import re
 import sys
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
@@ -87,9 +88,8 @@ class Resolver:
 
     def _locked(self, added: Path) -> list[Package]:
         script = [f"--script={self._file}"] if self._file.suffix == ".py" else []
-        export = ("export", "--frozen", f"--prune={DISTRIBUTION}", f"--output-file={self._output}")
-        self._uv(*export, *(script or ["--no-default-groups"]))
-        locked = pylock.read(self._output)
+        which = script or ["--no-default-groups"]
+        locked = self._listed(self._uv, "export", "--frozen", f"--prune={DISTRIBUTION}", *which)
         pins = [each.pin + each.condition for each in locked if not (each.url or each.path)]
         constraints = write_lines(self._work / "pins.txt", pins)
         python = sys.executable if self._python == OWN_PYTHON else self._python
@@ -121,35 +121,38 @@ class Resolver:
         first run for Linux keeps it from choosing a release that has no file for the hosts."""
         excludes = write_lines(self._work / "excludes.txt", [DISTRIBUTION])
 
-        command: tuple[str | Path, ...] = (
-            "compile",
-            *inputs,
-            "--excludes",
-            excludes,
-            "--output-file",
-            self._output,
-        )
+        command: tuple[str | Path, ...] = ("compile", *inputs, "--excludes", excludes)
         own = platform.machine() if sys.platform == "linux" else "x86_64"
         targets = {machine: [f"--python-platform={name}"] for machine, name in PLATFORMS.items()}
         if sys.platform == "linux":
             targets[own] = []
         with contextlib.suppress(UvFailed):  # the hosts may have another architecture
-            self._pip(*command, *targets[own])
+            self._pip(*command, *targets[own], "--output-file", self._output)
         with contextlib.suppress(UvFailed):
-            self._pip(*command, "--universal")
-            return pylock.read(self._output)
+            return self._listed(self._pip, *command, "--universal")
         # A directory of wheels usually lacks the packages that only Windows needs.
         found = {}
         errors = {}
         for machine, options in targets.items():
             try:
-                self._pip(*command, *options)
-                found[machine] = pylock.read(self._output, for_all_platforms=True)
+                found[machine] = self._listed(self._pip, *command, *options, for_all_platforms=True)
             except UvFailed as error:
                 errors[machine] = error
         if not found:
             raise errors[own]
         return _merged(found)
+
+    def _listed(
+        self, run: Callable[..., str], *arguments: str | Path, for_all_platforms: bool = False
+    ) -> list[Package]:
+        """The packages that a command of uv lists. Only its plain output shows which repositories
+        need Git LFS."""
+        run(*arguments, "--output-file", self._output)
+        packages = pylock.read(self._output, for_all_platforms=for_all_platforms)
+        if not any(each.url.startswith("git+") for each in packages):
+            return packages
+        urls = dict(re.findall(r"(?m)^(\S+) @ (git\+\S+[#&]lfs=true\S*)", run(*arguments)))
+        return [replace(each, url=each.url and urls.get(each.name, each.url)) for each in packages]
 
     def _as_built(self, package: Package) -> Package | None:
         """A directory's package gets a version only if hosts may be unable to compute it, because
@@ -176,18 +179,18 @@ class Resolver:
         (built,) = importlib.metadata.distributions(path=[target])
         return replace(package, version=built.version if is_dynamic else "")
 
-    def _pip(self, *arguments: str | Path) -> None:
+    def _pip(self, *arguments: str | Path) -> str:
         oldest = releases_of(self._python, self._wanted.requires_python)[0]
-        run_uv(
+        return run_uv(
             *("pip", *arguments, *self._sources.options, f"--project={self._project}"),
             *(f"--python={sys.executable}", f"--python-version={oldest.removesuffix('.0')}"),
             directory=self._directory,
             environ=self._environ | self._sources.variables,
         )
 
-    def _uv(self, *arguments: str) -> None:
+    def _uv(self, *arguments: str) -> str:
         """Without the indexes of pip, with which uv would regard its lock as outdated."""
-        run_uv(*arguments, directory=self._directory, environ=self._environ)
+        return run_uv(*arguments, directory=self._directory, environ=self._environ)
 
 
 def _merged(by_machine: dict[str, list[Package]]) -> list[Package]:

@@ -237,6 +237,29 @@ def test_a_git_dependency_keeps_its_locked_commit_and_its_extras(environ, app, t
     assert pins(fields) == ["colour==2"]
 
 
+def test_a_git_dependency_keeps_its_need_for_lfs(environ, app):
+    source = '{ git = "file:///lib", lfs = true }'
+    (app / "pyproject.toml").write_text(
+        f'[project]\nname = "app"\nversion = "1"\nrequires-python = ">=3.11"\n'
+        f'dependencies = ["lib"]\n[tool.uv.sources]\nlib = {source}'
+    )
+    (app / "uv.lock").write_text(f"""
+        version = 1
+        requires-python = ">=3.11"
+        [[package]]
+        name = "app"
+        version = "1"
+        source.virtual = "."
+        dependencies = [{{ name = "lib" }}]
+        metadata.requires-dist = [{{ name = "lib", git = "file:///lib?lfs=true" }}]
+        [[package]]
+        name = "lib"
+        version = "1"
+        source.git = "file:///lib?lfs=true#{40 * "a"}"
+    """)
+    assert b"#lfs=true" in files(declare(environ, command="app")["lock"])["sources.txt"]
+
+
 def test_a_script_gets_a_package_from_the_source_that_its_header_names(environ, app):
     wheel = write_wheel(app.absolute() / "vendor", "colour", "1")
     source = f'# [tool.uv.sources]\n# colour.path = "{wheel}"\n# ///\n'
@@ -341,7 +364,7 @@ def test_the_hashes_of_a_requirements_file_hold(environ, app, line, encoding):
         declare(environ, command="app")
 
 
-def test_a_url_keeps_the_hash_of_uvs_lock(environ, app, tmp_path):
+def test_a_url_keeps_the_hash_of_uvs_lock_and_may_have_no_password(environ, app, tmp_path):
     environ = {**environ, "UV_NO_CACHE": "1", "UV_OFFLINE": "0"}
     wheel = write_wheel(tmp_path, "billing", "1")
     reviewed = sha256(wheel)
@@ -354,6 +377,11 @@ def test_a_url_keeps_the_hash_of_uvs_lock(environ, app, tmp_path):
             uv_lock(environ, app)
             write_wheel(tmp_path, "billing", "1", ["colour"])
             assert f"{needed} --hash=sha256:{reviewed}\n" in requirements(environ)
+            (app / "uv.lock").unlink()
+            with_login = needed.replace("//", "//me:secret@")
+            (app / "pyproject.toml").write_text(PROJECT.replace("colour", with_login))
+            with pytest.raises(UsageError, match="has a password"):
+                requirements(environ)
         finally:
             server.shutdown()
 
