@@ -22,7 +22,7 @@ from muster_protocol.errors import LocalError
 from testkit.releases import RELEASES, ROOT, Missing, environment, rewrite, unpack
 from testkit.settled import SETTLE_S, WHOLE_WITHIN_S, is_whole
 
-RELEASE: Final = RELEASES[-1][:8]
+RELEASE: Final = RELEASES[2][:8]
 """The name of the release's side. That of today's code is "muster"."""
 
 Figures = dict[str, float]
@@ -34,7 +34,7 @@ def compiled_release() -> Iterator[Path]:
     compiles keeps more memory. Errors: LocalError in a checkout without the release."""
     with tempfile.TemporaryDirectory(prefix="muster-release-") as directory:
         try:
-            packages = unpack(RELEASES[-1], Path(directory, "packages"))
+            packages = unpack(RELEASES[2], Path(directory, "packages"))
         except Missing as error:
             raise LocalError(f"{error}: git fetch --unshallow gets it") from error
         trees = (packages, ROOT / "daemon", ROOT / "protocol")

@@ -33,9 +33,21 @@ def before_volumes(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="session")
+def before_roles(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The first release with volumes and queues. It has no roles, histories or seals."""
+    return release(RELEASES[2], tmp_path_factory)
+
+
+@pytest.fixture(scope="session")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The release before this one."""
     return release(RELEASES[-1], tmp_path_factory)
+
+
+@pytest.fixture(params=["before_roles", "previous"])
+def recent(request: pytest.FixtureRequest) -> Path:
+    """Each release with volumes and queues."""
+    return request.getfixturevalue(request.param)
 
 
 @pytest.fixture(scope="session")

@@ -35,7 +35,7 @@ def test_each_module_that_a_release_starts_is_there(release):
     if found.returncode:
         pytest.skip(f"commit {release[:12]} is not in this checkout")
     started = {name.rstrip(".") for name in STARTED.findall(found.stdout)}
-    assert "muster.worker.agents" in started
+    assert started & {"muster.worker.agents", "muster.agents.process"}
     assert started - NOT_ACROSS_RELEASES - {*FORWARDED, *FORWARDED.values()} == set()
 
 
@@ -80,12 +80,12 @@ def test_an_old_name_runs_the_present_module(old, new):
     assert (code, last_line) == outcome(new)
 
 
-def test_pickles_of_the_previous_release_load(previous):
+def test_pickles_of_a_recent_release_load(recent):
     values = "muster.Program(task=muster.Task(command=('true',))), muster.Number"
     dump = f"import muster, pickle, sys; pickle.dump(({values}), sys.stdout.buffer)"
-    environ = {**os.environ, **environment(previous)}
+    environ = {**os.environ, **environment(recent)}
     pickled = subprocess.check_output([sys.executable, "-c", dump], env=environ)
-    assert b"program_records" in pickled
+    assert (b"program_records" in pickled) is RELEASES[2].startswith(recent.name)
     program, number = pickle.loads(pickled)
     assert program == Program(task=Task(command=("true",)))
     assert number is Number
@@ -101,13 +101,13 @@ def node_of(asked, name):
 @pytest.mark.integration
 @pytest.mark.xdist_group("compat")
 @pytest.mark.timeout(600)
-def test_workers_of_the_previous_release_run_on_with_todays_files(
-    make_cluster, previous, today, tmp_path
+def test_workers_of_a_recent_release_run_on_with_todays_files(
+    make_cluster, recent, today, tmp_path
 ):
     cluster = make_cluster()
     upgrade = Upgrade()
     for node in cluster.nodes:
-        environ = upgrade.install(node, previous)
+        environ = upgrade.install(node, recent)
         node.start(environ)
         node.worker = launch(WORKER, node.config_path, environ=environ)
     cluster.wait_for_leader()
@@ -138,14 +138,12 @@ def test_workers_of_the_previous_release_run_on_with_todays_files(
 
 @pytest.mark.integration
 @pytest.mark.xdist_group("compat")
-def test_an_agent_runs_in_an_environment_with_the_previous_release(
-    make_cluster, previous, tmp_path
-):
+def test_an_agent_runs_in_an_environment_with_a_recent_release(make_cluster, recent, tmp_path):
     python = tmp_path / "python"
-    python.write_text(f'#!/bin/sh\nPYTHONPATH={previous} exec {sys.executable} "$@"\n')
+    python.write_text(f'#!/bin/sh\nPYTHONPATH={recent} exec {sys.executable} "$@"\n')
     python.chmod(0o755)
     version = COUNTER.replace("context.reply(state.sum + 1)", "context.reply(muster.__version__)")
     (tmp_path / "counter.py").write_text(version)
     first = with_workers(make_cluster())
     muster(first, "run", "--python", str(python), str(tmp_path / "counter.py"))
-    assert RELEASES[-1][:7] in muster(first, "call", "counter", "Add")
+    assert recent.name in muster(first, "call", "counter", "Add")

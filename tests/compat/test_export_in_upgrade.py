@@ -17,14 +17,14 @@ pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("compat")]
 
 
 def test_an_older_host_is_named_and_its_own_commands_keep_working(
-    make_cluster: Callable[..., LocalCluster], previous: Path, tmp_path: Path
+    make_cluster: Callable[..., LocalCluster], before_roles: Path, tmp_path: Path
 ) -> None:
     new, half, old = make_cluster().nodes
     new.start_host()
     half.start()
-    old.start(environment(previous))
+    old.start(environment(before_roles))
     for node in (half, old):
-        node.worker = launch(WORKER, node.config_path, environ=environment(previous))
+        node.worker = launch(WORKER, node.config_path, environ=environment(before_roles))
     wait_for(
         lambda: (listing := ask(new, "programs.list")) and len(listing.hosts) == 3,
         IN_TIME_S,

@@ -165,7 +165,11 @@ def test_what_a_version_adds_waits_for_the_last_member_and_then_shuts_older_rele
 
 
 def test_the_status_of_each_node_is_read_by_the_earlier_releases(
-    make_cluster: MakeCluster, oldest: Path, before_volumes: Path, previous: Path
+    make_cluster: MakeCluster,
+    oldest: Path,
+    before_volumes: Path,
+    before_roles: Path,
+    previous: Path,
 ) -> None:
     """Their command `muster` reads the status with the same client as other programs. One of the
     nodes has no seat."""
@@ -173,7 +177,7 @@ def test_the_status_of_each_node_is_read_by_the_earlier_releases(
     cluster.start()
     cluster.wait_for_leader()
     for node in cluster.nodes:
-        for release in (oldest, before_volumes, previous):
+        for release in (oldest, before_volumes, before_roles, previous):
             wait_for(functools.partial(reads_status, node, release), IN_TIME_S, "it is not read")
 
 

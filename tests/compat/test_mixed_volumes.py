@@ -1,4 +1,4 @@
-"""A volume moves between this release and the previous one, which cannot verify it."""
+"""A volume moves between this release and 3abc00f7, which cannot verify it."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ FOUND = 'cp -a "$MUSTER_DATA" "$FOUND/$MUSTER_NODE"'
 """The program saves its files as it finds them, and as it leaves them."""
 
 
-def test_a_volume_moves_to_the_previous_release_and_back(
-    make_cluster: Callable[..., LocalCluster], previous: Path, tmp_path: Path
+def test_a_volume_moves_to_release_3abc00f7_and_back(
+    make_cluster: Callable[..., LocalCluster], before_roles: Path, tmp_path: Path
 ) -> None:
     cluster = make_cluster()
     new, other, old = cluster.nodes
     new.start_host()
     other.start()
-    old.start(environment(previous))
-    old.worker = launch(WORKER, old.config_path, environ=environment(previous))
+    old.start(environment(before_roles))
+    old.worker = launch(WORKER, old.config_path, environ=environment(before_roles))
     cluster.wait_for_leader()
     other.stop()  # so that the leader can hand over to only one node
     wait_for(lambda: lead(cluster, new), IN_TIME_S, "this release does not lead")

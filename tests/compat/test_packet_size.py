@@ -8,10 +8,10 @@ from testkit.releases import environment
 pytestmark = pytest.mark.integration
 
 
-def test_the_largest_packets_of_the_previous_release_are_accepted(make_cluster, previous):
+def test_the_largest_packets_of_release_3abc00f7_are_accepted(make_cluster, before_roles):
     cluster = make_cluster(2)
     old, new = cluster.nodes
-    old.start(environment(previous))
+    old.start(environment(before_roles))
     new.start()
     cluster.wait_for_leader()
 

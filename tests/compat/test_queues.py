@@ -1,4 +1,4 @@
-"""A queue moves between this release and the previous one, while consumers hold its jobs."""
+"""A queue moves between this release and 3abc00f7, while consumers hold its jobs."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ for line in sys.stdin:
 
 
 @contextlib.contextmanager
-def moved_to(previous: Path, host: QueueHost) -> Iterator[list[tuple[str, str]]]:
+def moved_to(before_roles: Path, host: QueueHost) -> Iterator[list[tuple[str, str]]]:
     """The queue runs with that release during the block. Yields each action with its refusal."""
     calls = []
     with subprocess.Popen(
         [sys.executable, "-P", "-c", PREVIOUS, queues.__file__],
-        env=environment(previous), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+        env=environment(before_roles), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
     ) as old:  # fmt: skip
 
         def call_previous(action: str, params: dict[str, Any]) -> Any:
@@ -52,14 +52,14 @@ def moved_to(previous: Path, host: QueueHost) -> Iterator[list[tuple[str, str]]]
     host.fail_over()
 
 
-def test_a_batch_outlives_a_move_to_the_previous_release_which_gives_none(previous: Path) -> None:
+def test_a_batch_outlives_a_move_to_release_3abc00f7_which_gives_none(before_roles: Path) -> None:
     host = QueueHost(muster.Queue)
     queue = Consumer(host).queue("mails")
     queue.put_all(range(30))
     jobs = loop(queue.work())
     begun = [next(jobs).data for _ in range(4)]
     assert queue.view().counts["running"] == 4
-    with moved_to(previous, host) as calls:
+    with moved_to(before_roles, host) as calls:
         next(jobs).done()
         begun += [4, *(next(jobs).data for _ in range(6))]
         assert [each for each in calls if each[1]] == [("take", "usage")]
@@ -69,13 +69,13 @@ def test_a_batch_outlives_a_move_to_the_previous_release_which_gives_none(previo
     assert queue.view().counts["running"] > 1
 
 
-def test_the_previous_release_takes_back_prefetched_jobs(previous: Path) -> None:
+def test_release_3abc00f7_takes_back_prefetched_jobs(before_roles: Path) -> None:
     host = QueueHost(muster.Queue)
     queue = (client := Consumer(host)).queue("mails")
     queue.put_all(range(7))
     jobs = loop(queue.work())
     assert [next(jobs).data for _ in range(5)] == [*range(5)]
-    with moved_to(previous, host):
+    with moved_to(before_roles, host):
         host.now += 1.0
         client.turn()
     states = {row.data: row.state for row in queue.view().jobs if row.state != "done"}
@@ -83,13 +83,13 @@ def test_the_previous_release_takes_back_prefetched_jobs(previous: Path) -> None
     assert [next(jobs).data for _ in range(2)] == [5, 6]
 
 
-def test_attempts_outlive_moves_to_the_previous_release_and_back(previous: Path) -> None:
+def test_attempts_outlive_moves_to_release_3abc00f7_and_back(before_roles: Path) -> None:
     host = QueueHost(muster.Queue)
     queue = (client := Consumer(host)).queue("mails")
     for name in "abcdef":
         queue.put(name, id=name)
     a, b, c = (next(queue.work()) for _ in range(3))
-    with moved_to(previous, host) as calls:
+    with moved_to(before_roles, host) as calls:
         d, e = (next(queue.work()) for _ in range(2))
         host.now += 11.0
         client.turn()

@@ -115,6 +115,22 @@ async def locks_go_on(cluster: NodeCluster, sim: SimNode) -> None:
     assert await cluster.get(sim, "attached") == b"to the lease"
 
 
+async def test_histories_and_grants_go_on(autojump_clock: object) -> None:
+    async with node_cluster(3, seed="2") as cluster:
+        Site(cluster)  # gives each node a worker
+        for sim in cluster.nodes:
+            lay_down(CLUSTERS[0].with_name("9e03eb2e") / sim.name, sim)
+        await cluster.start()
+        sim = await cluster.founded()
+        await trio.sleep(30.0)
+        assert {"anna", "ci"} <= {each.name for each in (await ask(sim, "access.list")).entries}
+        await ask(sim, "programs.rollback", name="wiki")
+        await trio.sleep(20.0)
+        (wiki,) = (await ask(sim, "programs.list", name="wiki")).programs
+        assert (wiki.state, wiki.rollout.state) == ("running", "healthy")
+        assert wiki.program.task.container.image == "registry.example.org/wiki:1"
+
+
 def test_the_state_of_the_next_release_can_be_written(tmp_path: Path) -> None:
     here = Path(__file__).parent
     subprocess.run(

@@ -17,6 +17,7 @@ import muster
 from muster.agents.process.lifecycle import AgentRun, Ports
 from muster.base.files import Files
 from muster.store.disaster_recovery import read_voter
+from muster_protocol.access.table import ACCESS, TABLES
 from muster_protocol.agents import link
 from muster_protocol.agents.process_control import StartAgent
 from muster_protocol.agents.state import APARTS, SAVED_STATES, Apart, SavedState
@@ -24,6 +25,8 @@ from muster_protocol.base.crypto.keyring import Keyring
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.health import problems
 from muster_protocol.programs import records as r
+from muster_protocol.programs.history import DECLARATIONS
+from muster_protocol.programs.rollouts import ROLLOUT_RECORDS
 from muster_protocol.scheduler.secret_files import unseal
 from muster_protocol.scheduler.stored import items
 from muster_protocol.store.leases import CLAIMS, LOCKS
@@ -143,6 +146,9 @@ async def use(here: Site, sim: SimNode) -> None:
         program={"task": {"command": ("report",)}, "cron": "0 3 * * *", "zone": "Europe/Berlin"},
     )
     await use_agents(here, put)
+    await use_versions(here, put)
+    await ask(sim, "access.grant", name="anna", role="deploy", only=["wiki*"])
+    await ask(sim, "tokens.create", name="ci", role="deploy", only=["wiki*"])
     await here.ask(sim, "hosts.drain", node="n2")
     await here.ask(sim, "programs.resume")
     await ask(sim, "alerts.silence", what="memory", for_s=1e7, reason="a test")
@@ -165,6 +171,16 @@ async def use_agents(here: Site, put: Callable[..., Awaitable[Any]]) -> None:
     async with running(here, "threads") as call:
         for result in (1.0, 4.0, 3.0):
             await call("Feedback", result=result)
+
+
+async def use_versions(here: Site, put: Callable[..., Awaitable[Any]]) -> None:
+    """A container with grants has two healthy versions, each with its own secret."""
+    for tag in (1, 2):
+        task = {"container": {"image": f"registry.example.org/wiki:{tag}"}, "may": ("use:pages",)}
+        program = {"task": task, "on_failure": "rollback"}
+        await put(name="wiki", program=program, secrets={"key": b"%d" % tag}, replace=True)
+        await trio.sleep(12.0)
+        assert here.on("wiki")
 
 
 async def store_rare_records(here: Site, sim: SimNode) -> None:
@@ -194,6 +210,9 @@ DECODERS: Mapping[str, Decoder[Any]] = {
     r.BEFORE: SAVED_STATES,
     r.UNDO: r.DECODERS[r.PROGRAMS],
     r.APART: APARTS,
+    r.HISTORY: DECLARATIONS,
+    r.ROLLOUTS: ROLLOUT_RECORDS,
+    ACCESS: TABLES,
     LOCKS: CLAIMS,
     problems.PROBLEMS: problems.PROBLEM_RECORDS,
     problems.SILENCES: problems.SILENCE_RECORDS,

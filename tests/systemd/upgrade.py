@@ -20,7 +20,11 @@ from systemd.report import Report
 from systemd.worker import ADDRESS, shown
 from systemd.workload import SERVICE, Client
 
-PROGRAMS: Final = {"80e3efab": ("service", "tally"), "3abc00f7": ("service", "tally", "backlog")}
+PROGRAMS: Final = {
+    "80e3efab": ("service", "tally"),
+    "3abc00f7": ("service", "tally", "backlog"),
+    "9e03eb2e": ("service", "tally", "backlog"),
+}
 """For each release. Queues and volumes came together."""
 
 UNATTENDED: Final = """set -e
