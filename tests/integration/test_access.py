@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -211,6 +212,20 @@ def test_a_failing_release_cannot_bring_back_rights_that_an_administrator_took_a
     said = run(host, token, *declare, "--on-failure", "rollback", "--", "false", code=6)
     assert "risk a rollback to version 1" in said
     daemons.muster(host, "rm", "till")
+
+
+def test_an_instance_keeps_the_grants_of_its_version_until_it_ends(host):
+    declare = ("run", "--replace", "--name", "desk", *USER)
+    show = ("--", "sh", "-c", "cat $MUSTER_TOKEN_FILE; echo; exec sleep 1000")
+    daemons.muster(host, *declare, "--may", "use:old", *show)
+    token = re.search(r"muster_\w+", daemons.muster(host, "logs", "desk"))[0]
+    for may in ((), ("--may", "use:new")):
+        daemons.muster(host, *declare, "--detach", *may, "--", "/opt/missing")
+        run(host, token, "kv", "put", "old/x", "1")
+        run(host, token, "kv", "put", "new/x", "1", code=6)
+    daemons.muster(host, *declare, "--may", "use:new", *show)
+    assert "not valid" in run(host, token, "kv", "put", "old/x", "1", code=6)
+    daemons.muster(host, "rm", "desk")
 
 
 def test_a_cluster_without_programs_reseals_its_ca_and_a_reset_replaces_it(make_cluster):

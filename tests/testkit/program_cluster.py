@@ -188,7 +188,9 @@ class ProgramsDaemon:
             for number, (node, name, tags) in enumerate([*hosts, *others])
         ]
 
-    async def ask(self, method: str, nursery: Any = None, **params: Any) -> Any:
+    async def ask(
+        self, method: str, nursery: Any = None, caller: Caller = ME, **params: Any
+    ) -> Any:
         """Call a method as a client does. `nursery`: for a stream that follows."""
         audit: Any = SimpleNamespace(command=lambda _, what, fields: self.audited.append(what))
         answering = (
@@ -200,7 +202,7 @@ class ProgramsDaemon:
             StateHandlers(self.node, audit),
         )
         row = METHODS[method]
-        answer = handler_of(method, answering)(row.params(**params), ME)
+        answer = handler_of(method, answering)(row.params(**params), caller)
         return [item async for item in answer] if row.kind == "items" else await answer
 
     def answer_at(self, daemon: FakeDaemon) -> None:

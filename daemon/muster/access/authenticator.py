@@ -12,10 +12,11 @@ from __future__ import annotations
 import contextlib
 import functools
 import hmac
+import itertools
 import os
 import pwd
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
 import trio
 from msgspec.structs import replace
@@ -31,8 +32,18 @@ from muster_protocol.access.rights import NO_RIGHTS, Grant, Rights, rights_of
 from muster_protocol.access.table import ACCESS, TABLES, AccessTable, Entry
 from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE, Token, parse_token
 from muster_protocol.errors import Refused
-from muster_protocol.programs.records import DECODERS, PROGRAMS, secret_key
+from muster_protocol.programs.records import (
+    DECODERS,
+    PLACES,
+    PROGRAMS,
+    Place,
+    place_key,
+    secret_key,
+)
 from muster_protocol.scheduler.secret_files import unseal
+from muster_protocol.store.commands import Get, List
+
+T = TypeVar("T")
 
 CONFIRM_INTERVAL_S: Final = 1.0
 IDLE_CONFIRM_INTERVAL_S: Final = 60.0
@@ -59,8 +70,8 @@ class Authenticator:
     def __init__(self, node: AuthenticatorContext) -> None:
         self._node = node
         self._clock = node.clock
-        self._table = StoredKey(node, ACCESS, TABLES.decode)
-        self._keys: dict[str, StoredKey[Any]] = {}
+        self._table = StoredKey(node, Get(ACCESS), TABLES.decode)
+        self._keys: dict[Get | List, StoredKey[Any]] = {}
         """The tokens and the records of programs."""
         self._lookups = trio.Lock()
         self._used: dict[bytes, float] = {}
@@ -164,31 +175,47 @@ class Authenticator:
             raise unauthenticated("a program's token is valid only on the cluster's hosts")
         name = token.program
         key = secret_key(name, PROGRAM_TOKEN_FILE)
-        secret = await self._confirmed(key, lambda value: unseal(self._node.keys(), key, value))
-        grants = await self._confirmed(PROGRAMS + name, _grants_in)
+
+        def token_in(value: bytes) -> Token | None:
+            return parse_token(unseal(self._node.keys(), key, value).decode())
+
+        secret = await self._confirmed(Get(key), token_in)
+        program = await self._confirmed(Get(PROGRAMS + name), DECODERS[PROGRAMS].decode)
+        places = await self._confirmed(List(place_key(name, "")), DECODERS[PLACES].decode)
 
         def now() -> Caller:
-            secret.used_at = self._clock.now()
-            grants.used_at = self._clock.now()
-            if not (secret.is_known and grants.is_known):
+            for stored in (secret, program, places):
+                stored.used_at = self._clock.now()
+            if not (secret.is_known and program.is_known):
                 raise _no_quorum()
-            if not hmac.compare_digest(secret.value or b"", token.text.encode()):
-                raise unauthenticated(INVALID)
-            if grants.value is None or not grants.value.grants:
+            present = program.value.task.may if program.value is not None else ()
+            may = _grants_of(token, secret.value, present, places.values)
+            if not may:
                 raise unauthenticated(f"the program {name} has no rights: give it --may")
-            return replace(caller, kind="program", name=name, rights=grants.value)
+            return replace(caller, kind="program", name=name, rights=rights_of(may))
 
         return now
 
-    async def _confirmed(self, key: str, decode: Callable[[bytes], Any]) -> StoredKey[Any]:
+    async def _confirmed(self, read: Get | List, decode: Callable[[bytes], T]) -> StoredKey[T]:
         """Only keys that exist are kept, because a wrong token can name any program."""
-        stored = self._keys.get(key) or StoredKey(self._node, key, decode)
+        stored = self._keys.get(read) or StoredKey(self._node, read, decode)
         await stored.confirm()
-        return stored if stored.value is None else self._keys.setdefault(key, stored)
+        return stored if stored.value is None else self._keys.setdefault(read, stored)
 
 
-def _grants_in(record: bytes) -> Rights:
-    return rights_of(DECODERS[PROGRAMS].decode(record).task.may)
+def _grants_of(
+    token: Token, stored: Token | None, present: tuple[str, ...], places: list[Place]
+) -> tuple[str, ...]:
+    """The grants for which a program's token was derived, while they are declared or an instance
+    runs with them. Errors: Refused."""
+    if stored is None:
+        raise unauthenticated(INVALID)
+    if hmac.compare_digest(stored.secret, token.secret):
+        return present  # its instance started before `OWN_GRANTS_SINCE`
+    for may in itertools.chain([present], (place.may for place in places if place.session)):
+        if hmac.compare_digest(stored.with_grants(may).secret, token.secret):
+            return may
+    raise unauthenticated(INVALID)
 
 
 def _no_quorum() -> Refused:

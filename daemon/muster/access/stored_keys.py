@@ -17,7 +17,7 @@ import trio
 
 from muster.store.access import StoreAccess
 from muster_protocol.errors import MusterError
-from muster_protocol.store.commands import Command, Done, Get, StoreResult
+from muster_protocol.store.commands import Command, Done, Get, List, StoreResult
 
 READ_INTERVAL_S: Final = 0.02
 
@@ -28,11 +28,11 @@ T = TypeVar("T")
 
 
 class StoredKey(Generic[T]):
-    """The copy of one key. `value`: None if the key does not exist, or cannot be decoded."""
+    """The copy of one key, or of the keys of one listing."""
 
-    def __init__(self, node: StoreAccess, key: str, decode: Callable[[bytes], T]) -> None:
+    def __init__(self, node: StoreAccess, read: Get | List, decode: Callable[[bytes], T]) -> None:
         """`decode` may raise a MusterError."""
-        self.value: T | None = None
+        self.values: list[T] = []
         self.is_known = False
         self.confirmed_at = -math.inf
         """The copy has every change that was committed before this time."""
@@ -40,15 +40,20 @@ class StoredKey(Generic[T]):
         """When a connection last depended on it."""
         self._node = node
         self._clock = node.clock
-        self._key = key
+        self._operation = read
         self._decode = decode
-        self._stored: bytes | None = None
+        self._stored: list[bytes] = []
         self._revision = -1
         self._lock = trio.Lock()
         self._attempts = 0
         self._finished = 0
         """The number of the newest attempt that was not cancelled."""
         self._attempted_at = -math.inf
+
+    @property
+    def value(self) -> T | None:
+        """None if the key does not exist, or cannot be decoded."""
+        return self.values[0] if self.values else None
 
     async def confirm(self) -> None:
         """Read the key, unless another task begins to read it after this call."""
@@ -68,7 +73,7 @@ class StoredKey(Generic[T]):
             return
         began = self._clock.now()
         session = self._node.entropy.token_bytes(16).hex()
-        command = Command(session, 0, store.revision(), self._clock.wall(), Get(self._key))
+        command = Command(session, 0, store.revision(), self._clock.wall(), self._operation)
         try:
             self._take(await store.submit(command, is_first=True, deadline=began + READ_TIMEOUT_S))
             self.confirmed_at = began
@@ -79,13 +84,13 @@ class StoredKey(Generic[T]):
                     self._take(result)
 
     def _take(self, result: StoreResult) -> None:
-        entry = result.entry if isinstance(result, Done) else None
-        stored = entry.value if entry is not None else None
+        entries = (result.entry, *result.entries) if isinstance(result, Done) else ()
+        stored = [entry.value for entry in entries if entry is not None]
         self.is_known = True
         self._revision = result.revision
-        if stored != self._stored or self.value is None:
+        if stored != self._stored or not self.values:
             self._stored = stored
             try:
-                self.value = None if stored is None else self._decode(stored)
+                self.values = [self._decode(each) for each in stored]
             except MusterError:  # a damaged record grants nothing
-                self.value = None
+                self.values = []

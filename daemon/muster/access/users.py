@@ -7,6 +7,8 @@ import functools
 import grp
 import os
 import pwd
+import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +16,12 @@ from muster.context import HostContext
 from muster.control.requests import Caller
 from muster_protocol.access.rights import ADMIN, Grant, Rights
 from muster_protocol.access.table import AccessTable
+from muster_protocol.errors import LocalError
+
+SYSTEMD: Final = Path("/run/systemd/system")
+"""Exists if systemd runs this host."""
+
+SYSTEMD_TIMEOUT_S: Final = 5.0
 
 NO_LOGIN: Final = 2**32 - 1
 """The login uid of a process that no login has started."""
@@ -62,6 +70,28 @@ def _rights_of_user(node: HostContext, table: AccessTable, name: str) -> Rights:
     if is_in_socket_group and control.role != "none":
         return Rights((Grant(control.role), *grants))
     return Rights(grants)
+
+
+async def users_of_units(node: HostContext, units: Sequence[str]) -> dict[str, str]:
+    """The `User=` of those units that have one on this host. Errors: LocalError."""
+    return await node.world.offload.run(functools.partial(_users_of_units, units), kind="user")
+
+
+def _users_of_units(units: Sequence[str]) -> dict[str, str]:
+    users = {}
+    for unit in units if SYSTEMD.is_dir() else ():
+        command = ("systemctl", "show", "--property=User", "--value", "--", unit)
+        try:
+            output = subprocess.check_output(command, timeout=SYSTEMD_TIMEOUT_S)  # noqa: S603 (no shell)
+        except (OSError, subprocess.SubprocessError) as error:
+            why = "systemd does not say which users its units have, so no release can be checked"
+            raise LocalError(f"{why}: does dbus run on this host?") from error
+        user = output.decode().strip()
+        with contextlib.suppress(KeyError):  # no program can name a user that has only a number
+            user = pwd.getpwuid(int(user)).pw_name if user.isdecimal() else user
+        if user:
+            users[unit] = user
+    return users
 
 
 def group_name(gid: int) -> str:

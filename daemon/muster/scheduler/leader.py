@@ -34,7 +34,7 @@ from muster.runtime.agent import Agent
 from muster.runtime.supervisor import AgentSpec
 from muster.scheduler.fencing import fence_host
 from muster.scheduler.ports import SendToWorker
-from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE
+from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE, parse_token
 from muster_protocol.agents.state import has_saved
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.base.wire.hello import Purpose
@@ -48,7 +48,7 @@ from muster_protocol.programs.exchange import (
     WorkerRenewal,
     fitted,
 )
-from muster_protocol.programs.records import FENCES, PREFIX, Fence, record_bytes
+from muster_protocol.programs.records import FENCES, OWN_GRANTS_SINCE, PREFIX, Fence, record_bytes
 from muster_protocol.scheduler.changes import NOTHING, ClusterSignal, PlannedChange
 from muster_protocol.scheduler.director import Director
 from muster_protocol.scheduler.fencing import UnresponsiveHost, to_try
@@ -227,8 +227,13 @@ class ProgramLeader(Agent):
         return self._unsealed(leadership, run.name, run.task.secrets, secrets_id)
 
     def _token(self, leadership: Leadership, name: str) -> bytes:
-        """The token of a program with `may`."""
-        return self._unsealed(leadership, name, (PROGRAM_TOKEN_FILE,)).get(PROGRAM_TOKEN_FILE, b"")
+        """The token for a new instance of a program with `may`."""
+        text = self._unsealed(leadership, name, (PROGRAM_TOKEN_FILE,)).get(PROGRAM_TOKEN_FILE, b"")
+        token = parse_token(text.decode())
+        if token is None or self._node.cluster_version() < OWN_GRANTS_SINCE:
+            return text
+        may = self._stored(leadership).programs[name].record.task.may
+        return token.with_grants(may).text.encode()
 
     def _unsealed(
         self, leadership: Leadership, name: str, files: tuple[str, ...], secrets_id: str = ""

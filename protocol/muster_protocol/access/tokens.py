@@ -11,7 +11,9 @@ guessing is futile. FINGERPRINT is the first half of the SHA-256 of the cluster'
 from __future__ import annotations
 
 import hashlib
+import hmac
 import re
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -46,6 +48,12 @@ class Token(msgspec.Struct, frozen=True):
     def digest(self) -> bytes:
         """All that the store has of a user's token."""
         return hashlib.sha256(self.secret.encode()).digest()
+
+    def with_grants(self, may: Sequence[str]) -> Token:
+        """From the stored token of a program, the one for its instances with these grants. Its
+        holder cannot work out the token of a version with other grants."""
+        derived = hmac.digest(self.secret.encode(), "\n".join(may).encode(), "sha256")
+        return Token(derived[:SECRET_BYTES].hex(), program=self.program)
 
 
 def parse_token(text: str) -> Token | None:

@@ -13,7 +13,7 @@ also one that does not know them.
     history/NAME/N       `Declaration`: one of its last declarations (`history`)
     rollouts/NAME        `Rollout`: its last good version and its trial, written by the leader alone
     secrets/NAME/FILE    a sealed file that the program gets; see `secret_key`
-    secrets/NAME/.token  the same for its token, if it has `may`. All its versions share it
+    secrets/NAME/.token  the same for its token, if it has `may`; see `Token.with_grants`
     code/DIGEST          a zip file with code, or a lock (`dependencies`)
     states/AGENT         the saved state of an agent (`agents.state`), written by its process
     entries/AGENT\\0KEY one of its entries (`agents.entries`), from cluster version 3 on
@@ -62,6 +62,9 @@ HISTORY: Final = "\0history/"
 ROLLOUTS: Final = "\0rollouts/"
 ROLLOUTS_SINCE: Final = 5
 """The cluster version from which on programs have a history, and new versions a trial."""
+
+OWN_GRANTS_SINCE: Final = 6
+"""The cluster version from which on an instance keeps the grants of its version."""
 
 SESSIONS: Final = "\0sessions/"
 DRAINS: Final = "\0drains/"
@@ -626,6 +629,8 @@ class Place(Record, frozen=True, kw_only=True):
     """For a job at boot: the kernel's boot id of the newest boot that it has followed."""
     gpus: UInt = 0
     """How many GPUs it holds, or held. Its program may need another number by now."""
+    may: tuple[str, ...] = ()
+    """The grants of the version that it runs, from `OWN_GRANTS_SINCE` on."""
 
 
 class NewestReplica(Record, frozen=True, kw_only=True):

@@ -12,17 +12,18 @@ somebody allows it here.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
-from muster_protocol.access.rights import EVERYTHING, Rights, refusal, rights_of
+from muster_protocol.access.rights import EVERYTHING, Grant, Rights, refusal, rights_of
 from muster_protocol.errors import Refused
 from muster_protocol.programs import declare
 from muster_protocol.programs.options import option_of
 from muster_protocol.programs.privileges import privileges
-from muster_protocol.programs.records import Program, Task
+from muster_protocol.programs.records import START_GRACE_S, Program, Task
 
 
 def check_grants(rights: Rights, before: Program | None, after: Program, *, who: str) -> None:
@@ -44,9 +45,10 @@ def released(rights: Rights, before: Program | None, after: Program, *, who: str
     if before.data is not None and after.data is not None:
         chosen = replace(after.data, use=before.data.use, use_wall=before.data.use_wall)
         after = replace(after, data=chosen)
+    periods = [max(START_GRACE_S, each.healthy_within_s) for each in (before, after)]
     allowed = replace(
         before,
-        task=_released(before.task, after.task),
+        task=_released(before.task, after.task, periods),
         on_failure=after.on_failure,
         healthy_within_s=after.healthy_within_s,
         is_paused=after.is_paused,  # a declaration does not change it
@@ -73,30 +75,67 @@ def beyond_release(rights: Rights, action: str, *, who: str) -> Refused:
 
 
 def host_users(task: Task) -> Iterator[str]:
-    """The users as whom a task runs code on its host, outside containers. "" is the host's first
-    `[worker] users`."""
+    """The users as whom a task runs code on its host, outside containers and units. "" is the
+    host's first `[worker] users`."""
     for each in task.members or (task,):
         if each.container is None and not each.unit:
             yield each.user
 
 
-def check_neighbours(
-    rights: Rights, task: Task, programs: Mapping[str, Program], *, default_user: str, who: str
-) -> None:
-    """Errors: Refused if the task shares a user with a program outside the caller's grants that has
-    secrets, rights or a volume. Its code could read those. The error does not name that program."""
+def has_valuables(task: Task) -> bool:
+    """Whether another program of its user could take something from it."""
+    return bool(task.secrets or task.may or task.data)
 
-    def users_of(each: Task) -> set[str]:
-        return {user or default_user for user in host_users(each)}
 
-    for name, program in programs.items():
-        other = program.task
-        has_valuables = other.secrets or other.may or other.data
-        shared = users_of(task) & users_of(other)
-        if shared and has_valuables and not rights.covers("deploy", name):
-            action = f"change a program that shares the user {min(shared)} with one that has "
-            action += "secrets, rights or a volume (an administrator gives it a --user of its own)"
-            raise beyond_release(rights, action, who=who)
+class Users(msgspec.Struct, frozen=True, kw_only=True):
+    """The users of programs, as the host that takes a request knows them."""
+
+    default: str
+    of_units: Mapping[str, str]
+    """The `User=` of systemd units."""
+
+    def of(self, task: Task) -> set[str]:
+        """All users that have processes of this task, with those of its units' health checks."""
+        units = [each for each in (task, *task.members) if each.unit]
+        checking = [each.user for each in units if each.health and each.health.command]
+        named = {user or self.default for user in (*host_users(task), *checking)}
+        return named | {self.of_units[unit] for unit in task.units if unit in self.of_units}
+
+
+def reached_users(
+    rights: Rights, task: Task, running: Sequence[tuple[str, Program]], users: Users, *, who: str
+) -> list[str]:
+    """The users as whom the code in this task could act, whose roles the caller has to check.
+
+    Programs of one user can read each other's secrets, tokens and volumes. So the caller must be
+    allowed to release each such neighbour, too, and the neighbours of that. `running`: each version
+    that may have processes, with its program's name. Errors: Refused, which names no neighbour.
+    """
+    reached = sorted(users.of(task))
+    for user in reached:  # it grows if a neighbour is a group with further users
+        for name, program in running:
+            theirs = users.of(program.task)
+            if user not in theirs or not has_valuables(program.task):
+                continue
+            if not _may_release(rights, name, program.task):
+                action = f"change a program that shares the user {user} with one that has secrets, "
+                action += "rights or a volume (an administrator gives it a --user of its own)"
+                raise beyond_release(rights, action, who=who)
+            reached += sorted(theirs.difference(reached))
+    return reached
+
+
+def exceeding(rights: Rights, other: Rights) -> Grant | None:
+    """A grant of `other` that allows deployments which `rights` do not allow."""
+    deploying = (grant for grant in other.grants if grant.includes("deploy"))
+    return next((grant for grant in deploying if not rights.includes(grant)), None)
+
+
+def _may_release(rights: Rights, name: str, task: Task) -> bool:
+    """Whether the caller may put its own code into this task, apart from the task's users."""
+    if not rights.covers("deploy", name) or exceeding(rights, rights_of(task.may)):
+        return False
+    return not any(map(_privilege_of, (task, *task.members)))
 
 
 def not_as_root(task: Task, *, is_set: bool = True) -> Task:
@@ -107,8 +146,12 @@ def not_as_root(task: Task, *, is_set: bool = True) -> Task:
     )
 
 
-def _released(before: Task, after: Task) -> Task:
-    """`before`, with the fields of a release from `after`."""
+def _released(before: Task, after: Task, start_periods: list[float]) -> Task:
+    """`before`, with the fields of a release from `after`. `start_periods`: the defaults of their
+    health checks, which follow `healthy_within_s`."""
+    checks = [each.health for each in (before, after) if each.health is not None]
+    if [each.start_period_s for each in checks] == start_periods:
+        before = replace(before, health=replace(checks[0], start_period_s=start_periods[1]))
     if before.unit:
         return before
     container = before.container
@@ -123,7 +166,8 @@ def _released(before: Task, after: Task) -> Task:
         agent = replace(after.agent, python=agent.python, keyed=agent.keyed)
     members = before.members
     if len(members) == len(after.members):
-        members = tuple(map(_released, members, after.members))
+        pairs = zip(members, after.members, strict=True)
+        members = tuple(_released(old, new, start_periods) for old, new in pairs)
     return replace(
         before,
         container=container,
@@ -191,8 +235,11 @@ def _is_system_path(path: str) -> bool:
     if not path.startswith("/") or parts in (["etc", "localtime"], ["etc", "timezone"]):
         return False
     system = ("bin", "boot", "dev", "etc", "lib", "proc", "root", "run", "sbin", "sys", "usr")
-    below_var = (["run"], ["spool"], ["lib", "containers"], ["lib", "muster"])
+    libraries = ("lib32", "lib64", "libx32")
+    states = ("containers", "docker", "dpkg", "private", "muster", "muster-api", "muster-worker")
+    below_var = [["run"], ["spool"], ["lib", "muster-worker-environments"]]
+    below_var += [["lib", each] for each in states]
     is_in_var = parts[:1] == ["var"] and any(
         each[: len(parts) - 1] == parts[1 : len(each) + 1] for each in below_var
     )
-    return not parts or ".." in parts or parts[0] in system or is_in_var
+    return not parts or ".." in parts or parts[0] in (*system, *libraries) or is_in_var

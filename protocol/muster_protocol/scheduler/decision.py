@@ -53,6 +53,7 @@ class Decision:
         left: Container[str],
         has_clock_jumped: bool,
         may_assign: bool,
+        cluster_version: int,
         now: float,
         wall: float,
     ) -> None:
@@ -70,6 +71,7 @@ class Decision:
         self.previous_leaving = leaving
         self.has_clock_jumped = has_clock_jumped
         self.may_assign = may_assign
+        self.cluster_version = cluster_version
         self.now = now
         self.wall = wall
         self._previous_checks = checks

@@ -312,6 +312,7 @@ class Director:
             left=self.worker_sessions.left,
             has_clock_jumped=now - self._clock_jumped < CLOCK_JUMP_QUIET_S,
             may_assign=may_assign,
+            cluster_version=self._trials.cluster_version(),
             now=now,
             wall=wall,
         )

@@ -20,7 +20,13 @@ from msgspec.structs import replace
 from muster_protocol.programs.addresses import address_conflicts
 from muster_protocol.programs.exchange import InstanceState, Phase
 from muster_protocol.programs.loading import is_building
-from muster_protocol.programs.records import SAVED_BY_AGENTS, InstanceEnd, Place, StoredRecord
+from muster_protocol.programs.records import (
+    OWN_GRANTS_SINCE,
+    SAVED_BY_AGENTS,
+    InstanceEnd,
+    Place,
+    StoredRecord,
+)
 from muster_protocol.scheduler import instances, placement, rollout
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.constraints import constraints_of
@@ -263,6 +269,8 @@ class Plan:
         kind = self._kinds[name]
         session = self._hosts.session(choice.node)
         after = kind.assigned(place, session, choice.node, decision.wall, self._hosts.boot_id(slot))
+        if decision.cluster_version >= OWN_GRANTS_SINCE:
+            after = replace(after, may=kind.program.task.may)
         after = decision.fencing.marked(kind.program, after, session)
         for constraint in self._constraints[name]:
             after = constraint.assigned(place, after)

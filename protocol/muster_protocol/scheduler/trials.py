@@ -68,7 +68,7 @@ class Trials:
         has_saved: Callable[[str, str], bool] = lambda _name, _code: False,
     ) -> None:
         """`has_saved`: see `agents.state.has_saved`. Without arguments, there are no trials."""
-        self._cluster_version = cluster_version
+        self.cluster_version = cluster_version
         self._has_saved = has_saved
         self._obstacles: dict[tuple[str, int, float], float] = {}
         """Since when a version cannot start, by name, version and the timeout of that obstacle."""
@@ -76,7 +76,7 @@ class Trials:
     @property
     def are_on(self) -> bool:
         """Whether all members know the records."""
-        return self._cluster_version() >= ROLLOUTS_SINCE
+        return self.cluster_version() >= ROLLOUTS_SINCE
 
     def rollouts(self, stored: StoredPrograms) -> dict[str, Rollout]:
         """As `rollouts_of`, but none before all members know the records."""

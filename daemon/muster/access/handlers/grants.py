@@ -16,12 +16,12 @@ from muster.store.access import StoreAccess
 from muster.store.handlers.stored_records import NEW, StoredRecords, until_cluster_version
 from muster_protocol.access.rights import Rights
 from muster_protocol.access.table import ACCESS, ACCESS_SINCE, TABLES, AccessTable, Entry, grants_of
-from muster_protocol.access.tokens import SECRET_BYTES, Token
+from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE, SECRET_BYTES, Token
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control import access as a
 from muster_protocol.control.bases import DoneResult, NoParams
 from muster_protocol.errors import LocalError, Refused
-from muster_protocol.programs.records import DECODERS, PROGRAMS, secret_key
+from muster_protocol.programs.records import DECODERS, PROGRAMS, SECRETS, secret_key
 from muster_protocol.scheduler.secret_files import NONCE_BYTES, seal, sealed_with, unseal
 
 AUTHORITY: Final = secret_key(".api", "authority")
@@ -114,7 +114,10 @@ class AccessHandlers(Handlers[StoreAccess]):
         records = StoredRecords(self._node)
         await records.write(AUTHORITY, None)
         names = list(await _grants_of_programs(records))
-        for name in names:
+        # A program without grants has a token, too, if an earlier version of it had some.
+        files = [item.key.removeprefix(SECRETS) for item in await records.list_prefix(SECRETS)]
+        holders = [each.split("/")[0] for each in files if each.endswith(f"/{PROGRAM_TOKEN_FILE}")]
+        for name in dict.fromkeys((*names, *holders)):
             await renew_program_token(self._node, StoredRecords(self._node), name)
         message = "all tokens are revoked. Now: systemctl try-restart muster-api on each host"
         restart = f"; muster restart {' '.join(names)}" if names else ""

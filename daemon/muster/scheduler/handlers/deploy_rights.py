@@ -7,23 +7,24 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from muster.access.users import rights_of_user
+from muster.access.users import rights_of_user, users_of_units
+from muster.scheduler.handlers.versions import Versions
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.access.table import ACCESS, TABLES, AccessTable
 from muster_protocol.errors import Refused
 from muster_protocol.programs import releases
 from muster_protocol.programs.dependencies import stored_files, with_digests
-from muster_protocol.programs.records import DECODERS, PROGRAMS
+from muster_protocol.programs.records import DECODERS, PLACES, PROGRAMS
 
 if TYPE_CHECKING:
     from muster.control.requests import Caller
-    from muster.store.access import StoreAccess
+    from muster.scheduler.handlers.ports import ProgramHandlerContext
     from muster_protocol.control.programs import PutParams
     from muster_protocol.programs.records import Program, Task
 
 
 async def permitted(
-    node: StoreAccess,
+    node: ProgramHandlerContext,
     caller: Caller,
     before: Program | None,
     after: Program,
@@ -73,26 +74,58 @@ def check_code(caller: Caller, before: Program | None, params: PutParams) -> Non
         raise releases.beyond_release(caller.rights, "name code by its digest", who=caller.who)
 
 
-async def _check_users(node: StoreAccess, caller: Caller, task: Task) -> None:
+async def _check_users(node: ProgramHandlerContext, caller: Caller, task: Task) -> None:
     """Errors: Refused if the task's user may deploy more than the caller, as root may, or owns
     another program's secrets. This knows only the users of this host."""
     worker = node.config.worker
     if worker.data_below and os.geteuid() != 0:
         return  # a test cluster without root has only the daemon's user
-    default_user = next(iter(worker.users), "")
+    if not any(True for _ in releases.host_users(task)):
+        return
     records = StoredRecords(node)
     entry = await records.read(ACCESS)
     table = TABLES.decode(entry.value) if entry is not None else AccessTable()
-    for named in releases.host_users(task):
-        user = named or default_user
-        for grant in (await rights_of_user(node, table, user)).grants:
-            if grant.includes("deploy") and not caller.rights.includes(grant):
-                action = f"change a program that runs as {user}, who has the role {grant}"
-                raise releases.beyond_release(caller.rights, action, who=caller.who)
-    programs = {
+    running = await _running_versions(node, records)
+    tasks = [program.task for _, program in running if releases.has_valuables(program.task)]
+    users = releases.Users(
+        default=next(iter(worker.users), ""),
+        of_units=await users_of_units(node, [unit for each in tasks for unit in each.units]),
+    )
+    for user in releases.reached_users(caller.rights, task, running, users, who=caller.who):
+        if grant := releases.exceeding(caller.rights, await rights_of_user(node, table, user)):
+            how = "runs" if user in users.of(task) else "shares a user with a group that also runs"
+            action = f"change a program that {how} as {user}, who has the role {grant}"
+            raise releases.beyond_release(caller.rights, action, who=caller.who)
+
+
+async def _running_versions(
+    node: ProgramHandlerContext, records: StoredRecords
+) -> list[tuple[str, Program]]:
+    """All programs with their names, and the earlier versions that still have instances."""
+    programs: dict[str, Program] = {
         item.key.removeprefix(PROGRAMS): DECODERS[PROGRAMS].decode(item.value)
         for item in await records.list_prefix(PROGRAMS)
     }
-    releases.check_neighbours(
-        caller.rights, task, programs, default_user=default_user, who=caller.who
-    )
+    outdated: dict[str, set[int]] = {}
+    for item in await records.list_prefix(PLACES):
+        name = item.key.removeprefix(PLACES).partition("/")[0]
+        place = DECODERS[PLACES].decode(item.value)
+        if place.session and name in programs and place.version != programs[name].version:
+            outdated.setdefault(name, set()).add(place.version)
+    running = list(programs.items())
+    for name, in_use in outdated.items():
+        versions = Versions(node, records, name)
+        await versions.read()
+        for version in sorted(in_use):
+            running += [(name, each) for each in _declared_as(versions, version)]
+    return running
+
+
+def _declared_as(versions: Versions, version: int) -> list[Program]:
+    """The declarations that an instance of this version may run. The history does not say which
+    version a rollback gave to a declaration, so each restored one counts."""
+    rollout = versions.rollout
+    if rollout is not None and rollout.good is not None and version in rollout.good_versions:
+        return [rollout.good]
+    earlier = [each for each in versions.history.values() if each.program.version <= version]
+    return [each.program for each in earlier if each is earlier[-1] or each.restored_by]

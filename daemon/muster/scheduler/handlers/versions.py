@@ -151,9 +151,10 @@ class Versions:
             await self._records.write(key, seal(self._node.keys(), key, content, nonce=nonce))
 
     async def store_token(self) -> None:
-        """Give a program with `may` its token. Call this before `store`. Its versions share the
-        token, and the present one decides what that may do. After one without `may`, it is new."""
-        if self.program is not None and self.program.task.may:
+        """Give a program with `may` its token. Call this before `store`. The tokens of its
+        instances are derived from it, so it is new only if none of them has grants."""
+        is_in_use = any(place.session and place.may for place in self.places)
+        if self.program is not None and (self.program.task.may or is_in_use):
             key = secret_key(self._name, PROGRAM_TOKEN_FILE)
             entry = await self._records.read(key)
             with contextlib.suppress(LocalError):  # it was sealed with another cluster's secret

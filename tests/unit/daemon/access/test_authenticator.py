@@ -37,7 +37,7 @@ from muster_protocol.control.methods import METHODS, DoneResult
 from muster_protocol.errors import Refused
 from muster_protocol.programs.records import PROGRAMS, Program, Task, secret_key
 from muster_protocol.scheduler.secret_files import seal
-from muster_protocol.store.commands import Done, KeyValue, Put
+from muster_protocol.store.commands import Done, KeyValue, List, Put
 
 ROLES = ["view", "use", "deploy", "admin"]
 
@@ -126,6 +126,9 @@ class Cluster:
     async def submit(self, command, **_):
         if not self.has_quorum:
             raise Refused("not-quorate", "not quorate")
+        if isinstance(command.operation, List):
+            keys = [key for key in self.keys if key.startswith(command.operation.prefix)]
+            return Done(1, entries=tuple(KeyValue(k, self.keys[k], 1, 1, 1, 0.0) for k in keys))
         key = command.operation.key
         return Done(1, KeyValue(key, self.keys[key], 1, 1, 1, 0.0) if key in self.keys else None)
 

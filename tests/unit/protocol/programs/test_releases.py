@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from muster_protocol.access.rights import rights_of
 from muster_protocol.errors import Refused
-from muster_protocol.programs import releases
+from muster_protocol.programs import declare, releases
 from muster_protocol.programs.records import (
     AgentCode,
     ConfigFile,
@@ -107,6 +107,10 @@ def test_an_image_may_get_another_tag_but_not_another_repository(image, is_relea
             for path in ("/", "/etc", "/var", "/var/lib", "/var/run/docker.sock", "/run/muster")
         ),
         *(
+            ({"volumes": (f"{path}:/x",)}, True)
+            for path in ("/lib64", "/var/lib/muster-worker", "/var/lib/muster-api/x")
+        ),
+        *(
             ({"volumes": (f"{path}:/x",)}, False)
             for path in ("/srv/shop", "/var/lib/shop", "/var/www", "/etc/localtime", "db")
         ),
@@ -148,13 +152,30 @@ def test_nobody_gains_rights_through_a_program():
         ("bank", {"secrets": ("pin",), "user": "bank"}, False),
         ("bank", {"secrets": ("pin",), "container": IMAGE}, False),
         ("shop-eu", {"secrets": ("pin",)}, False),
+        ("shop-backup", {"may": ("admin",)}, True),
+        ("shop-db", {"unit": "web.service", "data": "/srv/db"}, True),
+        ("shop-db", {"unit": "other.service", "data": "/srv/db"}, False),
     ],
 )
 def test_a_release_does_not_run_beside_the_secrets_of_another_program(name, fields, is_reachable):
-    programs = {name: Program(task=Task(command=("true",), **fields))}
+    programs = [(name, Program(task=Task(command=("true",), **fields)))]
+    users = releases.Users(default="web", of_units={"web.service": "web"})
     task = Task(command=("true",))
     with pytest.raises(Refused, match="shares the user web") if is_reachable else nullcontext():
-        releases.check_neighbours(CI, task, programs, default_user="web", who="token ci")
+        releases.reached_users(CI, task, programs, users, who="token ci")
+
+
+def checked(*, within_s=0.0, **health):
+    member = Task(command=("true",), health=Health(command=("true",), **health))
+    program = Program(task=Task(members=(member, member)), healthy_within_s=within_s)
+    return declare.completed(program, name="shop", files=(), size=0)
+
+
+def test_a_release_may_set_a_deadline_that_changes_the_default_start_period():
+    assert not is_refused(checked(), checked(within_s=600.0))
+    assert not is_refused(checked(within_s=600.0), checked())
+    assert is_refused(checked(), checked(start_period_s=600.0))
+    assert is_refused(checked(start_period_s=90.0), checked(within_s=600.0))
 
 
 def test_a_refusal_names_the_options_that_users_write():
