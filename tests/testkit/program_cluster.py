@@ -237,13 +237,14 @@ class ProgramsDaemon:
         balance: bool = False,
         sync: str = "",
         verify: bool = False,
+        images: tuple[Any, ...] = (),
         deadline: float,
     ) -> Overview:
         leader = self.cluster.leader
         if leader is None or not self.is_quorate:
             raise Refused("not-quorate", "no quorum")
         now = self.cluster.heap.now * leader.rate
-        ask = OverviewRequest(explain, balance, sync, verify=verify)
+        ask = OverviewRequest(explain, balance, sync, verify=verify, images=images)
         names = self.cluster.names
         count = self.cluster.registry.count
         return leader.director.overview(ask, leader.stored, names, now=now, count=count)

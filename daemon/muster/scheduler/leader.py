@@ -52,6 +52,7 @@ from muster_protocol.programs.records import FENCES, OWN_GRANTS_SINCE, PREFIX, F
 from muster_protocol.scheduler.changes import NOTHING, ClusterSignal, PlannedChange
 from muster_protocol.scheduler.director import Director
 from muster_protocol.scheduler.fencing import UnresponsiveHost, to_try
+from muster_protocol.scheduler.images import Images
 from muster_protocol.scheduler.overview import Overview, OverviewRequest
 from muster_protocol.scheduler.secret_files import NONCE_BYTES, contents, resealed
 from muster_protocol.scheduler.stored import StoredPrograms, StoredReader
@@ -370,6 +371,7 @@ class ProgramLeader(Agent):
                     trials=Trials(
                         self._node.cluster_version, functools.partial(has_saved, leadership.read)
                     ),
+                    images=Images(leadership.read),
                 )
                 self._term = _Term(leadership, director)
                 self._send = {}
@@ -450,4 +452,4 @@ def _took_effect(result: StoreResult | None) -> bool:
 def _news(renew: WorkerRenewal) -> tuple[object, ...]:
     """The part of a renewal after which the director may have something to do."""
     phases = tuple((state.epoch, state.phase) for state in renew.states)
-    return phases, renew.fits, renew.replaces, renew.is_new, renew.is_leaving
+    return phases, renew.fits, renew.images, renew.replaces, renew.is_new, renew.is_leaving

@@ -51,6 +51,7 @@ from muster_protocol.programs.exchange import (
     RenewalAnswer,
     WorkerRenewal,
 )
+from muster_protocol.programs.images import ImageLookup
 from muster_protocol.scheduler.overview import OVERVIEWS, Overview, OverviewRequest
 from muster_protocol.types import Address, NodeId, Severity
 from muster_protocol.worker.messages import (
@@ -159,15 +160,16 @@ class WorkerLink(Agent):
         sync: str = "",
         names: bool = False,
         verify: bool = False,
+        images: tuple[ImageLookup, ...] = (),
         deadline: float,
     ) -> Overview:
         """The leader's view of all programs. `explain`: a program for which it evaluates all
         hosts. `balance`: it also plans moves that even out their load. `sync`: a program whose
-        volume is replicated at once. `names`, `verify`: as in `OverviewRequest`.
+        volume is replicated at once. `names`, `verify`, `images`: as in `OverviewRequest`.
 
         Errors: Refused("not-quorate", "timed-out").
         """
-        ask = OverviewRequest(explain, balance, sync, names, verify)
+        ask = OverviewRequest(explain, balance, sync, names, verify, images)
         while True:
             verdict = self._node.verdict()
             if not verdict.may_act and self.clock.now() >= self._began + STARTUP_GRACE_S:

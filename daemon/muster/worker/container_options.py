@@ -12,6 +12,7 @@ from typing import Final
 from muster.worker.cgroups import CPU_PERIOD_US, CPU_QUOTA_US_MIN
 from muster.worker.gpus import cdi_devices
 from muster.worker.instances import not_allowed
+from muster_protocol.programs.images import reference
 from muster_protocol.programs.privileges import privileges
 from muster_protocol.programs.records import Container, Task
 
@@ -53,7 +54,12 @@ def run_arguments(task: Task) -> tuple[str, ...]:
         *(f"--{name}={value}" for name, value in values.items() if value),
         *(f"--{name}" for name, is_set in flags.items() if is_set),
     )
-    return (*options, container.image, *task.command)
+    return (*options, image_of(container), *task.command)
+
+
+def image_of(container: Container) -> str:
+    """The image that this host runs: by its digest, if the version has one."""
+    return reference(container.image, container.digest)
 
 
 def why_not_allowed(container: Container, images: Sequence[str], allowed: Sequence[str]) -> str:

@@ -21,6 +21,7 @@ from muster.base.config.schema import WorkerSection
 from muster.base.linux import memfd_create
 from muster.worker.container_mounts import Mounts, prepare_member_mounts, prepare_mounts
 from muster.worker.container_options import (
+    image_of,
     run_arguments,
     split_variables,
     stop_signal,
@@ -34,14 +35,13 @@ from muster.worker.host_command import (
     token_variables,
     volume_variables,
 )
+from muster.worker.image_lookups import ImageLookups
 from muster.worker.instances import NOT_STARTED, CannotStart
 from muster.worker.leftovers import LABEL
 from muster.worker.networks import Networks
-from muster.worker.podman import Podman, last_line
+from muster.worker.podman import Podman
 from muster_protocol.programs.exchange import PULLING, RunInstance
 from muster_protocol.programs.records import Task
-
-PULL_TIMEOUT_S: Final = 3_600.0
 
 SECRETS: Final = "/run/secrets"
 """As Podman and Docker have them."""
@@ -82,7 +82,8 @@ class Image(msgspec.Struct, frozen=True):
 class Containers:
     """The containers of this host, and their images."""
 
-    def __init__(self, commands: Commands, podman: Podman) -> None:
+    def __init__(self, commands: Commands, podman: Podman, lookups: ImageLookups) -> None:
+        self.lookups = lookups
         self.podman = podman
         self.networks = Networks(podman)
         self._commands = commands
@@ -103,7 +104,9 @@ class Containers:
         why = why or self.podman.why_not()
         if task.gpus and not why:
             why = await trio.to_thread.run_sync(why_no_cdi, abandon_on_cancel=True)
-        return why or await self._why_no_image(task.container.image)
+        if task.container.resolve:
+            return why or self.lookups.why_unresolved(task.container.image) or PULLING
+        return why or await self._why_no_image(image_of(task.container))
 
     async def _why_no_image(self, image: str) -> str:
         code, output = await self.podman.ask("image", "inspect", "--format", INSPECT, image)
@@ -118,8 +121,11 @@ class Containers:
         return self._pulls.get(image) or PULLING
 
     async def _pull(self, image: str) -> None:
-        code, output = await self.podman.ask("pull", "--quiet", image, timeout_s=PULL_TIMEOUT_S)
-        self._pulls[image] = f"cannot pull {image}: {last_line(code, output)}" if code else ""
+        try:
+            await self.podman.pull(image)
+            self._pulls[image] = ""
+        except CannotStart as error:
+            self._pulls[image] = str(error)
         self._pulling.discard(image)
 
     # --- containers ---------------------------------------------------------------------------
@@ -133,7 +139,7 @@ class Containers:
         if why := await self.why_not(task, section):
             raise CannotStart(why)
         await self.podman.removed(name)
-        image = self._images[task.container.image]
+        image = self._images[image_of(task.container)]
         mount = partial(prepare_member_mounts, group_volume) if group_volume else prepare_mounts
         below = self._commands.data_below
         prepare = partial(mount, task, image.volumes, user=image.user, below=below)
@@ -183,7 +189,7 @@ class Containers:
                     memory_bytes_max=run.task.memory_bytes_max,
                     cpus_max=run.task.cpus_max,
                     pass_fds=(file.fileno(),),
-                    stop_signal=chosen or self._images[container.image].stop_signal,
+                    stop_signal=chosen or self._images[image_of(container)].stop_signal,
                     payload=PAYLOAD,
                 )
             finally:

@@ -21,6 +21,7 @@ from muster.base.world import Clock
 from muster.volumes import folders
 from muster.worker.cgroups import Cgroups
 from muster.worker.container_mounts import named_volumes
+from muster.worker.container_options import image_of
 from muster.worker.containers import Containers
 from muster.worker.group import Shared
 from muster.worker.host_command import Account, Commands, volume_variables
@@ -104,7 +105,7 @@ class GroupSetup:
         if why := await self._containers.why_not(member, section):
             raise CannotStart(why)
         podman = self._containers.podman
-        image = member.container.image
+        image = image_of(member.container)
         mounted = await podman.demand("image", "mount", image, what=f"mount {image}")
         try:
             for folder, path in empty:

@@ -11,6 +11,7 @@ left.
 
 from __future__ import annotations
 
+import re
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
@@ -24,6 +25,11 @@ from muster.worker.leftovers import PODMAN_TIMEOUT_S, REMOVE, REMOVE_ATTEMPTS
 from muster.worker.processes import Processes
 
 PODMAN: Final = "podman"
+
+PULL_TIMEOUT_S: Final = 3_600.0
+
+OUTPUT_BYTES_MAX: Final = 64 * 1024
+"""Enough for the index of an image with all architectures."""
 
 
 class Podman:
@@ -67,7 +73,9 @@ class Podman:
     async def ask(self, *argv: str, timeout_s: float = PODMAN_TIMEOUT_S) -> tuple[int, str]:
         """Run a short command. Returns its exit code, and the beginning of what it wrote."""
         try:
-            return await self._processes.run_short(self.command(*argv), timeout_s=timeout_s)
+            return await self._processes.run_short(
+                self.command(*argv), timeout_s=timeout_s, bytes_max=OUTPUT_BYTES_MAX
+            )
         except CannotStart as error:  # also if it does not end in time
             return NOT_STARTED, str(error)
 
@@ -77,6 +85,13 @@ class Podman:
         if code:
             raise CannotStart(f"cannot {what}: {last_line(code, output)}")
         return output
+
+    async def pull(self, image: str) -> None:
+        """Errors: CannotStart."""
+        code, output = await self.ask("pull", "--quiet", image, timeout_s=PULL_TIMEOUT_S)
+        if code:
+            why = f"cannot pull {image}: {last_line(code, output)}"
+            raise CannotStart(re.sub(r"(sha256:\w{12})\w+", r"\1…", why))  # reasons are truncated
 
     def remove_soon(self, name: str) -> None:
         """Remove a container in the background."""

@@ -156,7 +156,9 @@ class Processes:
         stream = trio.lowlevel.FdStream(output)
         return RunningCommand(tree, stream, self._clock, stragglers_s=stragglers_s)
 
-    async def run_short(self, command: ProcessSpec, *, timeout_s: float) -> tuple[int, str]:
+    async def run_short(
+        self, command: ProcessSpec, *, timeout_s: float, bytes_max: int = OUTPUT_BYTES_MAX
+    ) -> tuple[int, str]:
         """Run a short command to its end. Returns its exit code, and the beginning of what it
         wrote. Errors: CannotStart, also if it does not end in time."""
         running = self.start(command)
@@ -165,7 +167,7 @@ class Processes:
         try:
             async with running.output, trio.open_nursery() as nursery:
                 nursery.start_soon(self._end_after, running, timeout_s, timed_out)
-                output = await _read(running.output)
+                output = await _read(running.output, bytes_max)
                 status = await running.wait()
                 nursery.cancel_scope.cancel()
         finally:
@@ -369,10 +371,10 @@ async def _ended(process: subprocess.Popen[bytes]) -> int:
     return process.returncode
 
 
-async def _read(output: trio.lowlevel.FdStream) -> str:
+async def _read(output: trio.lowlevel.FdStream, bytes_max: int) -> str:
     """The beginning of what a command writes. The rest is read and dropped, or the command would
     wait."""
     head = b""
     async for chunk in output:
-        head = (head + chunk)[:OUTPUT_BYTES_MAX]
+        head = (head + chunk)[:bytes_max]
     return head.decode(errors="replace").strip()

@@ -44,6 +44,7 @@ from muster.worker.group_setup import GroupSetup
 from muster.worker.held_addresses import HeldAddresses
 from muster.worker.host_command import Accounts, Commands, ProcessSpec
 from muster.worker.host_facts import host_facts
+from muster.worker.image_lookups import ImageLookups
 from muster.worker.instances import (
     NOT_STARTED,
     STOPPED_EARLY,
@@ -57,6 +58,7 @@ from muster.worker.journal import UnitJournal
 from muster.worker.lease import Lease
 from muster.worker.leftovers import FILES, PODMAN_USED
 from muster.worker.logs import InstanceLog, Logs
+from muster.worker.pinned_tags import PinnedTags
 from muster.worker.podman import Podman
 from muster.worker.processes import Processes, RunningCommand
 from muster.worker.server import Server
@@ -82,6 +84,7 @@ from muster_protocol.programs.exchange import (
     Killed,
     Launch,
     LeaseUntil,
+    LookUpImages,
     Measured,
     NewCheck,
     SendRenewal,
@@ -150,9 +153,9 @@ class Worker:
             environments=section.environments_dir or f"{Path(section.state_dir)}-environments",
         )
         self._open_python(section, environ)
-        self._open_containers(environ, cgroups)
         machine = _machine(section, replaces, gpus, now=clock.now())
         self.driver = Driver(machine, name="worker", clock=clock, perform=self._perform)
+        self._open_containers(section, environ, cgroups)
         self.volumes = Volumes(
             section, clock=clock, report=self.driver.complete, request_stream=self._request_stream
         )
@@ -186,12 +189,21 @@ class Worker:
             logger=self.logger,
         )
 
-    def _open_containers(self, environ: Mapping[str, str], cgroups: Cgroups | None) -> None:
+    def _open_containers(
+        self, section: WorkerSection, environ: Mapping[str, str], cgroups: Cgroups | None
+    ) -> None:
         """Make what containers and groups need. Errors: OSError."""
         runtime = self._runtime
         self._files = ConfigFiles(runtime / FILES.name)
         self._podman = Podman(self.processes, environ, used=runtime / PODMAN_USED.name)
-        self.containers = Containers(self.commands, self._podman)
+        lookups = ImageLookups(
+            self._podman,
+            PinnedTags(Path(section.state_dir) / "tags", self.logger),
+            section=lambda: self._admission.section,
+            report=self.driver.complete,
+            clock=self.clock,
+        )
+        self.containers = Containers(self.commands, self._podman, lookups)
         self._groups = GroupSetup(
             self.commands,
             self.containers,
@@ -306,8 +318,15 @@ class Worker:
             self._instances[effect.epoch].replace_check(effect)
         elif isinstance(effect, InstanceVolume):
             self._follow_volume(self._instances[effect.epoch], effect.order)
-        elif isinstance(effect, SendVolumes):
+        else:
+            self._perform_for_host(effect)
+
+    def _perform_for_host(self, effect: Effect) -> None:
+        """The effects that concern neither the lease nor one instance."""
+        if isinstance(effect, SendVolumes):
             self.volumes.send(effect.checks, self._nursery)
+        elif isinstance(effect, LookUpImages):
+            self.containers.lookups.follow(effect.lookups)
         elif isinstance(effect, KeepAgents):
             self.agent_checks.keep(effect.versions)
         elif isinstance(effect, TryFit):

@@ -113,6 +113,9 @@ class PutParams(Params, frozen=True, kw_only=True):
     takes_address: bool = False
     lock: bytes = b""
     """The packages of a task with `deps`, as `muster run --deps` resolves them."""
+    pull: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    """A random text, to resolve the tags of its images again. While the outcome is `pulling`,
+    nothing is stored, and the client repeats the request with the same text."""
 
     def __repr__(self) -> str:
         return f"PutParams(name={self.name!r})"

@@ -26,7 +26,7 @@ from muster_protocol.programs.records import Program, Task
 HIDDEN: Final = "(hidden)"
 OUTSIDE: Final = "a problem outside your grants"
 
-PROGRAM_PROBLEMS: Final = ("program", "data", "rollout", "moved", "target")
+PROGRAM_PROBLEMS: Final = ("program", "data", "rollout", "moved", "target", "image")
 """The keys of these problems name a program after their colon."""
 
 HOST_PROBLEMS: Final = (

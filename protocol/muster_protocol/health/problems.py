@@ -108,7 +108,7 @@ def problem_key(key: str, node: str) -> str:
 def program_of(key: str) -> str:
     """The program that a problem with this key is about; "" if it is about something else."""
     kind, _, name = key.partition(":")
-    return name if kind in ("program", "moved", "rollout", "data", "target") else ""
+    return name if kind in ("program", "moved", "rollout", "data", "target", "image") else ""
 
 
 def silence_of(problem: Problem, silences: Mapping[str, Silence], *, wall: float) -> Silence | None:
@@ -191,6 +191,7 @@ GOOD_NEWS: Final[Mapping[str, str]] = {
     "program": "{what} works again",
     "data": "all is well with the data of {what} again",
     "target": "{what} no longer misses its targets",
+    "image": "the hosts of {what} have the same image again",
     "quorum": "the cluster has its quorum again",
     "worker": "{node} runs programs again",
     "outdated": "the {what} of {node} is no longer outdated",

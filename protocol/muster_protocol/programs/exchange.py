@@ -36,6 +36,7 @@ from msgspec.structs import replace
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.effects import Effect
 from muster_protocol.limits import FRAME_BYTES_MAX
+from muster_protocol.programs.images import ImageAnswers, ImageLookup
 from muster_protocol.programs.records import (
     NO_MARK,
     Digest,
@@ -268,6 +269,7 @@ class WorkerRenewal(msgspec.Struct, frozen=True, array_like=True, tag=1):
     stamp: int | None = None
     """Of the installation that the worker has started from, for its own daemon. None: a release
     before 0.4.0."""
+    images: ImageAnswers = ()
 
 
 class DataOrder(msgspec.Struct, frozen=True, array_like=True):
@@ -351,6 +353,8 @@ class RenewalAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
     orders: tuple[Order, ...] | None = None
     is_closed: bool = False
     revision: UInt = 0
+    lookups: tuple[ImageLookup, ...] = ()
+    """They come with `orders`."""
 
 
 class Poke(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -470,6 +474,12 @@ class DataKnown(msgspec.Struct, frozen=True):
     data: tuple[HostData, ...]
 
 
+class ImagesKnown(msgspec.Struct, frozen=True):
+    """All answers that this host has to the leader's lookups."""
+
+    images: ImageAnswers
+
+
 class StopRequested(msgspec.Struct, frozen=True):
     """End all instances, then the worker."""
 
@@ -521,6 +531,12 @@ class SendVolumes(Effect, msgspec.Struct, frozen=True):
     """Send the volumes of these programs as their `send` says, and no others."""
 
     checks: tuple[CheckProgram, ...]
+
+
+class LookUpImages(Effect, msgspec.Struct, frozen=True):
+    """Make these lookups, and no others. `ImagesKnown` has their answers."""
+
+    lookups: tuple[ImageLookup, ...]
 
 
 class KeepAgents(Effect, msgspec.Struct, frozen=True):

@@ -234,6 +234,10 @@ class Container(Record, frozen=True, kw_only=True):
     """0: Podman's default."""
     ulimits: tuple[str, ...] = ()
     """As `podman run --ulimit` takes them, such as "nofile=1024:2048"."""
+    digest: str = ""
+    """Set by the cluster: the image that all hosts run. "": each runs what it has under `image`."""
+    resolve: Literal["", "host", "registry"] = ""
+    """Set by the cluster while it looks for the digest: where it looks."""
 
     @property
     def has_own_ports(self) -> bool:
@@ -381,6 +385,8 @@ class Task(Record, frozen=True, kw_only=True):
                 publish=container.publish,
                 volumes=container.volumes,
                 network=container.network,
+                digest=container.digest,
+                resolve=container.resolve,
             )
             if container != plain:
                 return True

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from muster_protocol.access.rights import EVERYTHING, Grant, Rights, refusal, rights_of
 from muster_protocol.errors import Refused
 from muster_protocol.programs import declare
+from muster_protocol.programs.images import repository
 from muster_protocol.programs.options import option_of
 from muster_protocol.programs.privileges import privileges
 from muster_protocol.programs.records import START_GRACE_S, Program, Task
@@ -155,12 +156,11 @@ def _released(before: Task, after: Task, start_periods: list[float]) -> Task:
     if before.unit:
         return before
     container = before.container
-    if (
-        container
-        and after.container
-        and _repository(container.image) == _repository(after.container.image)
-    ):
-        container = replace(container, image=after.container.image)
+    new = after.container
+    if container and new:
+        is_retagged = repository(container.image) == repository(new.image)
+        image = new.image if is_retagged else container.image
+        container = replace(container, image=image, digest=new.digest, resolve=new.resolve)
     agent = before.agent
     if agent and after.agent:
         agent = replace(after.agent, python=agent.python, keyed=agent.keyed)
@@ -179,12 +179,6 @@ def _released(before: Task, after: Task, start_periods: list[float]) -> Task:
         files=after.files,
         secrets=after.secrets,
     )
-
-
-def _repository(image: str) -> str:
-    """An image without its tag and digest. A colon before the last slash is a registry's port."""
-    folder, slash, name = image.partition("@")[0].rpartition("/")
-    return folder + slash + name.partition(":")[0]
 
 
 def _differences(allowed: Program, after: Program) -> list[str]:

@@ -29,6 +29,7 @@ from muster_protocol.programs.exchange import (
     WorkerRenewal,
     digest_of,
 )
+from muster_protocol.programs.images import DIGESTS_SINCE
 from muster_protocol.programs.records import (
     CLUSTER,
     MOVES,
@@ -54,6 +55,7 @@ from muster_protocol.scheduler.host_notes import (
     pulling_hosts,
 )
 from muster_protocol.scheduler.hosts import Hosts
+from muster_protocol.scheduler.images import Images
 from muster_protocol.scheduler.instances import CLOCK_SKEW_S
 from muster_protocol.scheduler.moves import MoveTracker
 from muster_protocol.scheduler.names import named_programs
@@ -99,11 +101,13 @@ class Director:
         strategy: Strategy = "weighted",
         boot_s: float = BOOT_S,
         trials: Trials | None = None,
+        images: Images | None = None,
     ) -> None:
         """`boot_s`: as in `KnownData`."""
         self.worker_sessions = WorkerSessions(now=now)
         self._replicas = Replicas(self.worker_sessions, boot_s=boot_s)
         self._trials = trials or Trials()
+        self._images = images or Images()
         self._withdrawals = Withdrawals()
         self._strategy = strategy
         self.notes: Mapping[InstanceKey, str] = {}
@@ -163,8 +167,11 @@ class Director:
         worker_sessions.answered(session, now)
         digest = self._digest(session, stored)
         self._digests[session] = digest
-        orders = None if renew.orders_digest == digest else self._orders(session, stored)
-        return RenewalAnswer(renew.number, session, digest, orders, revision=revision)
+        answer = RenewalAnswer(renew.number, session, digest, revision=revision)
+        if renew.orders_digest == digest:
+            return answer
+        lookups = self._images.of(worker_sessions.workers[session])
+        return replace(answer, orders=self._orders(session, stored), lookups=lookups)
 
     def news(self, stored: StoredPrograms) -> list[str]:
         """The sessions that should renew now, because their orders have changed. Each change is
@@ -201,7 +208,8 @@ class Director:
         ]
         data = [orders[each[0]] for each in assigned if each[0] in orders] if orders else ()
         sends = [(name, self._send(session, name)) for name in self._replicas.hand_overs]
-        return digest_of((assigned, unexpected, checks, data, sends))
+        lookups = self._images.of(self.worker_sessions.workers[session])
+        return digest_of((assigned, unexpected, checks, data, sends, lookups))
 
     def _checked_by(self, session: str, stored: StoredPrograms) -> list[str]:
         worker = self.worker_sessions.workers[session]
@@ -328,10 +336,17 @@ class Director:
         self._remember(decision)
         self._names = names
         self._checks.update(decision.checks, stored, self._open_workers(stored).values(), now=now)
-        changes += decision.changes
+        changes += decision.changes + self._pins(stored, now)
         return [
             replace(each, signals=deduplicated(each.signals, classes, now=now)) for each in changes
         ]
+
+    def _pins(self, stored: StoredPrograms, now: float) -> list[PlannedChange]:
+        """A new leader stores no digest before the hosts have had the time to report."""
+        if self._trials.cluster_version() < DIGESTS_SINCE:
+            return []
+        self._images.update(stored, self._open_workers(stored).values(), self._names, now=now)
+        return self._images.pins(now=now) if now - self._since >= NEW_LEADER_DELAY_S else []
 
     def _new_duplicates(self, decision: Decision) -> list[ClusterSignal]:
         """An alert only for instances whose hosts have changed since the last decision."""
@@ -472,6 +487,8 @@ class Director:
             is_complete=is_complete,
             pulling=pulling_hosts(stored, hosts, notes),
             leaving=self._leaving_epochs,
+            images=self._images.request(ask.images, now=now),
+            image_problems=self._images.problems(),
         )
 
     def _named_programs(self, stored: StoredPrograms) -> dict[str, NamedProgram]:

@@ -11,6 +11,7 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from muster_protocol.programs.exchange import (
+    PULLING,
     VOLUMES_SINCE,
     Fit,
     HostData,
@@ -18,6 +19,7 @@ from muster_protocol.programs.exchange import (
     HostLoad,
     Phase,
 )
+from muster_protocol.programs.images import DIGESTS_SINCE, is_pinned, is_unresolved
 from muster_protocol.programs.records import Drain, Place, Program, StoredRecord
 from muster_protocol.scheduler.capacity import Memory, Shortage
 from muster_protocol.scheduler.gpus import GpuUsage
@@ -402,6 +404,9 @@ class Hosts:
         if fit is not None and asked not in (None, fit.asked):
             fit = None
         is_older = program.needs_new_worker and renew.data is None
+        if fit is not None and renew.version < DIGESTS_SINCE:  # it has checked only the tags
+            is_older = is_older or is_pinned(program.task)
+            fit = Fit(name, program.version, PULLING) if is_unresolved(program.task) else fit
         if fit is not None and (is_older or (self.is_older(node) and _has_new_fields(program))):
             fit = Fit(name, program.version, "its muster-worker is older: restart it")
         return CandidateHost(

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.programs.exchange import Gpu, HostData, InstanceState, Phase
+from muster_protocol.programs.images import HostImage, ImageLookup
 from muster_protocol.programs.records import (
     Fence,
     NewestReplica,
@@ -43,6 +44,8 @@ class OverviewRequest(msgspec.Struct, frozen=True, array_like=True, tag=4):
     names: bool = False
     verify: bool = False
     """The replicas of `sync` are scrubbed first."""
+    images: tuple[ImageLookup, ...] = ()
+    """Lookups for the hosts. The request is repeated until `Overview.images` has their results."""
 
 
 class InstanceView(msgspec.Struct, frozen=True, array_like=True):
@@ -119,6 +122,13 @@ class RolloutView(msgspec.Struct, frozen=True, array_like=True):
     failure: Failure | None = None
 
 
+class ImageProblem(msgspec.Struct, frozen=True, array_like=True):
+    """Why another host would not run the same image, and what the operator can do."""
+
+    text: str
+    next_step: str
+
+
 class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """The answer to an `OverviewRequest`. `is_leader`: False if this node does not lead; then the
     rest is empty. `moves`: the plan; None if nobody asked for it, or if an older release leads."""
@@ -149,6 +159,10 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """The epochs of the instances that have to end on their host."""
     is_complete: bool = True
     """False while a new leader has not heard from each worker."""
+    images: dict[str, HostImage] = {}
+    """By image: the results of `OverviewRequest.images`, as far as they are there."""
+    image_problems: dict[str, ImageProblem] = {}
+    """By program."""
 
 
 OVERVIEWS: Final[Decoder[Overview]] = Decoder(Overview)

@@ -107,7 +107,14 @@ def problems_of_programs(
         if last is not None and last.why and last.session == instances[0].place.unfenced:
             by_subject |= {instance.name: [] for instance in instances}  # all wait for the same
             by_subject[f"fence:{node}"] = [_of_fence(instances, name, last)]
-    return [min(problems, key=_most_urgent) for problems in by_subject.values() if problems]
+    worst = [min(problems, key=_most_urgent) for problems in by_subject.values() if problems]
+    return [*worst, *_of_images(overview, wall)]
+
+
+def _of_images(overview: Overview, wall: float) -> Iterator[Problem]:
+    for name, each in overview.image_problems.items():
+        text = f"{name}: {each.text}"
+        yield Problem(f"image:{name}", "", Severity.WARNING, text, each.next_step, wall)
 
 
 def _most_urgent(problem: Problem) -> tuple[object, ...]:

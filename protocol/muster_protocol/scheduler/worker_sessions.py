@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from muster_protocol.programs.exchange import Fit, HostData, InstanceState, Phase, WorkerRenewal
+from muster_protocol.programs.images import HostImage, ImageLookup
 from muster_protocol.programs.loading import is_building, is_loading
 from muster_protocol.programs.records import StoredRecord, WorkerSession
 from muster_protocol.store.leases import LeaseExpiry
@@ -59,6 +60,7 @@ class ReportedWorker(msgspec.Struct):
     answers: HostFits = HostFits()
     data: Mapping[str, HostData] = {}
     """The volumes of programs on its host, by program."""
+    images: Mapping[ImageLookup, HostImage] = {}
 
     def update(self, renew: WorkerRenewal) -> list[str]:
         """Take a newer renewal. Returns the programs of which an instance has another phase."""
@@ -66,6 +68,7 @@ class ReportedWorker(msgspec.Struct):
         self.renew = renew
         self.states = {state.epoch: state for state in renew.states}
         self.data = {data.name: data for data in renew.data or ()}
+        self.images = dict(renew.images)
         either = {**before, **self.states}
         return [
             state.name

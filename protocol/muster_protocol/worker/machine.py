@@ -60,6 +60,7 @@ from muster_protocol.programs.exchange import (
     HostData,
     HostFacts,
     HostLoad,
+    ImagesKnown,
     InstanceState,
     InstanceVolume,
     KeepAgents,
@@ -67,6 +68,7 @@ from muster_protocol.programs.exchange import (
     Killed,
     Launch,
     LeaseUntil,
+    LookUpImages,
     Measured,
     NewCheck,
     Order,
@@ -83,6 +85,7 @@ from muster_protocol.programs.exchange import (
     WorkerReloaded,
     WorkerRenewal,
 )
+from muster_protocol.programs.images import ImageAnswers, ImageLookup
 from muster_protocol.programs.loading import is_pending
 from muster_protocol.programs.records import Task
 from muster_protocol.types import Severity
@@ -186,6 +189,8 @@ class WorkerMachine:
         self._measured = Measured(HostLoad())
         self._data: tuple[HostData, ...] = ()
         self._sends: tuple[CheckProgram, ...] = ()
+        self._lookups: tuple[ImageLookup, ...] = ()
+        self._images: ImageAnswers = ()
         self._agents = WantedAgents()
         self._agent_versions: dict[str, int] = {}
         self._number = 0
@@ -259,6 +264,9 @@ class WorkerMachine:
         elif isinstance(event, DataKnown):
             self._data = event.data
             self._has_news = True
+        elif isinstance(event, ImagesKnown):
+            self._images = event.images
+            self._has_news = True
         elif isinstance(event, WorkerReloaded):
             self._facts = replace(self._facts, labels=event.labels, gpus=event.gpus)
             self._fit_at = dict.fromkeys(self._fit_at, now)
@@ -322,6 +330,7 @@ class WorkerMachine:
             is_leaving=self._is_stopping,
             data=tuple(data for data in self._data if data.name in named),
             version=MINOR_MAX,
+            images=self._images,
         )
         self._effects.append(SendRenewal(renew))
         if self._is_stopping and not self._running():
@@ -346,6 +355,7 @@ class WorkerMachine:
             self._orders_digest = answer.digest
             self._orders = answer.orders
             self._apply_orders(now)
+            self._look_up(answer.lookups, now)
         self._set_watchdog()
 
     def _check_lease(self, now: float) -> None:
@@ -430,6 +440,14 @@ class WorkerMachine:
             key: self._fit_at[key] if before.get(key) == asked else now
             for key, asked in self._asked.items()
         }
+
+    def _look_up(self, lookups: tuple[ImageLookup, ...], now: float) -> None:
+        """A program whose lookup has ended may have got its digest, so it is checked at once."""
+        if lookups != self._lookups:
+            ended = {each.program for each in set(self._lookups).difference(lookups)}
+            self._fit_at |= {key: now for key in self._fit_at if key[0] in ended}
+            self._lookups = lookups
+            self._effects.append(LookUpImages(lookups))
 
     def _send_volumes(self, sends: tuple[CheckProgram, ...]) -> None:
         if sends != self._sends:

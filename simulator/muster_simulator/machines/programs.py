@@ -10,6 +10,7 @@ machines are paused. The store may be replaced by a backup, as after a disaster.
 from __future__ import annotations
 
 import abc
+import hashlib
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -20,6 +21,7 @@ from muster.store.disaster_recovery import REVISIONS_SKIPPED
 from muster_protocol.agents.state import has_saved
 from muster_protocol.effects import DeadlineReached, Effect
 from muster_protocol.programs import exchange
+from muster_protocol.programs.images import HostImage, ImageLookup, is_unresolved
 from muster_protocol.programs.records import (
     FENCES,
     RESUME,
@@ -30,6 +32,7 @@ from muster_protocol.programs.records import (
 from muster_protocol.scheduler.changes import PlannedChange
 from muster_protocol.scheduler.director import Director
 from muster_protocol.scheduler.fencing import UnresponsiveHost, to_try
+from muster_protocol.scheduler.images import Images
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms, StoredReader
 from muster_protocol.scheduler.trials import Trials
 from muster_protocol.store.commands import Command, Delete, Operation, Put, StoreResult
@@ -218,8 +221,18 @@ class WorkerHosts(abc.ABC):
             self._set_timer(host, machine, effect.at)
         elif isinstance(effect, exchange.TryFit):
             check = effect.check
-            fit = exchange.Fit(check.name, check.version, "", asked=check.asked)
+            why_not = exchange.PULLING if is_unresolved(check.task) else ""
+            fit = exchange.Fit(check.name, check.version, why_not, asked=check.asked)
             self.heap.at(0.01, self._deliver, host, machine, fit)
+        elif isinstance(effect, exchange.LookUpImages):
+            answers = ((lookup, self.look_up(host, lookup)) for lookup in effect.lookups)
+            known = tuple((lookup, image) for lookup, image in answers if image is not None)
+            self.heap.at(0.01, self._deliver, host, machine, exchange.ImagesKnown(known))
+
+    def look_up(self, _host: WorkerHost, lookup: ImageLookup) -> HostImage | None:
+        """A host's answer about an image. The simulated registry never moves a tag."""
+        digest = hashlib.sha256(lookup.image.encode()).hexdigest()
+        return HostImage(digest, f"sha256:{digest}") if lookup.source != "digest" else None
 
     def _set_timer(self, host: WorkerHost, machine: WorkerMachine, at: float | None) -> None:
         host.timer_at = at
@@ -414,7 +427,8 @@ class ProgramCluster(WorkerHosts):
         rate = 1 + self._drift * self.rng.choice(DRIFTS)
         wall_offset_s = self.rng.uniform(-self._wall_error_s, self._wall_error_s)
         trials = Trials(lambda: self.registry.version, partial(has_saved, self.registry.read))
-        director = Director(now=self.heap.now * rate, boot_s=BOOT_S, trials=trials)
+        images = Images(self.registry.read)
+        director = Director(now=self.heap.now * rate, boot_s=BOOT_S, trials=trials, images=images)
         leader = Leader(director, self.stored(), rate, wall_offset_s, host or self.hosts[0])
         self.leaders = [old for old in self.leaders if old.ends_at > self.heap.now] + [leader]
         self._poll(leader)

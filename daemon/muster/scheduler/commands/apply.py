@@ -61,6 +61,9 @@ FILE_BYTES_MAX: Final = 16 * 1024 * 1024
 def arguments(parser: Parser) -> None:
     parser.add_argument("file", metavar="FILE", help="a TOML file")
     parser.add_argument("--prune", action="store_true", help="remove programs that it lacks")
+    parser.add_argument(
+        "--pull", action="store_true", help="run the images that the tags name in the registry now"
+    )
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     parser.epilog = HELP
 
@@ -71,6 +74,8 @@ def run(args: argparse.Namespace, context: Context) -> int:
     wanted = _read(args.file, context)
     if args.prune and not wanted:  # perhaps it was not written completely
         raise UsageError(f"{args.file}: there is no program in it, and --prune would remove all")
+    if args.pull:
+        wanted |= _with_pull(args.file, wanted)
     plan = _plan(args, context, wanted)
     changes = [step.name for step in plan.programs if step.outcome != "unchanged"]
     _show(context, plan)
@@ -89,6 +94,21 @@ def run(args: argparse.Namespace, context: Context) -> int:
     waited_for = [name for name in wanted if name in changes or name in down]
     programs = {name: wanted[name]["program"] for name in waited_for}
     return _wait(context, programs, numbers, plan.removed)
+
+
+def _with_pull(file: str, wanted: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    """The programs for which `--pull` has an effect. Errors: UsageError if there is none."""
+    from muster.scheduler.commands.repeats import with_pull
+    from muster_protocol.programs.images import containers, is_pullable_tag
+
+    pulled = {
+        name: with_pull(fields)
+        for name, fields in wanted.items()
+        if any(map(is_pullable_tag, containers(fields["program"].task)))
+    }
+    if not pulled:
+        raise UsageError(f"--pull has no effect: no program in {file} has a tag of a registry")
+    return pulled
 
 
 def _show(context: Context, plan: ApplyResult) -> None:

@@ -78,7 +78,11 @@ def differences(before: Program | None, after: Program, changes: Sequence[str] =
 def _of_task(old: Task, new: Task) -> Iterator[str]:
     no_container = Container(image="")
     no_agent = AgentCode(module="")
-    yield from _of_fields(old.container or no_container, new.container or no_container)
+    before = old.container or no_container
+    after = new.container or no_container
+    yield from _of_fields(before, after, but=("digest", "resolve"))
+    if before.digest != after.digest and not after.resolve:
+        yield f"image digest: {before.digest or NONE} -> {after.digest or NONE}"
     yield from _of_fields(old.agent or no_agent, new.agent or no_agent, but=("lock",))
     yield from _of_fields(old.deps or Dependencies(), new.deps or Dependencies())
     apart = ("container", "agent", "health", "environment", "secrets", "files", "members", "name")

@@ -268,7 +268,17 @@ def _up(row: ProgramRow) -> list[Block]:
     ]
     is_address = row.program is not None and row.program.task.where
     text = f"{what(row.program)} is on {hosts}" if is_address else f"{row.name} runs on {hosts}"
-    return [Styled(text, "good"), *notes]
+    return [Styled(text, "good"), *notes, *_unpinned(row.program)]
+
+
+def _unpinned(program: Program | None) -> list[str]:
+    from muster_protocol.programs.images import containers, is_pullable_tag
+
+    return [
+        f"{image} is not pinned to a digest: each host runs the image that it has under this tag"
+        for image, each in (containers(program.task) if program is not None else {}).items()
+        if is_pullable_tag(image) and not (each.digest or each.resolve)
+    ]
 
 
 def where(result: ProgramsResult) -> list[Block]:

@@ -6,6 +6,7 @@ The outcome of all others stays unknown: a job that starts, a restart, a rollbac
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING, Any
 
 from muster.client.errors import Conflict, NotFound
@@ -18,6 +19,20 @@ if TYPE_CHECKING:
 
 def put(context: Context, *, replace: bool, restart: bool = False, **fields: Any) -> PutResult:
     """Declare a program. `fields`: the other parameters of `programs.put`."""
+    result = _put(context, replace=replace, restart=restart, **fields)
+    if result.outcome == "pulling":
+        context.terminal.note(f"the hosts pull the images of {result.name}")
+    while result.outcome == "pulling":  # the daemon waits before it answers so
+        result = _put(context, replace=replace, restart=restart, **fields)
+    return result
+
+
+def with_pull(fields: dict[str, Any]) -> dict[str, Any]:
+    """These parameters of `programs.put`, for `--pull`."""
+    return {**fields, "pull": os.urandom(8).hex()}
+
+
+def _put(context: Context, *, replace: bool, restart: bool, **fields: Any) -> PutResult:
     is_first = True
 
     def attempt() -> PutResult:

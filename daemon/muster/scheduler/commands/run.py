@@ -57,12 +57,16 @@ def _run_arguments(parser: Parser) -> None:
         "--replace", action="store_true", help="change the program of this name, if there is one"
     )
     parser.add_argument("-d", "--detach", action="store_true", help="do not wait until it runs")
+    parser.add_argument(
+        "--pull", action="store_true", help="run the image that the tag names in the registry now"
+    )
     add_options(parser)
     parser.epilog = RUN_HELP
 
 
 def _run(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.job_streams import refuse_input
+    from muster.scheduler.commands.repeats import with_pull
 
     if _names_agent(args):
         _take_late_options(args, context)
@@ -75,7 +79,7 @@ def _run(args: argparse.Namespace, context: Context) -> int:
     fields = declared(name, args, context)  # this may read a secret from the input
     refuse_input(context)
     warn_of_zone(name, args, context)
-    return _declare(args, context, fields)
+    return _declare(args, context, with_pull(fields) if args.pull else fields)
 
 
 def _names_agent(args: argparse.Namespace) -> bool:

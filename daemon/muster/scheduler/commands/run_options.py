@@ -60,7 +60,7 @@ NEWER_KEYS: Final = frozenset(
     (
         *CONTAINER_KEYS,
         *("file", "env-file", "health-start-period", "healthy-within", "on-failure", "may"),
-        *("gpus", "target", "deps", "project", "pool", "processes"),
+        *("gpus", "target", "deps", "project", "pool", "processes", "pull"),
     )
 ) - {"volume", "network"}
 """After the command, these options are the command's own, also without `--`: releases that did not

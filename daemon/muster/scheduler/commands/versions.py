@@ -14,6 +14,7 @@ from muster.control.cli.render import Block, Styled, Table
 from muster.scheduler.commands import program_views as views
 from muster.scheduler.commands.differences import differences
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.images import containers
 from muster_protocol.programs.options import option_of
 
 if TYPE_CHECKING:
@@ -77,7 +78,18 @@ def _history_view(history: HistoryResult) -> list[Block]:
     ]
     table = Table(["VERSION", "WHEN", "WHO", "PROGRAM", "CHANGED", "RESULT", "NOTE"], rows)
     remarks = [line for each in history.declarations for line in _remarks(each)]
-    return [table, *remarks]
+    return [table, *_images(history.declarations), *remarks]
+
+
+def _images(declarations: list[DeclarationRow]) -> list[Block]:
+    """The digest of each image of these versions, unless the user has written it."""
+    rows = [
+        [str(row.number), image, "not resolved" if each.resolve else each.digest or "not pinned"]
+        for row in declarations
+        for image, each in containers(row.program.task).items()
+        if "@" not in image
+    ]
+    return ["", Table(["VERSION", "IMAGE", "DIGEST"], rows)] if rows else []
 
 
 def _result(row: DeclarationRow, current: int) -> str:

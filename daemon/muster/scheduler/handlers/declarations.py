@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from muster.agents.handlers import rollback as agents
 from muster.agents.handlers.restarts import records_for_restart
 from muster.base.config.schema import AlertsSection
+from muster.scheduler.handlers import images
 from muster.scheduler.handlers.deploy_rights import check_code, check_fallbacks, permitted
 from muster.scheduler.handlers.leader import LeaderHandlers
 from muster.scheduler.handlers.removed_volumes import check_removed
@@ -22,6 +23,7 @@ from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs import declare, history, rollouts
 from muster_protocol.programs.addresses import check_address
 from muster_protocol.programs.dependencies import stored_files, with_digests
+from muster_protocol.programs.images import DIGESTS_SINCE, containers
 from muster_protocol.programs.records import (
     CLUSTER,
     CODE,
@@ -74,7 +76,9 @@ class DeclarationHandlers(LeaderHandlers):
         while True:  # again if somebody else was faster
             before = await versions.read()
             check_code(caller, before, params)
-            resolved, note = self._with_failure_action(wanted, before)
+            resolved, note = self._with_failure_action(
+                images.with_known_digests(wanted, versions), before
+            )
             has_new_files = not await versions.has_secrets(params.secrets)
             resolved = await permitted(
                 self._node, caller, before, resolved, has_new_files=has_new_files
@@ -82,17 +86,19 @@ class DeclarationHandlers(LeaderHandlers):
             await self._check_others(records, name, resolved, takes_address=params.takes_address)
             if before is not None and not params.replace:
                 raise Refused("conflict", f"there is a program {name!r} already")
-            after = self._next_record(versions, resolved, records, params, has_new_files)
+            updated = await self._with_new_images(params, caller, before, resolved)
+            if updated is None:
+                return p.PutResult(name=name, outcome="pulling")
+            after = self._next_record(versions, updated, records, params, has_new_files)
             result = _put_result(name, before, after, has_new_files=has_new_files)
             declaration = None
             if before is None or result.changes:
                 check_fallbacks(caller, after, await versions.fallbacks(after))
                 after = replace(after, number=versions.next_number)
+                after = images.to_be_pinned(self._node, after, versions)
                 declaration = await versions.declared(after, caller, result.changes)
             if not params.dry_run:
-                await _store_files(records, after, params)
-            if after.task.may and not params.dry_run:
-                await versions.store_token()
+                await _store_files(records, versions, after, params)
             if params.dry_run or after == before:  # there is nothing to store
                 break
             self._audit.command(caller, "run", {"program": name})
@@ -111,6 +117,20 @@ class DeclarationHandlers(LeaderHandlers):
         note = note or _why_unprotected(versions, after) or await self._note(params, after)
         return replace(result, number=after.number, note=note)
 
+    async def _with_new_images(
+        self, params: p.PutParams, caller: Caller, before: Program | None, wanted: Program
+    ) -> Program | None:
+        """With the images that a pull or a restart brings; None while the hosts pull. Errors:
+        UsageError, Refused."""
+        updated: Program | None = wanted
+        if params.pull:
+            updated = await images.pulled(self._node, params.name, wanted, params.pull)
+        elif params.restart:
+            updated = await images.with_moved_tags(self._node, params.name, wanted)
+        if updated is None or updated == wanted:
+            return updated
+        return await permitted(self._node, caller, before, updated, has_new_files=False)
+
     async def _completed(self, params: p.PutParams) -> Program:
         """The declaration of a request. Errors: UsageError or Refused if it cannot be stored."""
         name = params.name
@@ -118,6 +138,9 @@ class DeclarationHandlers(LeaderHandlers):
         if self._node.config.cluster.on_failure == "rollback":
             with contextlib.suppress(Refused):  # with an older member, the setting cannot apply
                 await until_cluster_version(self._node, ROLLOUTS_SINCE)
+        if containers(params.program.task):
+            with contextlib.suppress(Refused):  # with an older member, images run by their tags
+                await until_cluster_version(self._node, DIGESTS_SINCE)
         wanted: Program = DECODERS[PROGRAMS].decode(record_bytes(params.program))
         return declare.completed(
             replace(wanted, task=with_digests(wanted.task, code=params.code, lock=params.lock)),
@@ -312,8 +335,12 @@ class DeclarationHandlers(LeaderHandlers):
             await versions.store(program, await versions.restored(program.number, caller))
 
 
-async def _store_files(records: StoredRecords, program: Program, params: p.PutParams) -> None:
-    """Store the code and the lock that came with a request."""
+async def _store_files(
+    records: StoredRecords, versions: Versions, program: Program, params: p.PutParams
+) -> None:
+    """Store the program's token, and the code and the lock that came with a request."""
+    if program.task.may:
+        await versions.store_token()
     for digest, content in stored_files(program.task, code=params.code, lock=params.lock).items():
         if content:
             await records.write_if_absent(CODE + digest, content)

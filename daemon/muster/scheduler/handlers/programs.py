@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from muster.control.requests import Caller
 from muster.scheduler.handlers.call_logs import call_logs
+from muster.scheduler.handlers.images import restart_with_moved_tags
 from muster.scheduler.handlers.leader import OVERVIEW_TIMEOUT_S, LeaderHandlers
 from muster.scheduler.handlers.moves import moves_result
 from muster.scheduler.handlers.program_logs import ProgramLogs
@@ -176,6 +177,9 @@ class ProgramHandlers(LeaderHandlers):
 
     async def programs_restart(self, params: p.ProgramParams, caller: Caller) -> DoneResult:
         wall = self._after_runs(await self._places(params.name))
+        if await restart_with_moved_tags(self._node, params.name, caller, wall=wall):
+            self._audit.command(caller, "restart", {"program": params.name})
+            return DoneResult(message=f"{params.name} restarts with the image that was pulled")
         change = partial(declare.started, is_running=False, wall=wall)
         return await self._change("restart", params, caller, change)
 

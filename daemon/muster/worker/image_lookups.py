@@ -1,0 +1,234 @@
+"""Answers the leader's questions about images (`programs.images`), with Podman.
+
+**The worker leaves existing tags as they are.** Podman can resolve a tag only by pulling it, so the
+worker puts the tag back afterwards. Programs that run by that tag then keep their image, and a tag
+that has moved shows that somebody has pulled it by hand (`pinned_tags`).
+"""
+
+from __future__ import annotations
+
+import collections
+import re
+from collections.abc import Callable
+from fnmatch import fnmatchcase
+from typing import Final
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from muster.base.config.schema import WorkerSection
+from muster.base.world import Clock
+from muster.worker.instances import NOT_STARTED, CannotStart, not_allowed
+from muster.worker.pinned_tags import PinnedTags
+from muster.worker.podman import Podman
+from muster_protocol.programs.exchange import ImagesKnown
+from muster_protocol.programs.images import (
+    HostImage,
+    ImageLookup,
+    is_pullable_tag,
+    reference,
+    repository,
+)
+
+CONFIRM_TIMEOUT_S: Final = 20.0
+"""For a registry's answer about an image whose layers are here already."""
+
+RETRY_INTERVAL_S: Final = 10.0
+TAG_INTERVAL_S: Final = 30.0
+PINNED_INTERVAL_S: Final = 300.0
+"""How often a lookup is repeated: after a failure, for a program that runs by its tag, and for one
+with a digest, whose image somebody may have pruned."""
+
+INSPECTIONS_MAX: Final = 2
+"""After a boot, all lookups begin at once, and programs have to start meanwhile."""
+
+ERROR_CHARS_MAX: Final = 500
+"""Each renewal carries all errors."""
+
+INSPECT: Final = (
+    "image={{.ID}} {{.Created.Unix}} {{.Architecture}} {{.Digest}};\n"
+    "{{range .RepoDigests}}name={{.}};\n{{end}}"
+)
+
+
+class _Local(msgspec.Struct, frozen=True):
+    """An image on this host. `digests`: those of its manifests, and of the indexes through which it
+    was pulled. An image that was built here has one, too."""
+
+    image: HostImage = HostImage()
+    digests: tuple[str, ...] = ()
+    names: tuple[str, ...] = ()
+
+
+class ImageLookups:
+    """The lookups that the leader has ordered, and this host's answers."""
+
+    def __init__(
+        self,
+        podman: Podman,
+        tags: PinnedTags,
+        *,
+        section: Callable[[], WorkerSection],
+        report: Callable[[ImagesKnown], object],
+        clock: Clock,
+    ) -> None:
+        self._podman = podman
+        self._tags = tags
+        self._section = section
+        self._report = report
+        self._clock = clock
+        self._running: dict[ImageLookup, trio.CancelScope] = {}
+        self._answers: dict[ImageLookup, HostImage] = {}
+        self._inspections = trio.Semaphore(INSPECTIONS_MAX)
+        self._pulling: dict[str, trio.Lock] = collections.defaultdict(trio.Lock)
+        self._before_pull: dict[str, _Local] = {}
+        """What each tag named before the pull that is under way."""
+
+    def follow(self, lookups: tuple[ImageLookup, ...]) -> None:
+        """Make these lookups, and end all others."""
+        for lookup in self._running.keys() - lookups:
+            self._running.pop(lookup).cancel()
+            self._answer(lookup, None)
+        for lookup in lookups:
+            if lookup not in self._running:
+                self._running[lookup] = trio.CancelScope()
+                self._podman.nursery.start_soon(self._repeat, lookup, self._running[lookup])
+
+    def why_unresolved(self, image: str) -> str:
+        """Why this host has failed to resolve a tag; "" if it has not."""
+        for lookup, answer in self._answers.items():
+            if lookup.image == image and lookup.source in ("host", "registry"):
+                return answer.error
+        return ""
+
+    async def _repeat(self, lookup: ImageLookup, wanted: trio.CancelScope) -> None:
+        """`wanted` does not cancel the first attempt: a pull has to put its tag back, and the host
+        needs the layers anyway."""
+        answer = await self._attempt(lookup)
+        retry_s = RETRY_INTERVAL_S
+        with wanted:
+            while not wanted.cancel_called:
+                self._answer(lookup, answer)
+                if answer is not None and answer.error:
+                    await self._clock.sleep(retry_s)
+                    if lookup.source == "digest":  # nobody waits, and registries limit requests
+                        retry_s = min(2 * retry_s, PINNED_INTERVAL_S)
+                elif lookup.request:
+                    return
+                else:
+                    await self._clock.sleep(PINNED_INTERVAL_S if lookup.digest else TAG_INTERVAL_S)
+                answer = await self._attempt(lookup)
+
+    def _answer(self, lookup: ImageLookup, answer: HostImage | None) -> None:
+        before = self._answers.pop(lookup, None)
+        if answer is not None:
+            self._answers[lookup] = answer
+        if answer != before:
+            self._report(ImagesKnown(tuple(self._answers.items())))
+
+    async def _attempt(self, lookup: ImageLookup) -> HostImage | None:
+        allowed = self._section().images
+        why = self._podman.why_not()
+        if not any(fnmatchcase(lookup.image, pattern) for pattern in allowed):
+            why = not_allowed(lookup.image, "images", allowed)
+        try:
+            return HostImage(error=why, is_allowed=False) if why else await self._look_up(lookup)
+        except CannotStart as error:
+            return HostImage(error=str(error)[:ERROR_CHARS_MAX])
+
+    async def _look_up(self, lookup: ImageLookup) -> HostImage | None:
+        """See `images.Source`. Errors: CannotStart."""
+        image = lookup.image
+        tagged = self._before_pull.get(image) or await self._inspect(image)
+        has_moved = await self._tags.has_moved(lookup, tagged.image.id)
+        here = replace(tagged.image, is_moved=has_moved and lookup.digest not in tagged.digests)
+        if lookup.source == "digest":
+            if not (await self._inspect(reference(image, lookup.digest))).image.id:
+                await self._podman.pull(reference(image, lookup.digest))
+            return None
+        # A short name may stand for localhost/NAME, and a registry may have a namesake.
+        is_built = here.id and not any(map(is_pullable_tag, tagged.names))
+        if lookup.source == "tag" or is_built:
+            return here
+        if lookup.source != "pull":
+            here = replace(here, digest=await self._digest(image, tagged))
+            if lookup.source == "host" or (here.id and not here.digest):
+                return here
+        pulled = await self._pull(image)
+        if pulled == tagged and here.digest:
+            return here
+        if digest := await self._digest(image, pulled):
+            return replace(pulled.image, digest=digest)
+        raise CannotStart(f"cannot pull {image} by its digest")
+
+    async def _pull(self, image: str) -> _Local:
+        """Pull a tag, and put it back if it existed. Errors: CannotStart."""
+        async with self._pulling[image]:
+            before = await self._inspect(image)
+            self._before_pull[image] = before
+            try:
+                await self._podman.pull(image)
+                pulled = await self._inspect(image)
+                if not before.image.id:
+                    await self._tags.created(image, pulled.image.id)
+                elif before.image.id != pulled.image.id:
+                    tag = _full_tag(image, pulled)
+                    await self._podman.demand("tag", before.image.id, tag, what=f"keep {image}")
+                return pulled
+            finally:
+                del self._before_pull[image]
+
+    async def _digest(self, image: str, local: _Local) -> str:
+        """The digest under which the registry has this image; "" if it confirms none. The pull also
+        gives the image that name, so `podman image prune` leaves it."""
+        for digest in await self._indexes_first(image, local.digests):
+            pull = ("pull", "--quiet", reference(image, digest))
+            code, _ = await self._podman.ask(*pull, timeout_s=CONFIRM_TIMEOUT_S)
+            if not code:
+                return digest
+        return ""
+
+    async def _indexes_first(self, image: str, digests: tuple[str, ...]) -> list[str]:
+        """Podman does not say which of an image's digests is that of an index. An index lists one
+        of the others. Of several indexes, the one that the tag names now comes first."""
+        if len(digests) < 2:
+            return list(digests)
+        current = await self._listed(image) if len(digests) > 2 else None
+        indexes = []
+        for digest in digests:
+            listed = await self._listed(reference(image, digest))
+            if listed.intersection(digests):
+                indexes.insert(0, digest)
+                if current in (None, listed):
+                    break
+        return list(dict.fromkeys((*indexes, *digests)))
+
+    async def _listed(self, name: str) -> set[str]:
+        """The digests in a registry's index. Podman fails for most manifests of a single image."""
+        inspect = ("manifest", "inspect", name)
+        code, output = await self._podman.ask(*inspect, timeout_s=CONFIRM_TIMEOUT_S)
+        return set() if code else set(re.findall(r'"digest": "(\w+:\w+)"', output))
+
+    async def _inspect(self, name: str) -> _Local:
+        """Errors: CannotStart."""
+        async with self._inspections:
+            code, output = await self._podman.ask("image", "inspect", "--format", INSPECT, name)
+        if code == NOT_STARTED:
+            raise CannotStart(output)
+        facts = re.search(r"^image=(\w+) (-?\d+) (\S*) (\S*);$", output, re.MULTILINE)
+        if code or facts is None:
+            return _Local()
+        names = re.findall(r"^name=(\S+)@(\S+);$", output, re.MULTILINE)
+        return _Local(
+            HostImage(id=facts[1], created=int(facts[2]), architecture=facts[3]),
+            digests=tuple(dict.fromkeys((facts[4], *(digest for _, digest in names)))),
+            names=tuple(name for name, _ in names),
+        )
+
+
+def _full_tag(image: str, pulled: _Local) -> str:
+    """With the registry that Podman has found. `podman tag` puts localhost before a short name."""
+    short = repository(image)
+    full = [name for name in pulled.names if f"/{name}".endswith(f"/{short}")]
+    return min(filter(is_pullable_tag, full), key=len, default=short) + image.removeprefix(short)

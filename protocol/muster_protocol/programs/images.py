@@ -1,0 +1,149 @@
+"""Pins the images of a version to their digests, so that all hosts run the same software.
+
+    declared ──▶ `Container.resolve` is set ──▶ the hosts look the tag up ──▶ `Container.digest`
+
+Only workers can reach a registry, and a pull may take minutes. So a declaration is stored at once,
+and no host starts it until the leader has added the digests (`scheduler.images`). An image that no
+registry has, such as one built on each host, stays without a digest, and runs by its tag.
+
+A later declaration with the same tag keeps the digest. It changes only by `--pull`, or by a restart
+after somebody has pulled the tag by hand. Both make a new declaration, which can be rolled back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from muster_protocol.programs.records import Container, Program, Task
+
+DIGESTS_SINCE: Final = 6
+"""The version, of the cluster and of its workers, from which on images are pinned."""
+
+Source = Literal["tag", "digest", "host", "registry", "pull"]
+"""What a host does for a lookup:
+
+    tag        reports the image that it has under the tag
+    digest     pulls the pinned image if it is missing, and reports only a failure
+    host       as `tag`, and finds the digest under which a registry has that image
+    registry   pulls the tag, unless it has an image under it that no registry confirms
+    pull       pulls the tag
+"""
+
+
+class ImageLookup(msgspec.Struct, frozen=True, array_like=True):
+    """A question to the hosts about one image of a program. `digest`: the one that is pinned now.
+    `request`: with another value, the hosts look again."""
+
+    program: str
+    image: str
+    source: Source
+    digest: str = ""
+    request: str = ""
+
+
+class HostImage(msgspec.Struct, frozen=True, array_like=True):
+    """A host's answer to an `ImageLookup`."""
+
+    id: str = ""
+    """Empty if it has no such image."""
+    digest: str = ""
+    """Empty if no registry has confirmed one."""
+    created: int = 0
+    architecture: str = ""
+    is_moved: bool = False
+    """Somebody has pulled or built another image under the tag since the program was pinned."""
+    error: str = ""
+    is_allowed: bool = True
+    """False if this host would not run the image anyway."""
+
+
+ImageAnswers = tuple[tuple[ImageLookup, HostImage], ...]
+
+
+def repository(image: str) -> str:
+    """An image without its tag and digest. A colon before the last slash is a registry's port."""
+    folder, slash, name = image.partition("@")[0].rpartition("/")
+    return folder + slash + name.partition(":")[0]
+
+
+def reference(image: str, digest: str) -> str:
+    """The name by which Podman finds an image."""
+    return f"{repository(image)}@{digest}" if digest else image
+
+
+def is_pullable_tag(image: str) -> bool:
+    """False if the user has named a digest, or an image that Podman has built on the host."""
+    return "@" not in image and not image.startswith("localhost/")
+
+
+def containers(task: Task) -> dict[str, Container]:
+    """A container for each image of a task. Members with one image have the same digest."""
+    found = (each.container for each in (task, *task.members))
+    return {each.image: each for each in found if each is not None}
+
+
+def is_unresolved(task: Task) -> bool:
+    """Whether a task waits for its digests."""
+    return any(each.resolve for each in containers(task).values())
+
+
+def is_pinned(task: Task) -> bool:
+    """Whether a task has a digest, which an earlier release's worker would ignore."""
+    return any(each.digest for each in containers(task).values())
+
+
+def inherited(program: Program, earlier: Iterable[Program]) -> Program:
+    """With the digests that its tags have in these declarations, of which the last one wins. Those
+    that a client has sent do not count: it may have changed only the tag of a stored record."""
+    known = {image: each for old in earlier for image, each in containers(old.task).items()}
+
+    def inherit(container: Container) -> Container:
+        old = known.get(container.image, Container(image=""))
+        return replace(container, digest=old.digest, resolve=old.resolve)
+
+    return _changed(program, inherit)
+
+
+def to_be_pinned(program: Program, before: Program | None) -> Program:
+    """A new version, whose tags without a digest the leader is to resolve. A tag that ran before is
+    not pulled, because its user has not asked for another image."""
+    in_use = containers(before.task) if before is not None else {}
+
+    def mark(container: Container) -> Container:
+        if container.digest or container.resolve or not is_pullable_tag(container.image):
+            return container
+        return replace(container, resolve="host" if container.image in in_use else "registry")
+
+    return _changed(program, mark)
+
+
+def resolved_from(
+    program: Program, images: list[str], source: Literal["host", "registry"]
+) -> Program:
+    """A program for which the leader is to resolve these images again."""
+    return _changed(
+        program, lambda each: replace(each, resolve=source) if each.image in images else each
+    )
+
+
+def pinned(program: Program, digests: Mapping[str, str]) -> Program:
+    """With these digests, by image. An image with an empty one runs by its tag."""
+
+    def pin(container: Container) -> Container:
+        if container.image not in digests:
+            return container
+        return replace(container, digest=digests[container.image], resolve="")
+
+    return _changed(program, pin)
+
+
+def _changed(program: Program, change: Callable[[Container], Container]) -> Program:
+    def of_task(task: Task) -> Task:
+        container = change(task.container) if task.container is not None else None
+        return replace(task, container=container, members=tuple(map(of_task, task.members)))
+
+    return replace(program, task=of_task(program.task))

@@ -1,0 +1,212 @@
+"""The leader's part in pinning images (`programs.images`): which hosts look up which tags, which of
+their answers counts, and whether the hosts have the same images."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from muster_protocol.programs import images
+from muster_protocol.programs.history import DECLARATIONS, history_key
+from muster_protocol.programs.images import DIGESTS_SINCE, HostImage, ImageLookup
+from muster_protocol.programs.records import PROGRAMS, Program, StoredRecord, record_bytes
+from muster_protocol.scheduler.changes import PlannedChange
+from muster_protocol.scheduler.overview import ImageProblem
+from muster_protocol.scheduler.placement import CandidateHost, excluded
+from muster_protocol.scheduler.stored import StoredPrograms
+from muster_protocol.scheduler.worker_sessions import ReportedWorker
+from muster_protocol.store.commands import Done, Get, Operation, Put, StoreResult
+from muster_protocol.types import NodeId
+
+OTHERS_TIMEOUT_S: Final = 3.0
+"""After the first useful answer, the leader waits so long for the other hosts."""
+
+UNPINNED_TIMEOUT_S: Final = 60.0
+"""The same if that answer has no digest. Another host may still be pulling a newer image."""
+
+REQUEST_TIMEOUT_S: Final = 10.0
+"""The hosts stop a lookup that a user's request has not repeated for so long."""
+
+
+class Images:
+    """The lookups of one leader. A new leader orders the same ones, so no pull begins again."""
+
+    def __init__(self, read: Callable[[Operation], StoreResult] = lambda _: Done(0)) -> None:
+        """`read`: from the leader's replica of the store, which has the histories."""
+        self._read = read
+        self._programs: Mapping[str, StoredRecord[Program]] = {}
+        self._standing: list[ImageLookup] = []
+        """The lookups that follow from `_programs`."""
+        self._requested: dict[ImageLookup, float] = {}
+        """Those of users' requests, with the time of the last repetition."""
+        self._answered: dict[ImageLookup, float] = {}
+        """When a lookup got its first useful answer."""
+        self._hosts: dict[NodeId, tuple[CandidateHost, ReportedWorker]] = {}
+
+    def update(
+        self,
+        stored: StoredPrograms,
+        workers: Collection[ReportedWorker],
+        names: Mapping[NodeId, str],
+        *,
+        now: float,
+    ) -> None:
+        """Follow the stored programs, and the workers with an open session."""
+        if stored.programs is not self._programs:
+            self._programs = stored.programs
+            programs = stored.programs.items()
+            self._standing = [each for name, at in programs for each in _lookups(name, at.record)]
+        self._requested = {
+            lookup: at for lookup, at in self._requested.items() if now - at < REQUEST_TIMEOUT_S
+        }
+        self._answered = {
+            lookup: at
+            for lookup, at in self._answered.items()
+            if lookup in self._requested or lookup in self._standing
+        }
+        self._hosts = {each.node: (_host(each, names), each) for each in workers}
+
+    def of(self, worker: ReportedWorker) -> tuple[ImageLookup, ...]:
+        """The lookups that this worker makes."""
+        if worker.node not in self._hosts or worker.renew.version < DIGESTS_SINCE:
+            return ()
+        host, _ = self._hosts[worker.node]
+        lookups = (*self._standing, *self._requested)
+        return tuple(each for each in lookups if self._is_asked(host, each))
+
+    def _is_asked(self, host: CandidateHost, lookup: ImageLookup) -> bool:
+        entry = self._programs.get(lookup.program)
+        # A pull belongs to a declaration that is not stored yet, and that may name other hosts.
+        return lookup.source == "pull" or (entry is not None and not excluded(entry.record, host))
+
+    def _asked(self, lookup: ImageLookup) -> dict[str, ReportedWorker]:
+        hosts = self._hosts.values()
+        return {host.name: worker for host, worker in hosts if self._is_asked(host, lookup)}
+
+    # --- resolving ----------------------------------------------------------------------------
+
+    def request(self, lookups: Collection[ImageLookup], *, now: float) -> dict[str, HostImage]:
+        """Begin or repeat the lookups of a user's request. Returns their results so far."""
+        results = {}
+        for lookup in lookups if self._hosts else ():
+            self._requested[lookup] = now
+            if lookup.source == "pull" and (older := self._older(lookup)):
+                why = f"the muster-worker of {older[0]} is older: restart it"
+                results[lookup.image] = HostImage(error=why)
+            elif (found := self._result(lookup, now)) is not None:
+                results[lookup.image] = found
+        return results
+
+    def pins(self, *, now: float) -> list[PlannedChange]:
+        """The changes that store the digests which the hosts have found."""
+        after: dict[str, Program] = {}
+        for lookup in self._standing:
+            if lookup.source not in ("host", "registry"):
+                continue
+            name = lookup.program
+            program = after.get(name, self._programs[name].record)
+            found = self._result(lookup, now)
+            if self._older(lookup):  # with a digest, that host could not take over
+                after[name] = images.pinned(program, {lookup.image: ""})
+            elif found is not None and found.id:
+                after[name] = images.pinned(program, {lookup.image: found.digest})
+            elif found is not None and not found.error and lookup.source == "host":
+                after[name] = images.resolved_from(program, [lookup.image], "registry")
+        return [PlannedChange(put) for name in after for put in self._puts(name, after[name])]
+
+    def _older(self, lookup: ImageLookup) -> list[str]:
+        asked = self._asked(lookup)
+        return [name for name, worker in asked.items() if worker.renew.version < DIGESTS_SINCE]
+
+    def _result(self, lookup: ImageLookup, now: float) -> HostImage | None:
+        """The answer that counts; None while a better one may come."""
+        workers = [w for w in self._asked(lookup).values() if w.renew.version >= DIGESTS_SINCE]
+        answers = [worker.images[lookup] for worker in workers if lookup in worker.images]
+        best = max(answers, key=_rank, default=HostImage(error="no host can run it"))
+        if len(answers) == len(workers):
+            return best
+        if not (best.id or (lookup.source == "tag" and not best.error)):
+            return None
+        is_enough = best.digest or lookup.source == "tag"
+        waited_s = now - self._answered.setdefault(lookup, now)
+        return best if waited_s >= (OTHERS_TIMEOUT_S if is_enough else UNPINNED_TIMEOUT_S) else None
+
+    def _puts(self, name: str, program: Program) -> Iterator[Put]:
+        """The history comes first, so that no version runs with a digest that a rollback lacks. A
+        full store would refuse one transaction for both."""
+        key = history_key(name, program.number)
+        stored = self._read(Get(key))
+        if isinstance(stored, Done) and stored.entry is not None:
+            entry = DECLARATIONS.decode(stored.entry.value)
+            entry = replace(entry, program=images.inherited(entry.program, [program]))
+            yield Put(key, record_bytes(entry), stored.entry.revision)
+        yield Put(PROGRAMS + name, record_bytes(program), self._programs[name].revision)
+
+    # --- problems -----------------------------------------------------------------------------
+
+    def problems(self) -> dict[str, ImageProblem]:
+        """By program: why another host would not run the same image."""
+        found = {}
+        for lookup in self._standing:
+            asked = self._asked(lookup)
+            answers = {name: w.images[lookup] for name, w in asked.items() if lookup in w.images}
+            program = self._programs[lookup.program].record
+            problem = None
+            if lookup.source == "tag" and not lookup.digest:
+                problem = _difference(lookup, answers)
+            elif lookup.source == "digest" and len(asked) - len(answers) <= program.replicas:
+                problem = _unavailable(lookup, answers)
+            if problem is not None:
+                found[lookup.program] = problem
+        return found
+
+
+def _lookups(name: str, program: Program) -> Iterator[ImageLookup]:
+    runs_once = program.task.once and not program.has_schedule
+    for image, each in images.containers(program.task).items() if program.is_wanted else ():
+        if each.resolve:
+            yield ImageLookup(name, image, each.resolve, each.digest, str(program.version))
+        elif each.digest:
+            yield ImageLookup(name, image, "tag" if runs_once else "digest", each.digest)
+        elif "@" not in image and not runs_once:
+            yield ImageLookup(name, image, "tag")
+
+
+def _host(worker: ReportedWorker, names: Mapping[NodeId, str]) -> CandidateHost:
+    """A drained host counts like any other, because it will take programs again."""
+    facts = worker.renew.facts
+    name = names.get(worker.node, worker.node[:8])
+    return CandidateHost(worker.node, name, worker.renew.load, facts.labels, gpus=len(facts.gpus))
+
+
+def _rank(image: HostImage) -> tuple[int, ...]:
+    """An image that somebody has pulled by hand wins. Otherwise the newest one does, so that a host
+    with a stale tag causes no downgrade."""
+    return bool(image.id), image.is_moved, image.created, bool(image.digest), image.is_allowed
+
+
+def _difference(lookup: ImageLookup, answers: Mapping[str, HostImage]) -> ImageProblem | None:
+    """Hosts with the same architecture have different images under one tag."""
+    present = {name: each for name, each in sorted(answers.items()) if each.id}
+    ids = dict.fromkeys(each.id for each in present.values())
+    if len(ids) == len({each.architecture for each in present.values()}):
+        return None
+    hosts = "; ".join(
+        f"{each[:12]} on {', '.join(name for name in present if present[name].id == each)}"
+        for each in ids
+    )
+    fix = "copy one image to all hosts: podman save, podman load"
+    if images.is_pullable_tag(lookup.image):
+        fix = f"deploy it again with --pull; or {fix}"
+    return ImageProblem(f"its image {lookup.image} differs between hosts: {hosts}", fix)
+
+
+def _unavailable(lookup: ImageLookup, failures: Mapping[str, HostImage]) -> ImageProblem | None:
+    """No spare host has a pinned image, for example because the registry has deleted it."""
+    for name, failure in sorted(failures.items()):
+        if failure.is_allowed:
+            text = f"no spare host has its image {lookup.image}: {name} {failure.error}"
+            return ImageProblem(text, "check the registry and the login; or deploy with --pull")
+    return None
