@@ -195,7 +195,7 @@ class ImageLookups:
         if len(digests) < 2:
             return list(digests)
         current = await self._listed(image) if len(digests) > 2 else None
-        indexes = []
+        indexes: list[str] = []
         for digest in digests:
             listed = await self._listed(reference(image, digest))
             if listed.intersection(digests):

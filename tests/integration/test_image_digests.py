@@ -1,0 +1,180 @@
+"""Two hosts with a Podman each, and a registry whose tags move. The containers say which release
+they are."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from integration.conftest import fresh_network
+from integration.test_containers import CONTAINERS_CONF, STORAGE_CONF, VERSION_2
+from integration.test_worker import Worker
+from muster.node.commands.local_cluster import LocalCluster, ask, wait_for
+from testkit import daemons
+from testkit.control_groups import delegated
+from testkit.registry import busybox_layer, serving
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.thorough,
+    pytest.mark.root,
+    pytest.mark.xdist_group("digests"),
+]
+
+TIMEOUT_S = 60.0
+SAYS_RELEASE = "trap exit TERM; echo release $RELEASE; sleep 1000 & wait"
+
+
+class Host:
+    def __init__(self, node, directory, registry, stack):
+        directory.mkdir()
+        self.node = node
+        self.env = ["env"]
+        for variable, text in {
+            "CONTAINERS_CONF": CONTAINERS_CONF.format(directory),
+            "CONTAINERS_STORAGE_CONF": STORAGE_CONF.format(directory),
+            "CONTAINERS_REGISTRIES_CONF": registry.settings,
+        }.items():
+            (directory / variable).write_text(text)
+            self.env.append(f"{variable}={directory / variable}")
+        self.directory = directory
+        self.stack = stack
+        self.start()
+
+    def start(self):
+        self.worker = Worker(self.directory, self.stack.enter_context(delegated()))
+        self.worker.config = self.node.config_path
+        self.stack.callback(self.worker.close)
+        self.worker.start(*self.env, "unshare", "--mount", "sh", "-ec", VERSION_2, "sh")
+
+    def podman(self, *argv, **options):
+        return subprocess.check_output([*self.env, "podman", *argv], **options)
+
+    def build(self, tag, release):
+        self.podman("import", f"--change=ENV RELEASE={release}", "-", tag, input=busybox_layer())
+
+
+class Site:
+    def __init__(self, registry, hosts):
+        self.registry = registry
+        self.hosts = hosts
+
+    def muster(self, *argv, code=0):
+        return daemons.muster(self.hosts[0].node, *argv, code=code)
+
+    def deploy(self, image, *options, code=0):
+        usual = ("--replace", "--name", "app", "--network", "none", "--prefer", "n1")
+        command = ("--", "sh", "-c", SAYS_RELEASE)
+        return self.muster("run", *usual, "--image", image, *options, *command, code=code)
+
+    def started(self, *expected):
+        """Check the releases of all starts so far."""
+
+        def releases():
+            found = list(map(int, re.findall(r"release (\d+)", self.muster("logs", "app"))))
+            return found if len(found) >= len(expected) else None
+
+        assert wait_for(releases, TIMEOUT_S, "a start is missing") == list(expected)
+
+    def digests(self):
+        return re.findall(r"sha256:\w{64}|not pinned", self.muster("history", "app"))
+
+    def until_problem(self, text):
+        node = self.hosts[0].node
+        wait_for(lambda: text in str(ask(node, "status")), TIMEOUT_S, f"the status lacks: {text}")
+
+
+@pytest.fixture(scope="module")
+def running():
+    if missing := [name for name in ("podman", "runc", "busybox") if shutil.which(name) is None]:
+        pytest.skip(f"needs {' and '.join(missing)}")
+    with contextlib.ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        registry = stack.enter_context(serving("127.0.0.1"))
+        settings = {"worker": {"images": ["*"]}}
+        cluster = LocalCluster(directory, 2, founders=1, network=fresh_network(), settings=settings)
+        stack.enter_context(cluster).start()
+        cluster.wait_for_leader()
+        hosts = [Host(node, directory / f"{node.name}p", registry, stack) for node in cluster.nodes]
+
+        def has_workers():
+            listed = ask(cluster.nodes[0], "programs.list")
+            return listed is not None and sum(each.cores > 0 for each in listed.hosts) == 2
+
+        wait_for(has_workers, TIMEOUT_S, "the workers do not report")
+        yield Site(registry, hosts)
+
+
+@pytest.fixture
+def site(running):
+    yield running
+    running.registry.is_down = False
+    running.muster("rm", "app")
+
+
+def test_a_version_keeps_its_image_until_somebody_asks_for_a_new_one(site):
+    image = f"{site.registry.name}/shop:latest"
+    site.registry.push("shop:latest", release=1)
+    site.hosts[1].podman("pull", image)  # this host's tag is stale
+    second = site.registry.push("shop:latest", release=2)
+    site.deploy(image)
+    third = site.registry.push("shop:latest", release=3)
+    site.muster("move", "app", "--to", "n2")
+    site.deploy(image, "--env", "A=b")
+    site.started(2, 2, 2)
+    for _ in range(2):  # the second one finds nothing new
+        site.deploy(image, "--pull")
+    site.registry.is_down = True
+    assert "cannot pull" in site.deploy(image, "--pull", code=1)
+    site.muster("rollback", "app")
+    site.muster("restart", "app")
+    site.started(2, 2, 2, 3, 2, 2)
+    assert site.digests() == [second, second, third]
+
+
+def test_a_restart_takes_an_image_that_was_pulled_by_hand_but_not_after_its_rollback(site):
+    """The name is a short one, and the tag returns to an older release, which has no index."""
+    site.registry.push("wiki:latest", release=6)
+    site.hosts[0].podman("pull", "wiki")
+    first = site.registry.push("wiki:latest", release=7)
+    site.deploy("wiki")
+    second = site.registry.push("wiki:latest", release=5, others=())
+    site.hosts[1].podman("pull", "wiki")
+    site.hosts[1].worker.close()
+    site.hosts[1].start()
+    wait_for(lambda: "could run here" in site.muster("explain", "app"), TIMEOUT_S, "n2 is back")
+    for command in ("restart", "rollback", "restart"):
+        site.muster(command, "app")
+    site.started(7, 5, 7, 7)
+    assert site.digests() == [first, second]
+    assert b"localhost/wiki" not in site.hosts[0].podman("images")
+
+
+def test_the_newest_index_is_pinned_and_its_deletion_is_a_problem(site):
+    image = f"{site.registry.name}/blog:1"
+    first = site.registry.push("blog:1", release=8)
+    site.deploy(image, "--on", "n1")
+    second = site.registry.push("blog:1", release=8, others=("ppc64le",))
+    site.deploy(image, "--on", "n1", "--pull")
+    assert site.digests() == [first, second]
+    del site.registry.contents[second]
+    site.hosts[1].podman("rmi", "--all", "--force")
+    site.deploy(image)
+    site.until_problem(f"no spare host has its image {image}: n2 cannot pull")
+
+
+def test_images_that_were_built_on_each_host_run_and_their_difference_is_a_problem(site):
+    image = f"{site.registry.name}/own:1"
+    site.registry.push("own:1", release=10)  # a namesake
+    for release, host in enumerate(site.hosts, start=11):
+        host.build(image, release)
+    assert "is not pinned" in site.deploy(image)
+    site.started(11)
+    site.until_problem(f"its image {image} differs between hosts")
+    assert site.digests() == ["not pinned"]
