@@ -240,7 +240,7 @@ def plain(value: Any) -> Any:
         named = {stored: plain(getattr(value, name)) for stored, name in fields}
         return list(named.values()) if value.__struct_config__.array_like else named
     if isinstance(value, dict):
-        return {name: plain(each) for name, each in value.items()}
+        return {str(name): plain(each) for name, each in value.items()}
     if isinstance(value, list | tuple):
         return [plain(each) for each in value]
     return value.decode("latin-1") if isinstance(value, bytes) else value

@@ -6,6 +6,7 @@ from __future__ import annotations
 import contextlib
 import re
 import shutil
+import signal
 import subprocess
 import tempfile
 from pathlib import Path
@@ -69,7 +70,7 @@ class Site:
         return daemons.muster(self.hosts[0].node, *argv, code=code)
 
     def deploy(self, image, *options, code=0):
-        usual = ("--replace", "--name", "app", "--network", "none", "--prefer", "n1")
+        usual = ("--replace", "--name", "app", "--network", "none")
         command = ("--", "sh", "-c", SAYS_RELEASE)
         return self.muster("run", *usual, "--image", image, *options, *command, code=code)
 
@@ -123,18 +124,17 @@ def test_a_version_keeps_its_image_until_somebody_asks_for_a_new_one(site):
     site.registry.push("shop:latest", release=1)
     site.hosts[1].podman("pull", image)  # this host's tag is stale
     second = site.registry.push("shop:latest", release=2)
-    site.deploy(image)
+    site.deploy(image, "--on", "n1")
     third = site.registry.push("shop:latest", release=3)
-    site.muster("move", "app", "--to", "n2")
-    site.deploy(image, "--env", "A=b")
-    site.started(2, 2, 2)
+    site.deploy(image, "--on", "n2", "--env", "A=b")
+    site.started(2, 2)
     for _ in range(2):  # the second one finds nothing new
         site.deploy(image, "--pull")
     site.registry.is_down = True
     assert "cannot pull" in site.deploy(image, "--pull", code=1)
     site.muster("rollback", "app")
     site.muster("restart", "app")
-    site.started(2, 2, 2, 3, 2, 2)
+    site.started(2, 2, 3, 2, 2)
     assert site.digests() == [second, second, third]
 
 
@@ -144,11 +144,12 @@ def test_a_restart_takes_an_image_that_was_pulled_by_hand_but_not_after_its_roll
     site.hosts[0].podman("pull", "wiki")
     first = site.registry.push("wiki:latest", release=7)
     site.deploy("wiki")
+    (spare,) = [each for each in site.hosts if each.node.name not in site.muster("where", "app")]
     second = site.registry.push("wiki:latest", release=5, others=())
-    site.hosts[1].podman("pull", "wiki")
-    site.hosts[1].worker.close()
-    site.hosts[1].start()
-    wait_for(lambda: "could run here" in site.muster("explain", "app"), TIMEOUT_S, "n2 is back")
+    spare.podman("pull", "wiki")
+    spare.worker.end(signal.SIGTERM)
+    spare.start()
+    wait_for(lambda: "could run here" in site.muster("explain", "app"), TIMEOUT_S, "no spare")
     for command in ("restart", "rollback", "restart"):
         site.muster(command, "app")
     site.started(7, 5, 7, 7)
@@ -174,7 +175,8 @@ def test_images_that_were_built_on_each_host_run_and_their_difference_is_a_probl
     site.registry.push("own:1", release=10)  # a namesake
     for release, host in enumerate(site.hosts, start=11):
         host.build(image, release)
-    assert "is not pinned" in site.deploy(image)
+    assert "is not pinned" in site.deploy(image, "--on", "n1")
     site.started(11)
+    site.deploy(image)
     site.until_problem(f"its image {image} differs between hosts")
-    assert site.digests() == ["not pinned"]
+    assert site.digests() == ["not pinned"] * 2

@@ -25,6 +25,7 @@ from muster.worker.processes import Processes
 from muster.worker.units import runs_unasked, why_not_unit, why_not_volume
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.exchange import CheckProgram, Fit
+from muster_protocol.programs.images import is_unresolved
 from muster_protocol.programs.loading import STILL_HANGS
 from muster_protocol.programs.records import Task
 
@@ -102,7 +103,8 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
                         break
         finally:
             del self._began[program]
-        return Fit(*program, why_not[:REASON_CHARS_MAX], runs_unit, check.asked, check.only_build)
+        fit = Fit(*program, why_not[:REASON_CHARS_MAX], runs_unit, check.asked, check.only_build)
+        return replace(fit, is_unresolved=is_unresolved(check.task))
 
     async def _evaluate(self, check: CheckProgram) -> tuple[str, bool]:
         """Why this host cannot run a program, and whether the program's unit runs here already."""

@@ -142,6 +142,8 @@ class Fit(msgspec.Struct, frozen=True, array_like=True):
     runs_unit: bool = False
     asked: Seconds = 0.0
     only_build: bool = False
+    is_unresolved: bool = False
+    """The task still waited for its digests. Once it has them, this answer no longer counts."""
 
 
 class HostLoad(msgspec.Struct, frozen=True, array_like=True):

@@ -335,18 +335,21 @@ class Director:
         self._pending.decided(decision.unsettled(), (*self._tracker.under_way, *pending.moves))
         self._remember(decision)
         self._names = names
+        for name, pins in self._pins(stored, now).items():
+            changes += pins
+            decision.checks[name] = now  # all hosts get their time to check the digests
         self._checks.update(decision.checks, stored, self._open_workers(stored).values(), now=now)
-        changes += decision.changes + self._pins(stored, now)
+        changes += decision.changes
         return [
             replace(each, signals=deduplicated(each.signals, classes, now=now)) for each in changes
         ]
 
-    def _pins(self, stored: StoredPrograms, now: float) -> list[PlannedChange]:
+    def _pins(self, stored: StoredPrograms, now: float) -> Mapping[str, list[PlannedChange]]:
         """A new leader stores no digest before the hosts have had the time to report."""
         if self._trials.cluster_version() < DIGESTS_SINCE:
-            return []
+            return {}
         self._images.update(stored, self._open_workers(stored).values(), self._names, now=now)
-        return self._images.pins(now=now) if now - self._since >= NEW_LEADER_DELAY_S else []
+        return self._images.pins(now=now) if now - self._since >= NEW_LEADER_DELAY_S else {}
 
     def _new_duplicates(self, decision: Decision) -> list[ClusterSignal]:
         """An alert only for instances whose hosts have changed since the last decision."""

@@ -403,6 +403,8 @@ class Hosts:
         fit = worker.answers.of.get((name, program.version))
         if fit is not None and asked not in (None, fit.asked):
             fit = None
+        if fit is not None and fit.is_unresolved and not is_unresolved(program.task):
+            fit = None
         is_older = program.needs_new_worker and renew.data is None
         if fit is not None and renew.version < DIGESTS_SINCE:  # it has checked only the tags
             is_older = is_older or is_pinned(program.task)

@@ -99,8 +99,8 @@ class Images:
                 results[lookup.image] = found
         return results
 
-    def pins(self, *, now: float) -> list[PlannedChange]:
-        """The changes that store the digests which the hosts have found."""
+    def pins(self, *, now: float) -> dict[str, list[PlannedChange]]:
+        """By program: the changes that store the digests which the hosts have found."""
         after: dict[str, Program] = {}
         for lookup in self._standing:
             if lookup.source not in ("host", "registry"):
@@ -114,7 +114,7 @@ class Images:
                 after[name] = images.pinned(program, {lookup.image: found.digest})
             elif found is not None and not found.error and lookup.source == "host":
                 after[name] = images.resolved_from(program, [lookup.image], "registry")
-        return [PlannedChange(put) for name in after for put in self._puts(name, after[name])]
+        return {name: list(map(PlannedChange, self._puts(name, after[name]))) for name in after}
 
     def _older(self, lookup: ImageLookup) -> list[str]:
         asked = self._asked(lookup)

@@ -85,7 +85,7 @@ from muster_protocol.programs.exchange import (
     WorkerReloaded,
     WorkerRenewal,
 )
-from muster_protocol.programs.images import ImageAnswers, ImageLookup
+from muster_protocol.programs.images import ImageAnswers, ImageLookup, is_unresolved
 from muster_protocol.programs.loading import is_pending
 from muster_protocol.programs.records import Task
 from muster_protocol.types import Severity
@@ -355,7 +355,7 @@ class WorkerMachine:
             self._orders_digest = answer.digest
             self._orders = answer.orders
             self._apply_orders(now)
-            self._look_up(answer.lookups, now)
+            self._look_up(answer.lookups)
         self._set_watchdog()
 
     def _check_lease(self, now: float) -> None:
@@ -440,12 +440,17 @@ class WorkerMachine:
             key: self._fit_at[key] if before.get(key) == asked else now
             for key, asked in self._asked.items()
         }
+        for check in checks:
+            self._repeat_if_resolved(check, now)
 
-    def _look_up(self, lookups: tuple[ImageLookup, ...], now: float) -> None:
-        """A program whose lookup has ended may have got its digest, so it is checked at once."""
+    def _repeat_if_resolved(self, check: CheckProgram, now: float) -> None:
+        """Check a program again at once if it has got its digests since the last answer."""
+        fit = self._fits.get((check.name, check.version))
+        if fit is not None and fit.is_unresolved and not is_unresolved(check.task):
+            self._fit_at[check.name, check.version] = now
+
+    def _look_up(self, lookups: tuple[ImageLookup, ...]) -> None:
         if lookups != self._lookups:
-            ended = {each.program for each in set(self._lookups).difference(lookups)}
-            self._fit_at |= {key: now for key in self._fit_at if key[0] in ended}
             self._lookups = lookups
             self._effects.append(LookUpImages(lookups))
 
@@ -643,6 +648,7 @@ class WorkerMachine:
         for order in self._orders:
             if isinstance(order, CheckProgram) and (order.name, order.version) == key:
                 self._update_health_check(order, why_not=fit.why_not)
+                self._repeat_if_resolved(order, now)
 
     def _update_health_check(self, order: CheckProgram, *, why_not: str) -> None:
         """Give running instances the new health check of their program, which has just

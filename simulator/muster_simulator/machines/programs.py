@@ -222,7 +222,9 @@ class WorkerHosts(abc.ABC):
         elif isinstance(effect, exchange.TryFit):
             check = effect.check
             why_not = exchange.PULLING if is_unresolved(check.task) else ""
-            fit = exchange.Fit(check.name, check.version, why_not, asked=check.asked)
+            fit = exchange.Fit(
+                check.name, check.version, why_not, asked=check.asked, is_unresolved=bool(why_not)
+            )
             self.heap.at(0.01, self._deliver, host, machine, fit)
         elif isinstance(effect, exchange.LookUpImages):
             answers = ((lookup, self.look_up(host, lookup)) for lookup in effect.lookups)

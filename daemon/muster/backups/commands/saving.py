@@ -28,6 +28,7 @@ from muster.store.disk.backups import read_backup
 from muster.volumes.archives.unpack import unpack
 from muster.volumes.links import outside_archive
 from muster_protocol.errors import LocalError, MusterError, StorageCorrupt, UsageError
+from muster_protocol.programs.images import reference
 from muster_protocol.programs.records import SECRETS
 from muster_protocol.scheduler.secret_files import sealed_with
 from muster_protocol.scheduler.stored import StoredReader, items
@@ -206,7 +207,9 @@ def _lacks(programs: dict[str, Program]) -> list[str]:
     tasks = [
         task for program in programs.values() for task in (program.task, *program.task.members)
     ]
-    images = sorted({task.container.image for task in tasks if task.container is not None})
+    images = sorted(
+        {reference(each.image, each.digest) for task in tasks if (each := task.container)}
+    )
     units = sorted({task.unit for task in tasks if task.unit})
     return [
         "the settings of each host (/etc/muster/muster.toml)",

@@ -80,7 +80,8 @@ def test_history_lists_the_versions_and_shows_the_changes_of_one(
     at: Muster, daemon: FakeDaemon
 ) -> None:
     daemon.answers("programs.history", HISTORY)
-    _, first, second, why = at("history", "shop").out.splitlines()
+    _, first, second, *images, why = at("history", "shop").out.splitlines()
+    assert images[-1].split() == ["2", "shop:8", "not", "pinned"]
     assert first.split() == ["1", "-", "-", "shop:7", "-", "healthy"]
     assert " ".join(second.split()).endswith("anna on n1 shop:8 image, env failed current")
     assert why == "version 2 has failed: it ended with exit code 3"
@@ -241,7 +242,7 @@ def test_differences_name_secrets_whose_contents_have_changed() -> None:
 
 def test_each_field_of_a_container_is_a_difference() -> None:
     others = {str: "x", bool: True, int: 7, tuple: ("x",), type(None): ("x",)}
-    for field in fields(Container):
+    for field in (each for each in fields(Container) if each.name != "resolve"):
         value = others[type(getattr(SEVEN.task.container, field.name))]
         changed = replace(SEVEN.task.container, **{field.name: value})
         after = replace(SEVEN, task=replace(SEVEN.task, container=changed))
