@@ -76,6 +76,8 @@ class Process:
     is_full = False
 
     def __init__(self, sim: SimNode, start: StartAgent, nursery: trio.Nursery) -> None:
+        self._nursery = nursery
+        self._outgoing: list[link.Message] = []
         self.daemon = sim.components.calling._make_process(self, nursery)
         clock = sim.running.world.clock  # planned actions are due by the wall clock
         ports = Ports(self._send, self._ask, clock, sim.name)
@@ -92,7 +94,12 @@ class Process:
         self._send(msgspec.structs.replace(ending, number=number))
 
     def _send(self, message: link.Message) -> None:
-        self.daemon.receive((message,))
+        """A real process cannot answer while the daemon still applies a log entry."""
+        self._outgoing.append(message)
+        self._nursery.start_soon(self._deliver)
+
+    async def _deliver(self) -> None:
+        self.daemon.receive((self._outgoing.pop(0),))
 
     async def _ask(self, call: link.AgentCall) -> link.Ending:
         raise AssertionError(f"the agent calls {call.agent}")

@@ -53,10 +53,11 @@ def digests(report, hosts, package):
         step("the tag moves, and a host is replaced", lambda: _replace(first, dead, new, registry))
         first.cut_power()
         step("the stack fails over to the new host", lambda: _after("true", new, "1 2 2"))
-        step("a rollback", lambda: _after("muster rollback shop --yes", new, "1 2 2 1"))
-        new.run(f"muster undrain {drained.name}")
+        new.run(f"muster undrain {drained.name}")  # a trial needs a host for its snapshot
+        left = new, drained
+        step("a rollback", lambda: _ends_with("muster rollback shop --yes", 0, left, "1 2 2 1"))
         pushed.append(registry.push("app:latest", release=BROKEN))
-        step("a broken release is rolled back", lambda: _roll_back(new, drained))
+        step("a broken release", lambda: _ends_with(f"{APPLY} --pull", 1, left, "1 2 2 1 1"))
         history = new.run("muster history shop")
         expect(all(digest in history for digest in pushed), f"the history is: {history}")
 
@@ -92,7 +93,7 @@ def _replace(member, dead, new, registry):
     member.run("muster data sync shop")
 
 
-def _roll_back(*hosts):
-    hosts[0].run(f"{APPLY} --pull", code=1)
+def _ends_with(command, code, hosts, expected):
+    hosts[0].run(command, code=code)
     where = hosts[0].run("muster where shop").split()[0]
-    return _after("true", next(host for host in hosts if host.name == where), "1 2 2 1 1")
+    return _after("true", next(host for host in hosts if host.name == where), expected)

@@ -11,6 +11,7 @@ left.
 
 from __future__ import annotations
 
+import collections
 import re
 import shutil
 from collections.abc import Mapping
@@ -41,6 +42,7 @@ class Podman:
         self.environment = {**environ, "HOME": "/root"}  # logins to registries are there
         self._processes = processes
         self._removing: dict[str, trio.Event] = {}
+        self._pulls: dict[str, trio.Lock] = collections.defaultdict(trio.Lock)
 
     async def run(self) -> None:
         """Run the tasks of `nursery`, until cancelled."""
@@ -87,8 +89,9 @@ class Podman:
         return output
 
     async def pull(self, image: str) -> None:
-        """Errors: CannotStart."""
-        code, output = await self.ask("pull", "--quiet", image, timeout_s=PULL_TIMEOUT_S)
+        """A second pull of an image waits, and then finds its layers. Errors: CannotStart."""
+        async with self._pulls[image]:
+            code, output = await self.ask("pull", "--quiet", image, timeout_s=PULL_TIMEOUT_S)
         if code:
             why = f"cannot pull {image}: {last_line(code, output)}"
             raise CannotStart(re.sub(r"(sha256:\w{12})\w+", r"\1…", why))  # reasons are truncated
