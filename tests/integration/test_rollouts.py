@@ -67,3 +67,24 @@ def test_a_schedule_runs_its_earlier_command_after_a_rollback(host: LocalNode) -
     muster(host, "start", "web")
     logged = wait_for(lambda: muster(host, "logs", "-q", "web"), 20.0, "no run")
     assert logged == "first\n"
+
+
+def test_a_trial_begins_although_the_host_dies_while_the_old_version_stops(
+    make_cluster: Callable[..., LocalCluster],
+) -> None:
+    """No final snapshot exists then, so the trial needs a copy of the newest replica."""
+    cluster = make_cluster()
+    first = with_workers(cluster)
+    stopping = cluster.directory / "stopping"
+    options = "--data", "/srv/web", "--on-failure", "rollback", "--stop-after", "60s"
+    old = f"echo old >$MUSTER_DATA/rows; trap 'echo $MUSTER_NODE >{stopping}' TERM"
+    declare(first, f"{old}; while :; do sleep 1; done", *options)
+    muster(first, "data", "sync", "web")
+    new = f"grep old $MUSTER_DATA/rows && {GOOD}"
+    declare(first, new, *options, "--detach")
+    name = wait_for(lambda: stopping.exists() and stopping.read_text().strip(), 60.0, "no stop")
+    assert all((node.directory / "data/srv/web/rows").exists() for node in cluster.nodes)
+    next(node for node in cluster.nodes if node.name == name).kill_host()
+    survivor = wait_for(cluster.leader, 60.0, "no leader")
+    declare(survivor, new, *options)
+    assert results(survivor) == (2, ["healthy", "healthy"])

@@ -39,13 +39,23 @@ class Operator:
         self.has_volume = options == VOLUME
         self.last = Release(1, replicas=1 if self.has_volume else 3)
         self.site = running_first(monkeypatch, *options, replicas=self.last.replicas, seed=seed)
+        self.round = []
         self.behaviours = {1: "good"}
         self.backup = self.site.back_up()
 
     def step(self):
-        steps = [self.deploy] * 4 + [self.repeat, self.scale, self.roll_back, self.back_up] * 2
-        step = self.rng.choice([*steps, self.mistype, self.drain, self.restore])
-        step()
+        """Give the next command of a shuffled round. A round has each command by itself, and
+        also right after a trial has begun."""
+        if not self.round:
+            commands = [self.deploy, self.repeat, self.mistype, self.scale, self.drain]
+            commands += [self.roll_back, self.back_up, self.restore]
+            self.round = [(each, in_trial) for each in commands for in_trial in (False, True)]
+            self.round += [(self.deploy, False), (self.roll_back, False)] * 2
+            self.rng.shuffle(self.round)
+        command, in_trial = self.round.pop()
+        if in_trial:
+            self.begin_trial()
+        command()
         self.site.run(self.rng.choice((0.0, 1.0, 8.0, 12.0, 30.0)))
         for code, writers in self.site.hosts.starts:
             spoilers = [by for by in writers if self.behaviours[by] not in WORKING]
@@ -69,17 +79,25 @@ class Operator:
         if waits and code == 0:
             self._check_runs(release)
 
-    def deploy(self):
+    def _next_release(self, *behaviours):
         code = len(self.behaviours) + 1
-        self.behaviours[code] = self.rng.choice((*BEHAVIOURS, "good", "hangs"))
-        release = Release(code, self.behaviours[code], self.last.replicas)
-        self._declare(release, waits=release.works and self.rng.random() < 0.7)
+        self.behaviours[code] = self.rng.choice(behaviours)
+        return Release(code, self.behaviours[code], 1 if self.has_volume else 3)
+
+    def begin_trial(self):
+        self.last = self._next_release("hangs", "hangs", "crashes", "slow")
+        print(f"trial of {self.last}")
+        self.site.begin(self.last)
+        self.site.run(self.rng.choice((0.0, 2.0, 5.0)))
+
+    def deploy(self):
+        self._declare(self._next_release(*BEHAVIOURS, *WORKING), waits=self.rng.random() < 0.7)
 
     def repeat(self):
         self._declare(self.last, waits=True)
 
     def mistype(self):
-        self._declare(replace(self.last, label=TYPO), waits=self.rng.random() < 0.5)
+        self._declare(replace(self.site.declared(), label=TYPO), waits=self.rng.random() < 0.7)
 
     def scale(self):
         if self.has_volume:
@@ -92,11 +110,11 @@ class Operator:
 
     def drain(self):
         host = self.rng.choice(list(self.site.running()) or HOSTS)
-        is_unproven = self.site.running() and not self.site.serving()
+        has_bad_version = any(self.behaviours[n] == "hangs" for n in self.site.running().values())
         outcome = self.site.muster("drain", host)
         if self._log(f"drain {host}", outcome) == 0:
             assert host not in self.site.running()
-        if is_unproven and self.site.declared().behaviour == "hangs":
+        if has_bad_version:
             assert "no other host has the data" not in outcome.stderr
         assert self.site.muster("undrain", host).code == 0
 
@@ -112,6 +130,8 @@ class Operator:
     def back_up(self):
         print(f"backup of {self.site.declared()} with {self.site.running()}")
         self.backup = self.site.back_up()
+        if self.rng.random() < 0.5:
+            self.restore()
 
     def restore(self):
         if self._log("restore", self.site.restore(self.backup)) == 0:
@@ -122,7 +142,7 @@ class Operator:
             assert not self.site.declared().works
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(9))
 def test_random_commands_report_what_runs_and_return_only_to_healthy_versions(monkeypatch, seed):
     operator = Operator(monkeypatch, seed)
     for _ in range(20):
@@ -250,12 +270,15 @@ def test_scaling_down_a_paused_rollout_keeps_a_healthy_instance(monkeypatch, beh
 def test_a_drain_waits_for_the_verdict_on_a_volume(monkeypatch, behaviour, code, host):
     site = running_first(monkeypatch, *VOLUME)
     site.begin(Release(2, behaviour))
+    site.run(2.0 if behaviour == "hangs" else 0.0)
     outcome = site.muster("drain", host)
     assert (outcome.code, "web is on trial" in outcome.stderr) == (0, True), outcome.stderr
     assert (site.serving(), host in site.running()) == ([code], False)
 
 
-@pytest.mark.parametrize(("options", "replicas", "wait_s"), [(VOLUME, 1, 1.0), ((), 2, 30.0)])
+@pytest.mark.parametrize(
+    ("options", "replicas", "wait_s"), [(VOLUME, 1, 0.0), (VOLUME, 1, 5.0), ((), 2, 30.0)]
+)
 def test_a_restore_brings_back_the_good_version(monkeypatch, options, replicas, wait_s):
     site = running_first(monkeypatch, *options, replicas=replicas)
     site.begin(Release(2, "hangs", replicas))
@@ -266,6 +289,14 @@ def test_a_restore_brings_back_the_good_version(monkeypatch, options, replicas, 
     assert (outcome.code, "version 1 comes back" in outcome.stderr) == (0, True)
     assert site.hosts.starts[-1] == (1, {1} if options else set())
     assert "is restored already" in site.muster("restore", "backup").stderr
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_backup_never_takes_the_volume_of_a_trial_that_has_just_begun(monkeypatch, seed):
+    site = running_first(monkeypatch, *VOLUME, seed=seed)
+    for code in (2, 3):
+        site.begin(Release(code, "hangs"))
+        assert site.back_up().volumes["web"].home not in site.running()
 
 
 def test_a_restore_keeps_a_version_that_passed_its_trial_during_the_backup(monkeypatch):

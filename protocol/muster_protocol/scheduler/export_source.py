@@ -49,12 +49,15 @@ def sources(
         raise Refused("not-found", f"{name} has never run, so it has no data yet")
     marks = {node: data.mark for node, data in view.hosts.items()}
     if is_gated:
-        kept = tuple(node for node, mark in marks.items() if mark == origin.base)
+        # The trial's host may not have reported yet that the new version has started there.
+        tried_on = place.node if place.session else last
+        kept = [node for node, mark in marks.items() if mark == origin.base and node != tried_on]
+        kept.sort(key=lambda node: view.hosts[node].is_original)  # a replica knows its time
         if not kept:
             raise Refused(
                 "conflict", f"no host in reach has the snapshot of {name} from before its trial"
             )
-        return Sources(kept, origin.base)
+        return Sources(tuple(kept), origin.base)
     if place.session:
         for replica in view.hosts.get(NodeId(place.node), HostData(name)).replicas:
             marks[replica.node] = max(replica.mark, marks.get(replica.node, NO_MARK))

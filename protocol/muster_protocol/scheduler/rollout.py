@@ -63,7 +63,7 @@ def is_its_turn(
 def stand_in(decision: Decision, name: str, program: Program) -> InstanceKey | None:
     """The surplus instance that keeps running after a program was scaled down during a rollout.
 
-    One of the remaining instances is on trial, and may never work. So one instance of the good
+    One of the remaining instances is on trial, and may never work. So one instance of an earlier
     version stays until the verdict, unless the new version needs its host. Agents have no stand-in,
     because each of their instances has its own state. Call this after all other decisions.
     """
@@ -81,11 +81,12 @@ def stand_in(decision: Decision, name: str, program: Program) -> InstanceKey | N
         state = decision.state(instance)  # None until its host has reported to a new leader
         serves = state is None or state.phase is Phase.RUNNING
         place = decision.place(instance)
-        return serves and place.version in rollout.good_versions and place.node not in needed
+        return serves and place.version < program.version and place.node not in needed
 
     surplus = [each for each in decision.leaving if each[0] == name and each not in wanted]
-    surplus = [each for each in surplus if each not in decision.previous_leaving]
-    return min(filter(may_stay, surplus), default=None)
+    surplus = sorted(each for each in surplus if each not in decision.previous_leaving)
+    surplus.sort(key=lambda each: decision.place(each).version not in rollout.good_versions)
+    return next(filter(may_stay, surplus), None)
 
 
 def _is_available(decision: Decision, instance: InstanceKey, program: Program) -> bool:

@@ -26,7 +26,7 @@ from muster.scheduler.commands.progress import (
 from muster.scheduler.commands.waiting import NotDone, Progress, Stall
 from muster_protocol.programs.rollouts import UP_S
 from muster_protocol.scheduler.gpus import needs_more_gpus
-from muster_protocol.scheduler.progress_notes import UNRESPONSIVE
+from muster_protocol.scheduler.progress_notes import UNRESPONSIVE, step_of
 
 if TYPE_CHECKING:
     from muster.control.cli.context import Context
@@ -323,10 +323,8 @@ def _may_recover(row: ProgramRow, rollout: RolloutRow) -> bool:
     """Whether a version that has failed is on its way to becoming healthy after all."""
     if rollout.state != "failed":
         return False
-    placed = [each for each in row.copies if each.node]
-    if all(waiting.is_refused(row, each) for each in row.copies):
-        return False
-    if any(waiting.is_refused(row, each) for each in placed):
+    refused = [each for each in row.copies if each.is_refused and step_of(each.note) is None]
+    if len(refused) == len(row.copies) or any(each.node for each in refused):
         return False
     tried = [each for each in row.copies if _is_new(row, each) and (each.node or each.failures)]
     if not rollout.epoch:  # the hosts had refused it
