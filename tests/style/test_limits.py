@@ -217,7 +217,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "declarations in the history": [protocol("programs.history:DECLARATIONS_MAX")],
         "unit that was stopped by hand": [daemon("worker.units:RESTART_GRACE_S")],
         "member that restarts alone": [protocol("scheduler.instances:FAILURES_MAX")],
-        "pull of an image": [daemon("worker.containers:PULL_TIMEOUT_S")],
+        "pull of an image": [daemon("worker.podman:PULL_TIMEOUT_S")],
         "output kept on a host": [TWO_FILES, daemon("worker.logs:FILE_BYTES_MAX"),
                                   daemon("worker.logs:TOTAL_BYTES_MAX"),
                                   daemon("worker.logs:RETENTION_S")],
