@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from muster.backups.commands import manifest as m
+from muster.backups.commands.open_rollouts import predates_trial
 from muster.control.cli import render
 from muster.control.cli.context import Exit
 from muster.control.cli.failover import repeated
@@ -109,7 +110,8 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
                 missing[file] = f"{why}: repeat the backup"
             else:
                 links += _links_outside(name, stage / file, part)
-                volumes[name] = part
+                is_earlier = predates_trial(context, state, name)
+                volumes[name] = msgspec.structs.replace(part, predates_trial=is_earlier)
         except MusterError as error:
             missing[file] = str(error)
         except OSError as error:  # such as a disk that is too small for this volume
