@@ -34,8 +34,8 @@ from muster_protocol.worker.messages import HELLOS, LOGS_WANTED, LogLine, LogLin
 from muster_simulator.clock import WALL_START, SimClock
 from muster_simulator.groups import SimGroup
 from muster_simulator.links import Link
-from muster_simulator.machines.programs import HostProcess, WorkerHost
 from muster_simulator.machines.volumes import VolumeHosts
+from muster_simulator.machines.worker_hosts import HostProcess, WorkerHost
 from muster_simulator.network import WORKER_PORT, SimNetwork
 
 if TYPE_CHECKING:

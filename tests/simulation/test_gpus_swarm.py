@@ -21,7 +21,8 @@ from muster_protocol.programs.records import (
 from muster_protocol.store.commands import Command, Delete, Put, StoreResult
 from muster_protocol.store.versions import NEWEST
 from muster_protocol.worker.machine import WorkerMachine
-from muster_simulator.machines.programs import ProgramCluster, WorkerHost
+from muster_simulator.machines.programs import ProgramCluster
+from muster_simulator.machines.worker_hosts import WorkerHost
 
 NAMES = "abcdef"
 

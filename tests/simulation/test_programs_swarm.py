@@ -19,7 +19,7 @@ from muster_protocol.scheduler.kind_scheduled import ScheduledJob
 from muster_protocol.scheduler.stored import PendingPrograms, StoredPrograms
 from muster_protocol.types import NodeId
 from muster_simulator.checkers.violated import Violated
-from muster_simulator.machines.programs import HostProcess, ProgramCluster
+from muster_simulator.machines.programs import ProgramCluster
 from muster_simulator.machines.programs_swarm import (
     FAULTS,
     JOBS,
@@ -27,6 +27,7 @@ from muster_simulator.machines.programs_swarm import (
     ProgramsRun,
     generate_options,
 )
+from muster_simulator.machines.worker_hosts import HostProcess
 
 
 def test_a_random_run_holds() -> None:

@@ -74,7 +74,7 @@ def _after(command, host, expected):
     """Check the releases that have opened the volume so far."""
 
     def starts():
-        found = host.run("cat /srv/shop/app/starts", code=None).split()
+        found = host.run("cat /srv/shop/app/starts 2>/dev/null", code=None).split()
         return " ".join(found) if len(found) >= len(expected.split()) else ""
 
     host.run(command)

@@ -51,7 +51,8 @@ from muster_protocol.store.versions import NEWEST
 from muster_protocol.types import Address, NodeId
 from muster_protocol.worker.machine import WorkerMachine
 from muster_protocol.worker.messages import LogLine, LogsWanted, Output
-from muster_simulator.machines.programs import CLUSTER, HostProcess, ProgramCluster, WorkerHost
+from muster_simulator.machines.programs import CLUSTER, ProgramCluster
+from muster_simulator.machines.worker_hosts import HostProcess, WorkerHost
 from testkit.fake_daemon import FakeDaemon, Stream, a_member
 
 KEYS = Keyring([bytes(32)], label="lan")

@@ -8,7 +8,6 @@ could not know any more what runs here.
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
 import socket
 from collections.abc import Mapping, Sequence
@@ -20,9 +19,7 @@ import trio
 from msgspec.structs import replace
 
 from muster.base.config.schema import Config, WorkerSection
-from muster.base.host_load import HostVitals
 from muster.base.logs import Logger, log_notify
-from muster.base.process_tree import Source
 from muster.base.world import Clock, SystemEntropy, ThreadOffload
 from muster.runtime.driver import Driver
 from muster.worker import health
@@ -57,6 +54,7 @@ from muster.worker.instances import (
 from muster.worker.journal import UnitJournal
 from muster.worker.lease import Lease
 from muster.worker.leftovers import FILES, PODMAN_USED
+from muster.worker.load_reports import report_usage
 from muster.worker.logs import InstanceLog, Logs
 from muster.worker.pinned_tags import PinnedTags
 from muster.worker.podman import Podman
@@ -64,11 +62,9 @@ from muster.worker.processes import Processes, RunningCommand
 from muster.worker.server import Server
 from muster.worker.sessions import SessionFile
 from muster.worker.units import start_unit
-from muster.worker.usage import Meter, totals
 from muster.worker.volumes import Volumes
 from muster_protocol.effects import Effect, Notify
 from muster_protocol.programs.exchange import (
-    IDLE_RENEW_INTERVAL_S,
     AskToStop,
     CheckProgram,
     CodeWanted,
@@ -77,7 +73,6 @@ from muster_protocol.programs.exchange import (
     Exited,
     Finished,
     HealthChecked,
-    HostLoad,
     InstanceVolume,
     KeepAgents,
     Kill,
@@ -85,7 +80,6 @@ from muster_protocol.programs.exchange import (
     Launch,
     LeaseUntil,
     LookUpImages,
-    Measured,
     NewCheck,
     SendRenewal,
     SendVolumes,
@@ -242,7 +236,9 @@ class Worker:
             self._nursery.start_soon(self.agents.run)
             self._nursery.start_soon(self._podman.run)
             self._nursery.start_soon(self.server.run, listener)
-            self._nursery.start_soon(self._measure)
+            self._nursery.start_soon(
+                report_usage, self._instances, self.clock, self.driver.complete
+            )
             self._nursery.start_soon(self.gpus.retry, self._report_facts)
             self._nursery.start_soon(self.commands.find_missing_users, self.clock)
             await self._finished.wait()
@@ -279,25 +275,6 @@ class Worker:
     def _report_facts(self) -> None:
         labels = self._admission.section.labels_by_name
         self.driver.complete(WorkerReloaded(labels, self.gpus.devices))
-
-    async def _measure(self) -> None:
-        """Report from time to time how much the host and its instances use."""
-        vitals = HostVitals()
-        meter = Meter()
-        usage = {}
-        for tick in itertools.count():
-            await self.clock.sleep(IDLE_RENEW_INTERVAL_S)
-            reading = vitals.read()
-            load = HostLoad(_free(reading.cpu_fraction), _free(reading.memory_fraction))
-            if tick % 2:  # a thousand instances take 0.1 s
-                sources = {
-                    (epoch, number): source
-                    for epoch, instance in self._instances.items()
-                    for number, source in enumerate(_sources(instance.running))
-                }
-                measure = partial(meter.measure, sources, now=self.clock.now())
-                usage = totals(await trio.to_thread.run_sync(measure))
-            self.driver.complete(Measured(load, usage))
 
     # --- effects ----------------------------------------------------------------------------
 
@@ -596,13 +573,3 @@ def _machine(
         replaces=replaces,
         now=now,
     )
-
-
-def _sources(running: RunningInstance | None) -> list[Source]:
-    if isinstance(running, Group):
-        return running.sources
-    return [running.source] if running is not None and running.source is not None else []
-
-
-def _free(used: float | None) -> float | None:
-    return None if used is None else 1 - used

@@ -335,21 +335,22 @@ class Director:
         self._pending.decided(decision.unsettled(), (*self._tracker.under_way, *pending.moves))
         self._remember(decision)
         self._names = names
-        for name, pins in self._pins(stored, now).items():
-            changes += pins
-            decision.checks[name] = now  # all hosts get their time to check the digests
+        changes += self._pins(stored, decision)
         self._checks.update(decision.checks, stored, self._open_workers(stored).values(), now=now)
         changes += decision.changes
         return [
             replace(each, signals=deduplicated(each.signals, classes, now=now)) for each in changes
         ]
 
-    def _pins(self, stored: StoredPrograms, now: float) -> Mapping[str, list[PlannedChange]]:
-        """A new leader stores no digest before the hosts have had the time to report."""
-        if self._trials.cluster_version() < DIGESTS_SINCE:
-            return {}
+    def _pins(self, stored: StoredPrograms, decision: Decision) -> list[PlannedChange]:
+        """The changes that store digests. A new leader first gives the hosts time to report."""
+        now = decision.now
+        if decision.cluster_version < DIGESTS_SINCE:
+            return []
         self._images.update(stored, self._open_workers(stored).values(), self._names, now=now)
-        return self._images.pins(now=now) if now - self._since >= NEW_LEADER_DELAY_S else {}
+        pins = self._images.pins(now=now) if decision.may_assign else {}
+        decision.checks |= dict.fromkeys(pins, now)  # all hosts get their time to check the digests
+        return [change for changes in pins.values() for change in changes]
 
     def _new_duplicates(self, decision: Decision) -> list[ClusterSignal]:
         """An alert only for instances whose hosts have changed since the last decision."""

@@ -37,7 +37,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-import msgspec
 from msgspec.structs import replace
 
 from muster_protocol.base.wire.hello import MINOR_MAX
@@ -61,7 +60,6 @@ from muster_protocol.programs.exchange import (
     HostFacts,
     HostLoad,
     ImagesKnown,
-    InstanceState,
     InstanceVolume,
     KeepAgents,
     Kill,
@@ -89,6 +87,7 @@ from muster_protocol.programs.images import ImageAnswers, ImageLookup, is_unreso
 from muster_protocol.programs.loading import is_pending
 from muster_protocol.programs.records import Task
 from muster_protocol.types import Severity
+from muster_protocol.worker.tracked import TrackedInstance
 from muster_protocol.worker.wanted_agents import WantedAgents
 
 FIT_INTERVAL_S: Final = 10.0
@@ -109,64 +108,6 @@ BATCH_MAX: Final = 20
 
 ALONE_RESTART_DELAY_S: Final = 5.0
 """The delay before an instance that may overlap starts again without the leader."""
-
-
-class TrackedInstance(msgspec.Struct):
-    """One instance on this host, from its order to its end."""
-
-    run: RunInstance
-    key: int
-    """The epoch under which it was launched, by which the worker knows its processes."""
-    began: float
-    phase: Phase = Phase.STARTING
-    ended: float = 0.0
-    kill_at: float | None = None
-    """When to kill it. None if it need not stop, or was killed already."""
-    is_killed: bool = False
-    """Whether it is certain that none of its processes goes on."""
-    was_asked_to_stop: bool = False
-    """As in `InstanceState`."""
-    code: int | None = None
-    why: str = ""
-    problem: str = ""
-
-    @property
-    def may_overlap(self) -> bool:
-        return self.run.task.may_overlap
-
-    @property
-    def has_ended(self) -> bool:
-        return self.phase is Phase.ENDED
-
-    @property
-    def limit_at(self) -> float | None:
-        """When this job has run for too long; None if it has no limit, or is stopping."""
-        limit_s = self.run.task.limit_s
-        is_ending = self.phase in (Phase.STOPPING, Phase.ENDED)
-        return self.began + limit_s if limit_s and not is_ending else None
-
-    def ends_by(self, at: float) -> bool:
-        """Whether it was asked to stop, and is killed at this time at the latest."""
-        return self.was_asked_to_stop and (self.kill_at is None or self.kill_at <= at)
-
-    def state(self, usage: Usage, now: float) -> InstanceState:
-        """The report to the leader."""
-        run = self.run
-        until = self.ended if self.has_ended else now
-        return InstanceState(
-            name=run.name,
-            slot=run.slot,
-            epoch=run.epoch,
-            phase=self.phase,
-            age_s=max(0.0, until - self.began),
-            code=self.code,
-            why=self.why,
-            was_asked_to_stop=self.was_asked_to_stop,
-            problem=self.problem,
-            memory_bytes=usage.memory_bytes,
-            cores=usage.cores,
-            version=run.version,
-        )
 
 
 class WorkerMachine:

@@ -35,7 +35,7 @@ from muster_protocol.effects import Notify
 from muster_protocol.errors import LocalError, Refused
 from muster_protocol.worker.machine import WorkerMachine
 from muster_simulator.machines.agents_checker import STEPS, Lister, check_entries
-from muster_simulator.machines.programs import HostProcess, WorkerHost
+from muster_simulator.machines.worker_hosts import HostProcess, WorkerHost
 
 if TYPE_CHECKING:
     import random

@@ -59,7 +59,8 @@ from muster_simulator.machines.agents_checker import (
     Lister,
     check_entries,
 )
-from muster_simulator.machines.programs import HostProcess, Leader, ProgramCluster, WorkerHost
+from muster_simulator.machines.programs import Leader, ProgramCluster
+from muster_simulator.machines.worker_hosts import HostProcess, WorkerHost
 
 RETRY_INTERVAL_S: Final = 0.1
 """The delay before a daemon or a caller retries."""

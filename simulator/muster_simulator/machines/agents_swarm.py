@@ -27,8 +27,8 @@ from muster_protocol.store.versions import NEWEST
 from muster_simulator.checkers.violated import Violated
 from muster_simulator.machines.agent_processes import REPEATED_S
 from muster_simulator.machines.agents import RETRY_INTERVAL_S, AgentCluster, Daemon, EndAttempt
-from muster_simulator.machines.programs import WorkerHost
 from muster_simulator.machines.programs_swarm import ProgramsOptions, ProgramsRun
+from muster_simulator.machines.worker_hosts import WorkerHost
 
 # --- agents callers -------------------------------------------------------------------------------
 # Callers of simulated agents: they retry calls as a client, its daemon and `SimCaller` do.

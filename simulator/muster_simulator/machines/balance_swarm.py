@@ -29,8 +29,9 @@ from muster_protocol.types import NodeId
 from muster_simulator.checkers.violated import Violated
 from muster_simulator.machines.agents import AgentCluster
 from muster_simulator.machines.agents_swarm import AGENT, AgentsOptions, AgentsRun
-from muster_simulator.machines.programs import Leader, WorkerHost
+from muster_simulator.machines.programs import Leader
 from muster_simulator.machines.voter import NodePath
+from muster_simulator.machines.worker_hosts import WorkerHost
 
 INEXACT: Final = 0.85
 """The checker accepts cooldowns that are shorter by this factor, because leaders' clocks may be

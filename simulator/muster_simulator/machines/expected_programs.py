@@ -9,7 +9,8 @@ from muster_protocol.programs.records import Place, Program
 from muster_protocol.scheduler import instances
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.types import NodeId
-from muster_simulator.machines.programs import LONG_RUN_S, MINUTE_S, WorkerHost, WorkerHosts
+from muster_simulator.machines.programs import LONG_RUN_S, MINUTE_S
+from muster_simulator.machines.worker_hosts import WorkerHost, WorkerHosts
 
 START_S: Final = 15.0
 """How late a scheduled run may start."""

@@ -22,8 +22,9 @@ from muster_protocol.scheduler.stored import StoredPrograms
 from muster_protocol.store.commands import Delete, Put
 from muster_simulator.checkers.violated import Violated
 from muster_simulator.machines.expected_programs import unexpected
-from muster_simulator.machines.programs import CLUSTER, RESTART_S, ProgramCluster, WorkerHost
+from muster_simulator.machines.programs import CLUSTER, ProgramCluster
 from muster_simulator.machines.store_clients import StoreClients
+from muster_simulator.machines.worker_hosts import RESTART_S, WorkerHost
 
 FAULTS: Final = (
     "elect",

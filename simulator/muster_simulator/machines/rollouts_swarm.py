@@ -26,10 +26,10 @@ from muster_protocol.worker.machine import WorkerMachine
 from muster_simulator.checkers.violated import Violated
 from muster_simulator.machines import programs_swarm, volumes_swarm
 from muster_simulator.machines.expected_programs import unexpected
-from muster_simulator.machines.programs import HostProcess, WorkerHost
 from muster_simulator.machines.programs_swarm import ProgramsOptions
 from muster_simulator.machines.volumes import Sender, SimVolume
 from muster_simulator.machines.volumes_swarm import VolumesCluster, VolumesRun
+from muster_simulator.machines.worker_hosts import HostProcess, WorkerHost
 
 FAULTS: Final = ("elect", "no-leader", "cut", "reboot", "kill-worker", "stop-worker", "suspend")
 VOLUME_FAULTS: Final = ("dark", "full")

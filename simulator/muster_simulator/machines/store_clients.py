@@ -16,8 +16,9 @@ from muster_protocol.store.history import Compacted
 from muster_protocol.store.leases import EXPIRY_TIMEOUT_S, LeaseExpiry, LockQueues
 from muster_simulator.checkers.store_rules import HeldLease, LockHolders, StoreModel, WatchedKeys
 from muster_simulator.checkers.violated import Violated
-from muster_simulator.machines.programs import POLL_INTERVAL_S, Leader, ProgramCluster, WorkerHost
+from muster_simulator.machines.programs import POLL_INTERVAL_S, Leader, ProgramCluster
 from muster_simulator.machines.voter import LaggingReplica
+from muster_simulator.machines.worker_hosts import WorkerHost
 
 if TYPE_CHECKING:
     import random

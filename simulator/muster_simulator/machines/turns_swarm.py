@@ -19,8 +19,8 @@ from muster_protocol.programs.agent_names import holder_of
 from muster_simulator.machines import agents_swarm
 from muster_simulator.machines.agents import LOCAL_DELAY_S, AgentCluster
 from muster_simulator.machines.agents_swarm import AgentsOptions, AgentsRun, PendingCall, SimCaller
-from muster_simulator.machines.programs import WorkerHost
 from muster_simulator.machines.turns_checker import READS, TURNS, KeyedTalker, Talker, TurnChecker
+from muster_simulator.machines.worker_hosts import WorkerHost
 
 STREAMS: Final = tuple(streams.OPEN + name for name in TURNS)
 ACTIONS: Final = (*3 * (*TURNS, *STREAMS, *READS, "book", "Add"), "Pay", "Ship", "Order", "End")

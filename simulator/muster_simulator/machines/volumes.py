@@ -20,7 +20,7 @@ from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
 from muster_protocol.types import NodeId
 from muster_protocol.volumes.start_rules import arrival
 from muster_protocol.worker.machine import WorkerMachine
-from muster_simulator.machines.programs import HostProcess, WorkerHost, WorkerHosts
+from muster_simulator.machines.worker_hosts import HostProcess, WorkerHost, WorkerHosts
 
 POLL_INTERVAL_S: Final = 0.5
 """How often a sender checks whether its next snapshot is due."""

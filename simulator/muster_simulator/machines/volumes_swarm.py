@@ -24,9 +24,10 @@ from muster_protocol.store.commands import Command, StoreResult
 from muster_protocol.worker.machine import WorkerMachine
 from muster_simulator.checkers.violated import Violated
 from muster_simulator.machines import programs_swarm
-from muster_simulator.machines.programs import BOOT_S, RESTART_S, ProgramCluster, WorkerHost
+from muster_simulator.machines.programs import BOOT_S, ProgramCluster
 from muster_simulator.machines.programs_swarm import ProgramsOptions, ProgramsRun
 from muster_simulator.machines.volumes import SimVolume, VolumeHosts
+from muster_simulator.machines.worker_hosts import RESTART_S, WorkerHost
 
 FAULTS: Final = (*programs_swarm.FAULTS, "dark", "dark", "full", "new-disk", "choose")
 TASK: Final = Task(command=programs_swarm.COMMAND, data="/srv")

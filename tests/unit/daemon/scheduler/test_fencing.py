@@ -10,7 +10,7 @@ from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S
 from muster_protocol.programs.records import Fence, Program, StoredRecord, Task
 from muster_protocol.scheduler.fencing import RETRY_INTERVAL_S, UnresponsiveHost, to_try
 from muster_protocol.types import NodeId
-from muster_simulator.machines.programs import WorkerHost
+from muster_simulator.machines.worker_hosts import WorkerHost
 from testkit.program_cluster import ProgramsDaemon
 
 WEB = Program(task=Task(command=("serve",)), fence=True, prefer=("h1",))

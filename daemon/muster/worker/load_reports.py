@@ -1,0 +1,56 @@
+"""Measures the load of this host and the usage of its instances, for the leader."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Mapping
+from functools import partial
+
+import trio
+
+from muster.base.host_load import HostVitals
+from muster.base.process_tree import Source
+from muster.base.world import Clock
+from muster.worker.group import Group
+from muster.worker.instances import (
+    OrderedInstance,
+    RunningInstance,
+)
+from muster.worker.usage import Meter, totals
+from muster_protocol.programs.exchange import (
+    IDLE_RENEW_INTERVAL_S,
+    HostLoad,
+    Measured,
+)
+
+
+async def report_usage(
+    instances: Mapping[int, OrderedInstance], clock: Clock, report: Callable[[Measured], object]
+) -> None:
+    """Report from time to time how much the host and its instances use."""
+    vitals = HostVitals()
+    meter = Meter()
+    usage = {}
+    for tick in itertools.count():
+        await clock.sleep(IDLE_RENEW_INTERVAL_S)
+        reading = vitals.read()
+        load = HostLoad(_free(reading.cpu_fraction), _free(reading.memory_fraction))
+        if tick % 2:  # a thousand instances take 0.1 s
+            sources = {
+                (epoch, number): source
+                for epoch, instance in instances.items()
+                for number, source in enumerate(_sources(instance.running))
+            }
+            measure = partial(meter.measure, sources, now=clock.now())
+            usage = totals(await trio.to_thread.run_sync(measure))
+        report(Measured(load, usage))
+
+
+def _sources(running: RunningInstance | None) -> list[Source]:
+    if isinstance(running, Group):
+        return running.sources
+    return [running.source] if running is not None and running.source is not None else []
+
+
+def _free(used: float | None) -> float | None:
+    return None if used is None else 1 - used
