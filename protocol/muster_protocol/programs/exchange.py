@@ -115,6 +115,8 @@ class InstanceState(msgspec.Struct, frozen=True, array_like=True):
     restarts: UInt = 0
     calls: CallStats | None = None
     version: UInt = 0
+    start_s: Seconds = 0.0
+    """The part of `age_s` before it was `RUNNING`. 0 until then, and from an older worker."""
 
 
 class Usage(msgspec.Struct, frozen=True):

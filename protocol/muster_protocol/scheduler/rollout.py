@@ -102,7 +102,17 @@ def _is_healthy(program: Program, place: Place, state: InstanceState | None) -> 
         return False
     if place.version != program.version:
         return True
-    return not state.problem and state.age_s >= min_healthy_s(program, place)
+    return not state.problem and proven_s(program, state) >= min_healthy_s(program, place)
+
+
+def proven_s(program: Program, state: InstanceState) -> float:
+    """How long an instance has shown that it works. If only time shows that, its start does not
+    count: a group may spend a minute on a migration before its application runs for the first
+    time. The worker itself waits for a member that restarts alone."""
+    task = program.task
+    last = task.members[-1] if task.members else task
+    is_checked = last.health or last.agent or last.restarts_alone or last.once
+    return state.age_s if is_checked else state.age_s - state.start_s
 
 
 def min_healthy_s(program: Program, place: Place) -> float:

@@ -40,7 +40,7 @@ from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.overview import RolloutView
 from muster_protocol.scheduler.placement import Choice, explained, is_refusal, mismatch
-from muster_protocol.scheduler.rollout import has_failures, min_healthy_s
+from muster_protocol.scheduler.rollout import has_failures, min_healthy_s, proven_s
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.store.commands import Condition, Delete, Put, Transaction
 from muster_protocol.types import NodeId
@@ -238,7 +238,7 @@ class _Trial:
             return False
         if self._is_ill(state) or self._is_misplaced(instance):
             return False
-        return state.age_s >= self._min_age_s(instance)
+        return proven_s(self.program, state) >= self._min_age_s(instance)
 
     def _is_misplaced(self, instance: InstanceKey) -> bool:
         """Whether the declaration excludes the host on which an instance runs, or ran last."""

@@ -570,6 +570,7 @@ class WorkerMachine:
                 self._fail(instance, now, event.why)
         elif instance.phase is Phase.STARTING:
             instance.phase = Phase.RUNNING
+            instance.start_s = max(0.0, now - instance.began)
             self._has_news = True
 
     def _fit_checked(self, fit: Fit, now: float) -> None:

@@ -15,6 +15,7 @@ class TrackedInstance(msgspec.Struct):
     """The epoch under which it was launched, by which the worker knows its processes."""
     began: float
     phase: Phase = Phase.STARTING
+    start_s: float = 0.0
     ended: float = 0.0
     kill_at: float | None = None
     """When to kill it. None if it need not stop, or was killed already."""
@@ -62,4 +63,5 @@ class TrackedInstance(msgspec.Struct):
             memory_bytes=usage.memory_bytes,
             cores=usage.cores,
             version=run.version,
+            start_s=self.start_s,
         )

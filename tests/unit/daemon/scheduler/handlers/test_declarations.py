@@ -405,3 +405,22 @@ async def test_a_full_store_takes_a_deployment_and_its_rollback(daemon):
     await deploy(daemon, *CRASHES, on_failure="rollback")
     found = await row(daemon)
     assert (found.rollout.state, found.program.task.command) == ("rolled-back", ("one",))
+
+
+async def test_the_slow_start_of_a_group_does_not_count_as_time_that_it_has_run(daemon):
+    """Its last member starts after 8 s, and crashes 2 s later."""
+    await deploy(daemon, "one")
+    cluster = daemon.cluster
+    launch = cluster._launch
+
+    def slowly(host, machine, effect):
+        if effect.run.task.members:
+            crashing = replace(effect.run, task=Task(command=("exit", "1", "2")))
+            cluster.heap.at(8.0, launch, host, machine, replace(effect, run=crashing))
+        else:
+            launch(host, machine, effect)
+
+    cluster._launch = slowly
+    members = (Task(command=("migrate",), once=True), Task(command=("serve",)))
+    await deploy(daemon, task={"members": members}, on_failure="rollback")
+    assert await states(daemon) == ({1: "healthy", 2: "rolled-back"}, 1)
