@@ -217,6 +217,11 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "declarations in the history": [protocol("programs.history:DECLARATIONS_MAX")],
         "unit that was stopped by hand": [daemon("worker.units:RESTART_GRACE_S")],
         "member that restarts alone": [protocol("scheduler.instances:FAILURES_MAX")],
+        "an instance on trial waits for a host that its options allow": [
+            protocol("scheduler.trials:MISPLACED_TIMEOUT_S")],
+        "hosts compare images that are not pinned": [daemon("worker.image_lookups:TAG_INTERVAL_S")],
+        "hosts check that they have a pinned image": [
+            daemon("worker.image_lookups:PINNED_INTERVAL_S")],
         "pull of an image": [daemon("worker.podman:PULL_TIMEOUT_S")],
         "output kept on a host": [TWO_FILES, daemon("worker.logs:FILE_BYTES_MAX"),
                                   daemon("worker.logs:TOTAL_BYTES_MAX"),
@@ -289,6 +294,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             daemon("agents.process.others:AGENT_CALL_TIMEOUT_S")],
         "timeout of an action": [daemon("runtime.actions:ACTION_TIMEOUT_S"),
                                  daemon("agents.process.last_step:WATCHDOG_INTERVAL_S")],
+        "thread that outlasts its action is reported": [daemon("runtime.slots:STUCK_AFTER_S")],
         "blocked action is reported": [daemon("worker.agent_process:UNRESPONSIVE_AFTER_S")],
         "`async` actions may finish at a stop": [
             daemon("scheduler.commands.declaring:STOP_TIMEOUT_S"),
