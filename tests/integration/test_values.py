@@ -116,3 +116,39 @@ def check_earlier_release(node, directory):
     muster(node, "run", str(file), "--on", "n1", "--env", f"PYTHONPATH={earlier['PYTHONPATH']}")
     with node.client(IN_TIME_S) as client, pytest.raises(UsageError, match="an earlier release"):
         client.agent("old").call("add", data=ARRAY)
+
+
+BLOBS = """
+import muster, pydantic
+from annotated_types import MaxLen
+from typing import Annotated
+
+class Blob(pydantic.BaseModel):
+    data: bytes
+
+class Blobs(muster.Agent):
+    @muster.action
+    async def size(self, x: Blob, odd: Annotated[int, MaxLen(1)] = 0) -> int:
+        return len(x.data)
+
+    @muster.action
+    async def sizes(self, x: Blob):
+        yield len(x.data)
+"""
+
+
+def test_text_for_the_bytes_of_a_model_is_base64_only_in_json(make_cluster, tmp_path):
+    node = with_workers(make_cluster(size=1, has_api=True))
+    (tmp_path / "blobs.py").write_text(BLOBS)
+    muster(node, "run", str(tmp_path / "blobs.py"))
+    node.wait_for_api()
+    api = Api(node, new_token(node, "web", "use", "blobs"))
+    blob = {"data": "AP8="}
+    assert api("POST /v1/agents/blobs/size", {"x": blob}).body == {"value": 2}
+    assert api("POST /v1/agents/blobs/size", {"x": blob}, idempotency_key="a").body == {"value": 2}
+    assert b'{"value":2}' in api("POST /v1/streams/blobs/sizes", {"x": blob}).body
+    assert muster(node, "call", "blobs", "size", f"x={json.dumps(blob)}").strip() == "2"
+    with Client(node.api_url, token=api.token) as client:
+        assert client.agent("blobs").call("size", x=blob, odd=1) == 4
+    warning = "size.odd is not checked"
+    wait_for(lambda: warning in muster(node, "logs", "blobs"), IN_TIME_S, "no warning is logged")

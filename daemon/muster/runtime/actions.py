@@ -39,11 +39,11 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict, TypeVar, Unpack, overlo
 import msgspec
 import trio
 
-from muster.runtime import asyncio_actions
+from muster.runtime import asyncio_actions, constraints
 from muster.runtime.directives import Fail, Forget, Reply
 from muster.runtime.slots import Slots, SlotTable
 from muster.runtime.tracing import TRACE
-from muster_protocol.agents import constraints, values
+from muster_protocol.agents import values
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE, AsyncCalls
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import Effect, Notify
@@ -288,13 +288,20 @@ class Action:
         return is_one and (not isinstance(raw, msgspec.Struct) or type(raw) in types.values())
 
     def validate(
-        self, raw: Any, *, allow_unknown: bool, is_text: bool = False, is_final: bool = False
+        self,
+        raw: Any,
+        *,
+        allow_unknown: bool,
+        is_text: bool = False,
+        is_json: bool = False,
+        is_final: bool = False,
     ) -> msgspec.Struct:
         """Convert `raw`, a mapping or a struct, to this action's parameters. The only parameter of
         a method can also be `raw` itself: another value, or a struct of its type.
 
         `allow_unknown`: skip unknown fields, because a member with another version may have sent
         them. Refuse them in a client's request. `is_text`: "3" is also a number, and "true" a bool.
+        `is_json`: a text for the bytes of a model is base64.
         `is_final`: the action gets this result. Otherwise pydantic's validators only check the
         values, because the result is validated again, and they must not change a value twice.
         Errors: ActionParamsInvalid, which names the field.
@@ -315,7 +322,9 @@ class Action:
                 if key not in self.params.__struct_encode_fields__:
                     raise ActionParamsInvalid(f"action {self.name}: unknown parameter {key!r}")
         try:
-            params: msgspec.Struct = values.convert(dict(raw), self.params, is_text=is_text)
+            params: msgspec.Struct = values.convert(
+                dict(raw), self.params, is_text=is_text, is_json=is_json
+            )
             if constraints.has_constraints(self.params):
                 validated = constraints.validated(params)
                 params = validated if is_final else params

@@ -39,7 +39,7 @@ from typing import Any, ClassVar, Final
 import msgspec
 
 from muster.base.polling import next_poll
-from muster.runtime import method_actions, resources
+from muster.runtime import constraints, method_actions, resources
 from muster.runtime.actions import (
     ACTION_TIMEOUT_S,
     ACTIONS_MAX,
@@ -72,7 +72,6 @@ from muster.runtime.skills import SKILL_PRIORITY, Skill
 from muster.runtime.triggers import Every as Every
 from muster.runtime.triggers import Target, Targets
 from muster.runtime.unlisted import unlist
-from muster_protocol.agents import constraints
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE
 from muster_protocol.agents.values import as_sent
 from muster_protocol.base.wire.framing import encode

@@ -21,7 +21,8 @@ from typing import Any
 import msgspec
 from msgspec.msgpack import decode
 
-from muster_protocol.agents import constraints, unknown_fields
+from muster.runtime import constraints
+from muster_protocol.agents import unknown_fields
 from muster_protocol.agents.entries import Entries
 from muster_protocol.base.wire.framing import encode, encoded
 from muster_protocol.errors import Refused

@@ -32,11 +32,11 @@ from typing import Any
 import msgspec
 
 from muster.base.introspection import annotations_of, parameters_of, without_alias
-from muster.runtime import generators
+from muster.runtime import constraints, generators
 from muster.runtime.actions import Action, ActionContext, OtherAgents, SerializationError
 from muster.runtime.actions import PureActionInvalid as PureActionInvalid
 from muster.runtime.directives import Invoke, Reply, Schedule, TurnResult, is_answer
-from muster_protocol.agents import constraints, values
+from muster_protocol.agents import values
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE, Called, P, Plain
 from muster_protocol.base.wire.framing import CannotEncode, encode, encoded
 from muster_protocol.effects import Effect, Emit
@@ -183,7 +183,9 @@ def _completed(action: Action, method: Any, place: str, names: Mapping[str, Any]
         if parameter.name == "timeout_s":
             raise UsageError(f"{place}: timeout_s is a parameter of each call: take another name")
         with _checking_types(place):
-            fields.append((parameter.name, *_field(parameter, types.get(parameter.name, Any))))
+            default = () if parameter.default is parameter.empty else (parameter.default,)
+            kind = types.get(parameter.name, Any)
+            fields.append((parameter.name, *constraints.parameter(kind, *default)))
     params = msgspec.defstruct(method.__name__, fields, frozen=True, kw_only=True)
     answer = types.get("return", Any)
     if is_stream := inspect.isasyncgenfunction(method):
@@ -192,7 +194,6 @@ def _completed(action: Action, method: Any, place: str, names: Mapping[str, Any]
     is_async = inspect.iscoroutinefunction(method)
     with _checking_types(place):
         values.check_annotations(params, answer)
-        constraints.prepare(params)
     return replace(
         action,
         name=method.__name__,
@@ -204,14 +205,6 @@ def _completed(action: Action, method: Any, place: str, names: Mapping[str, Any]
         asyncio=is_async,
         is_stream=is_stream,
     )
-
-
-def _field(parameter: inspect.Parameter, kind: Any) -> tuple[Any, Any]:
-    """The annotation and the default of a parameter in the struct of its action."""
-    if parameter.default is parameter.empty:
-        return constraints.parameter(kind) or (kind, msgspec.field())
-    default = msgspec.field(default_factory=functools.partial(copy.deepcopy, parameter.default))
-    return constraints.parameter(kind, parameter.default) or (kind, default)
 
 
 def _types(annotated: Any, place: str, names: Mapping[str, Any]) -> dict[str, Any]:

@@ -111,7 +111,8 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     and changes no state. An earlier release drops this field, and answers `NEW`. `defer_after_s`:
     the agent defers the call if it has waited there for longer; 0 for never. `prefer`: the full
     name of the instance that has the call's chunks (`agents.chunks`). `takes_chunks`: the caller
-    can fetch a reply that exceeds a frame. `trace_id`: of the calling agent (`agents.traces`)."""
+    can fetch a reply that exceeds a frame. `trace_id`: of the calling agent (`agents.traces`).
+    `is_json`: the values come from JSON, which has bytes as base64."""
 
     number: UInt
     agent: CalledName
@@ -129,6 +130,7 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     prefer: str = ""
     takes_chunks: bool = False
     trace_id: str = ""
+    is_json: bool = False
 
 
 def trace_of(call: AgentCall) -> str:

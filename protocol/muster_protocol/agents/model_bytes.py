@@ -1,4 +1,4 @@
-"""Reads the `bytes` fields of pydantic models as base64 if they arrive as text.
+"""Reads the `bytes` fields of pydantic models as base64 if they arrive in JSON.
 
 muster's JSON has bytes as base64, but pydantic would take such a text for the bytes themselves.
 A field that defines its own text form, with a validator, a serializer or a setting, keeps it.
@@ -18,8 +18,9 @@ from muster_protocol.agents.type_hints import fields_of, is_model, members, part
 
 
 @functools.cache
-def has_bytes(model: Any) -> bool:
-    return any(part is bytes for part in parts(model))
+def has_bytes(kind: Any) -> bool:
+    """Whether this class is or contains a model with bytes."""
+    return any(part is bytes for model in filter(is_model, parts(kind)) for part in parts(model))
 
 
 @functools.cache

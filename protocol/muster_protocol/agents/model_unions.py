@@ -77,7 +77,8 @@ def changes(
     if type(sent) is not cls:
         member = next((base for base in type(sent).__mro__ if base in named), cls)
         is_documented = isinstance(sent, datetime.date) and cls is str
-        if member is not cls and not is_documented:
+        is_equal = cls in _NATIVE and isinstance(sent, cls)  # such as the member of a StrEnum
+        if member is not cls and not (is_documented or is_equal):
             yield f"{place} would change from {member.__name__} to {cls.__name__}"
     if isinstance(sent, Mapping) and isinstance(built, Mapping):
         yield from changes([*sent, *sent.values()], [*built, *built.values()], place, named)

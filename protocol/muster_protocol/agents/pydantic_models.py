@@ -103,11 +103,11 @@ def _pack_field(value: Any) -> Any:
         raise Unsendable(f"a model with a value of type {type(value).__name__}") from error
 
 
-def unpack(kind: Any, value: Any) -> Any:
-    """A validated model. Errors: ValueError, in one line."""
+def unpack(kind: Any, value: Any, *, is_json: bool = False) -> Any:
+    """A validated model. `is_json`: a text for bytes is base64. Errors: ValueError, in one line."""
     if isinstance(value, kind):
         return value
-    if model_bytes.has_bytes(kind):
+    if is_json and model_bytes.has_bytes(kind):
         value = model_bytes.decoded(kind, value, kind.__name__)
     try:
         return kind.model_validate(value, strict=False)

@@ -42,8 +42,9 @@ def is_record(kind: Any) -> bool:
 
 
 def is_field(value: Any) -> bool:
-    """Whether this is the result of `pydantic.Field`."""
-    return isinstance(value, getattr(sys.modules.get("pydantic.fields"), "FieldInfo", ()))
+    """Whether this is the result of `Field` of pydantic 2."""
+    base = getattr(sys.modules.get("pydantic.fields"), "FieldInfo", ())
+    return isinstance(value, base) and hasattr(value, "metadata")
 
 
 def is_union(kind: Any) -> bool:

@@ -44,7 +44,7 @@ def _pack(value: Any) -> Any:
     raise _UnknownType(f"Encoding objects of type {kind.__name__} is unsupported")
 
 
-def _unpack(kind: Any, value: Any, *, is_text: bool = False) -> Any:
+def _unpack(kind: Any, value: Any, *, is_text: bool, is_json: bool) -> Any:
     """Finished objects pass, because the arguments of an `async` action are validated twice."""
     if arrays.is_array(kind):
         return arrays.unpack(kind, value)
@@ -53,12 +53,11 @@ def _unpack(kind: Any, value: Any, *, is_text: bool = False) -> Any:
         number = msgspec.convert(value, int | float | bool, strict=False) if is_word else value
         return arrays.unpack_scalar(kind, number)
     if pydantic_models.is_model(kind):
-        return pydantic_models.unpack(kind, value)
+        return pydantic_models.unpack(kind, value, is_json=is_json or is_text)
     return value  # msgspec checks its class
 
 
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=_pack).encode
-_unpack_text: Final = functools.partial(_unpack, is_text=True)
 
 
 def encoded(value: Any, name: str, *, around: int = 0) -> bytes:
@@ -89,9 +88,10 @@ def plain(value: Any, name: str) -> Any:
     return value
 
 
-def convert(value: Any, kind: Any, *, is_text: bool = False) -> Any:
-    """Build the annotated type. `is_text`: "3" is also a number. Errors: ValidationError."""
-    hook = _unpack_text if is_text else _unpack
+def convert(value: Any, kind: Any, *, is_text: bool = False, is_json: bool = False) -> Any:
+    """Build the annotated type. `is_text`: "3" is also a number. With that or `is_json`, a text for
+    the bytes of a model is base64. Errors: ValidationError."""
+    hook = functools.partial(_unpack, is_text=is_text, is_json=is_json)
     try:
         return msgspec.convert(value, kind, strict=not is_text, dec_hook=hook)
     except msgspec.ValidationError as error:

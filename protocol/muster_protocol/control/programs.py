@@ -202,7 +202,7 @@ class AgentCallParams(ChangeParams, frozen=True, kw_only=True):
     long the call waits while the agent does not run. `to_all`: all instances do it. `may_defer`:
     the caller sends the call again if the agent defers it, so it may do that behind slow
     actions. `prefer`: the instance that has the chunks of a large call. `takes_chunks`: the caller
-    can fetch a large reply."""
+    can fetch a large reply. `is_json`: the values come from JSON, which has bytes as base64."""
 
     name: CalledName
     action: str
@@ -213,6 +213,7 @@ class AgentCallParams(ChangeParams, frozen=True, kw_only=True):
     may_defer: bool = False
     prefer: Annotated[str, msgspec.Meta(max_length=512)] = ""
     takes_chunks: bool = False
+    is_json: bool = False
 
 
 class AgentsParams(Params, frozen=True, kw_only=True):

@@ -59,6 +59,7 @@ class AgentHandlers(Handlers[AgentHandlerContext]):
                 request=params.request or 1,
                 since=params.since,
                 is_text=params.is_text,
+                is_json=params.is_json,
                 prefer=params.prefer,
                 takes_chunks=params.takes_chunks and not params.to_all,
                 defer_after_s=link.defer_after_s(params.within_s, may_defer=params.may_defer),

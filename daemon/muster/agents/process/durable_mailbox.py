@@ -80,6 +80,7 @@ from muster_protocol.agents.link import (
     failure,
     trace_of,
 )
+from muster_protocol.agents.model_bytes import has_bytes
 from muster_protocol.agents.ownership import Alone, NotSaved, Saved
 from muster_protocol.agents.planned import FORGET, RESET, RETRY
 from muster_protocol.agents.state import STATE_BYTES_MAX, SavedAnswer, SavedTimer
@@ -426,6 +427,8 @@ class DurableMailbox:
             if call.is_text:
                 declared = self.agent.action(call.action)
                 params = declared.validate(params, allow_unknown=False, is_text=True)
+            elif call.is_json and call.action not in (RETRY, FORGET, RESET):
+                params = self._from_json(call.action, params)
         except (UsageError, RemoteError) as error:
             return self._gated((SendAnswer(request, _failure(error)),))
         if call.action in (RETRY, FORGET):
@@ -435,6 +438,13 @@ class DurableMailbox:
             return self._gated((Reply(request),))
         invoke = Invoke(call.action, params, call_id(call))
         return self._run(Asked(request, invoke, as_cause(trace_of(call))), now)
+
+    def _from_json(self, action: str, params: dict[str, Any]) -> Any:
+        """The arguments, with the base64 in their models decoded. Errors: UsageError."""
+        declared = self.agent.action(action)
+        if not has_bytes(declared.params):
+            return params
+        return declared.validate(params, allow_unknown=False, is_json=True)
 
     def _run_decision(
         self, action: str, params: dict[str, Any], request: int, now: float

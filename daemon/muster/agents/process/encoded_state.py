@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import msgspec
 
+from muster.runtime import constraints
 from muster.runtime.agent import Agent
-from muster_protocol.agents import constraints
 from muster_protocol.base.wire.framing import encode, encoded
 
 

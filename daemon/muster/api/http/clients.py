@@ -10,6 +10,8 @@ import math
 from collections import OrderedDict
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from muster.api.http.errors import ApiError
 from muster.base.world import Clock
 from muster.client.aio import AsyncClient, _LoopState
@@ -17,6 +19,7 @@ from muster.client.calls import TIMEOUT_S
 from muster.client.target import Target
 from muster_protocol.access.tokens import parse_token
 from muster_protocol.control.bases import Params
+from muster_protocol.control.programs import AgentCallParams
 
 CLIENTS_MAX: Final = 256
 """Clients that are kept. Each has about one idle connection, of the 4,096 that a daemon takes."""
@@ -51,6 +54,8 @@ class DaemonClient(AsyncClient):
     async def _call(self, state: _LoopState, method: str, params: Params, timeout_s: float) -> Any:
         # A client that knows its daemon waits for its return. Ours can ask another host.
         self.server = None
+        if isinstance(params, AgentCallParams):
+            params = replace(params, is_json=True)
         return await super()._call(state, method, params, timeout_s)
 
     def keep_connections(self) -> None:

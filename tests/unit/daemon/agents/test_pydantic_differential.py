@@ -79,10 +79,12 @@ ANYWHERE = [
     (Image, [Image(data=b"\xfb\xff")]),
 ]
 IN_PARAMETERS = [
-    (pydantic.Base64Bytes, ["AP8=", b"AP8="]),
+    (pydantic.Base64Bytes, ["AP8="]),
     (Renamed, [Renamed(Size=5)]),
     (Annotated[int, AfterValidator(lambda number: 2 * number)], [1, 2]),
     (Annotated[int, BeforeValidator(len)], ["abc", [1]]),
+    (Annotated[bytes, BeforeValidator(bytes.fromhex)], ["00ff"]),
+    (Annotated[datetime.date, BeforeValidator(datetime.date.fromisoformat)], ["2026-01-02"]),
     (pydantic.Json[list[int]], ["[1]", "["]),
     (float | Decimal, [0.5, Decimal("0.1")]),
 ]
@@ -190,7 +192,8 @@ def test_a_model_arrives_as_in_a_validated_call_also_through_json():
     for model in generated_models(ANYWHERE + IN_MODELS):
         sent = values.as_sent(model)
         for form in (sent, json.loads(to_json(sent))):
-            assert repr(values.convert(form, type(model))) == directly(type(model), model)
+            built = values.convert(form, type(model), is_json=form is not sent)
+            assert repr(built) == directly(type(model), model)
 
 
 def test_a_union_is_refused_exactly_if_its_value_would_change():

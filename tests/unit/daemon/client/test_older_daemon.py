@@ -14,3 +14,4 @@ def test_a_call_offers_to_take_chunks_only_if_the_daemon_knows_them(daemon: Fake
     with muster.Client(str(daemon.path)) as cluster:
         assert cluster.agent("counter").call("add") == 1
     assert ("takes_chunks" in daemon.requests[0].params) == (minor == 4)
+    assert "is_json" not in daemon.requests[0].params

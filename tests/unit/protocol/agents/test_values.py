@@ -3,6 +3,7 @@
 import dataclasses
 import datetime
 import decimal
+import http
 import random
 from typing import Any
 
@@ -208,12 +209,17 @@ class Hex(pydantic.BaseModel):
     ],
 )
 def test_text_for_bytes_is_base64_unless_the_field_has_its_own_form(kind, text, expected):
-    assert values.convert({"field": text}, kind).field == expected
+    assert values.convert({"field": text}, kind, is_json=True).field == expected
 
 
 def test_text_that_is_not_base64_is_refused_with_its_field():
     with pytest.raises(msgspec.ValidationError, match=r"Model\.field: Invalid base64"):
-        values.convert({"field": "hello"}, model(bytes))
+        values.convert({"field": "hello"}, model(bytes), is_json=True)
+
+
+@pytest.mark.parametrize("text", ["test", "hello"])
+def test_text_for_bytes_from_python_or_a_stored_plan_is_not_base64(text):
+    assert values.convert({"field": text}, model(bytes)).field == text.encode()
 
 
 class LongTag(Tag):
@@ -225,6 +231,7 @@ class LongTag(Tag):
     [
         (datetime.date | str, datetime.date(2026, 1, 2), "2026-01-02"),
         (Tag | int, LongTag(), Tag()),
+        (str | http.HTTPMethod, http.HTTPMethod.GET, "GET"),
         (dict[str, Any] | decimal.Decimal, {"a": (Tag(),)}, {"a": [{"name": ""}]}),
     ],
 )

@@ -3,18 +3,20 @@
 msgspec builds a value from its annotation, but ignores the metadata of other libraries. So pydantic
 validates the built value afterwards. An annotation without such metadata has no validator, and
 does not import pydantic.
+
+Earlier releases ignored this metadata, and their agents must keep running. So a constraint that
+cannot be applied is logged, and never refused.
 """
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import dataclasses
 import functools
+import logging
 import sys
-import warnings
 from collections.abc import Callable, Iterable
-from typing import Annotated, Any, get_origin
+from typing import Annotated, Any, Final, get_origin
 
 import msgspec
 
@@ -29,6 +31,9 @@ from muster_protocol.agents.type_hints import (
     parts,
     takes_raw_input,
 )
+
+_DECODED: Final = "it would decode the value twice: use the plain type, or a pydantic model"
+_WRONG_TYPE: Final = (TypeError, AttributeError)
 
 
 class _Unconverted(msgspec.Struct, frozen=True, eq=False):
@@ -66,80 +71,131 @@ def has_constraints(kind: Any) -> bool:
     return any(map(_is_constraint, _outside_models(kind)))
 
 
+@functools.lru_cache
+def _warn_once(name: str, why: str) -> None:
+    """Call this during an action, because an agent has no log while its code loads."""
+    logging.getLogger("muster").warning("a constraint of %s is not checked: %s", name, why)
+
+
+def _decodes(metadata: Any) -> bool:
+    """Whether it turns text into a value, as `Base64Bytes` does. That cannot be done twice."""
+    pydantic = sys.modules["pydantic"]
+    return isinstance(metadata, pydantic.EncodedBytes | pydantic.EncodedStr | pydantic.Json)
+
+
 def _model_for(kind: Any) -> Any:
     """A pydantic model whose only field, `value`, has this annotation. Errors: TypeError."""
     try:
         import pydantic
     except ImportError:
-        raise TypeError("its constraints need pydantic: install it, or use msgspec.Meta") from None
+        raise TypeError("install pydantic, or use msgspec.Meta") from None
+    if not is_model(pydantic.BaseModel):
+        raise TypeError("upgrade to pydantic 2, or use msgspec.Meta")
     config = pydantic.ConfigDict(arbitrary_types_allowed=True, populate_by_name=True)
     body = {"__annotations__": {"value": kind}, "model_config": config, "__module__": __name__}
     try:
         return type("Value", (pydantic.BaseModel,), body)
     except Exception as error:  # pydantic's errors have no common base class
-        why = str(error).partition("\n")[0]
-        raise TypeError(f"pydantic cannot validate it: {why}") from error
+        raise TypeError(" ".join(str(error).partition("\n\n")[0].split())) from error
 
 
-def parameter(kind: Any, *default: Any) -> tuple[Any, Any] | None:
-    """The annotation and the default of a constrained parameter in the struct of its action; None
-    for any other parameter. pydantic does not validate defaults, so an omitted argument stays
-    `UNSET` until `validated` fills it in. Errors: TypeError."""
-    if default and is_field(default[0]):
-        return parameter(Annotated[kind, default[0]]) or (kind, msgspec.NODEFAULT)
+def parameter(kind: Any, *default: Any) -> tuple[Any, Any]:
+    """The annotation and the default of a parameter in the struct of its action. pydantic does not
+    validate defaults, so an omitted argument with constraints stays `UNSET` until `validated` fills
+    it in. Errors: TypeError if its values cannot be sent."""
+    factory: Any = functools.partial(copy.deepcopy, *default) if default else msgspec.NODEFAULT
+    if default and is_field(field := default[0]):
+        kind = Annotated[kind, field]
+        default = ()
+        own_default = functools.partial(field.get_default, call_default_factory=True)
+        factory = msgspec.NODEFAULT if field.is_required() else own_default
+    plain = kind, msgspec.field(default_factory=factory)
     if not (metadata := _own_metadata(kind)):
-        return None
+        return plain
     values.check_annotations(kind)
-    is_required = _model_for(kind).model_fields["value"].is_required() and not default
-    if default:
-        kind = Annotated[kind, sys.modules["pydantic"].Field(default=default[0])]
-    if any(takes_raw_input(each) or is_encoded_bytes(each) for each in metadata):
+    try:
+        model = _model_for(kind)
+        if default:
+            kind = Annotated[kind, sys.modules["pydantic"].Field(default=default[0])]
+            model = _model_for(kind)
+    except TypeError:  # `_Field` logs the reason
+        return plain
+    if any(map(is_encoded_bytes, metadata)):  # msgspec decodes a text, and bytes must stay whole
+        return plain
+    if any(takes_raw_input(each) or _decodes(each) for each in metadata):
         kind = Annotated[Any, _Unconverted(kind)]
-    return kind, msgspec.NODEFAULT if is_required else msgspec.UNSET
+    return kind, msgspec.NODEFAULT if model.model_fields["value"].is_required() else msgspec.UNSET
 
 
 class _Field:
     """Validates one field of a struct or a dataclass."""
 
-    def __init__(self, kind: Any, default: Any) -> None:
+    def __init__(self, name: str, kind: Any, default: Callable[[], Any]) -> None:
         marks = [each for each in _own_metadata(kind) if isinstance(each, _Unconverted)]
+        self._name = name
         self._kind = marks[0].kind if marks else kind
+        self._is_raw = bool(marks)
         self.default = default
-        metadata = _own_metadata(self._kind)
-        for part in _outside_models(self._kind):
-            if is_record(get_origin(part)) and _own_metadata(part):
-                why = f"a constraint cannot be a type argument of {part.__name__}"
-                raise TypeError(f"{why}: put it on the field, or use msgspec.Meta")
-        self._model = _model_for(self._kind) if metadata else None
-        # msgspec would decode the text for a `Base64Bytes`, and pydantic would decode it again.
-        is_encoded = any(map(is_encoded_bytes, metadata))
-        if is_encoded and not marks:
-            raise TypeError(
-                "in a struct or a dataclass, use bytes, which JSON has as base64 anyway"
-            )
-        self._converts = bool(marks) and not is_encoded
-        self._runs_user_code = any(hasattr(each, "func") for each in metadata)
-        records = filter(is_record, _outside_models(self._kind))
-        self._has_records = any(map(has_constraints, records))
+        self._metadata = _own_metadata(self._kind)
+        self._runs_user_code = any(hasattr(each, "func") for each in self._metadata)
+        inner = list(_outside_models(self._kind))
+        self._has_records = any(map(has_constraints, filter(is_record, inner)))
+        self._has_meta = any(isinstance(part, msgspec.Meta) for part in inner)
+        self._why_unchecked = ""
+        if any(is_record(get_origin(part)) and _own_metadata(part) for part in inner):
+            self._why_unchecked = "it is a type argument: put it on the field, or use msgspec.Meta"
+        try:
+            self._model = _model_for(self._kind) if self._metadata else None
+        except TypeError as error:
+            self._model = None
+            self._why_unchecked = str(error)
+        if self._model and not marks and any(map(_decodes, self._metadata)):
+            self._model = None
+            self._why_unchecked = _DECODED
 
     def validated(self, value: Any, place: str) -> Any:
-        if self._runs_user_code:  # it may change its input, which a plan or a retry needs again
-            value = copy.deepcopy(value)
-        if self._converts and value is not msgspec.UNSET:
-            with contextlib.suppress(msgspec.ValidationError):  # then the validator decides
-                value = values.convert(value, self._kind)
+        """Errors: ValidationError."""
+        if self._why_unchecked:
+            _warn_once(self._name, self._why_unchecked)
+        if not self._is_raw or value is msgspec.UNSET:
+            return self._apply(value, place)
+        try:
+            result = self._apply(value, place)
+        except msgspec.ValidationError as error:
+            try:  # pydantic cannot build a struct or an array from its plain form
+                built = values.convert(value, self._kind)
+            except msgspec.ValidationError:
+                raise error from None
+            return self._apply(built, place)
+        if self._has_meta:
+            values.convert(result, self._kind)
+        return result
+
+    def _apply(self, value: Any, place: str) -> Any:
         if self._has_records:
             value = validated(value, place)
         if self._model is None:
             return value
         given = {} if value is msgspec.UNSET or is_field(value) else {"value": value}
+        if self._runs_user_code:  # it may change its input, which a plan or a retry needs again
+            given = copy.deepcopy(given)
         try:
             return self._model.model_validate(given).value
         except Exception as error:  # a validator is the user's code
-            if type(value) is type(self.default) and value == self.default:
+            if type(value) is type(default := self.default()) and value == default:
+                return value
+            # These errors mean a parser that has got a finished value, or a constraint that does
+            # not fit its type, such as a length for a number.
+            is_parsed = not self._is_raw and any(map(takes_raw_input, self._metadata))
+            if isinstance(error, _WRONG_TYPE) and (is_parsed or not self._runs_user_code):
+                _warn_once(self._name, f"it cannot be applied to the type {type(value).__name__}")
                 return value
             why = pydantic_models.explained(error, place, skipped=1)
             raise msgspec.ValidationError(why) from error
+
+
+def _default_of(field: Any) -> Callable[[], Any]:
+    return field.default_factory if callable(field.default_factory) else lambda: field.default
 
 
 @functools.cache
@@ -148,7 +204,7 @@ def _fields(cls: Any) -> dict[str, _Field]:
     is_struct = issubclass(cls, msgspec.Struct)
     declared = msgspec.structs.fields(cls) if is_struct else dataclasses.fields(cls)
     return {
-        field.name: _Field(hints[field.name], field.default)
+        field.name: _Field(f"{cls.__name__}.{field.name}", hints[field.name], _default_of(field))
         for field in declared
         if any(map(_is_constraint, _outside_models(hints[field.name])))
     }
@@ -157,16 +213,9 @@ def _fields(cls: Any) -> dict[str, _Field]:
 def defaults(params: Any) -> dict[str, Any]:
     """The defaults of an action's constrained parameters."""
     fields = _fields(params).items() if has_constraints(params) else ()
-    optional = ((name, field) for name, field in fields if field.default is msgspec.UNSET)
+    optional = ((name, field) for name, field in fields if field.default() is msgspec.UNSET)
     filled = ((name, field.validated(msgspec.UNSET, name)) for name, field in optional)
     return {name: value for name, value in filled if value is not msgspec.UNSET}
-
-
-def prepare(kind: Any) -> None:
-    """Build the validators for a type. Errors: TypeError if pydantic cannot apply them."""
-    for cls in filter(is_record, _outside_models(kind)):
-        if has_constraints(cls) and not _is_constraint(cls):
-            _fields(cls)
 
 
 def validated(value: Any, place: str = "") -> Any:
@@ -191,32 +240,44 @@ def validated(value: Any, place: str = "") -> Any:
     return result
 
 
+@functools.cache
+def _has_decoded_fields(cls: Any) -> bool:
+    return any(map(_decodes, _outside_models(cls)))
+
+
 def _validated_dataclass(value: Any, place: str) -> Any:
-    """A pydantic dataclass validates in `__init__`, which msgspec does not call."""
+    """A pydantic dataclass validates in `__init__`, which msgspec does not call. A sender in Python
+    has called it already, so the values are only checked, and omitted ones get their defaults."""
+    if _has_decoded_fields(value.__class__):
+        _warn_once(type(value).__name__, _DECODED)
+        return value
     fields = value.__pydantic_fields__.items()
     given = {
         name: getattr(value, name)
         for name, field in fields
-        if field.init is not False and not is_field(getattr(value, name, field))
+        if getattr(field, "init", None) is not False  # pydantic has it from 2.6 on
+        and not is_field(getattr(value, name, field))
     }
     has_aliases = any(field.validation_alias for _, field in fields)
     by_name = {"by_name": True, "by_alias": False} if has_aliases else {}  # from pydantic 2.11 on
+    validator = value.__pydantic_validator__
     try:
-        return value.__pydantic_validator__.validate_python(given, strict=False, **by_name)
+        result = validator.validate_python(copy.deepcopy(given), strict=False, **by_name)
+    except _WRONG_TYPE:
+        _warn_once(type(value).__name__, "pydantic cannot validate an instance of it again")
+        return value
     except Exception as error:  # a validator is the user's code
         raise msgspec.ValidationError(pydantic_models.explained(error, place)) from error
+    for name, item in given.items():
+        object.__setattr__(result, name, validated(item, f"{place}.{name}"))
+    return result
 
 
 @cached_if_hashable
 def _stored_field(kind: Any) -> _Field | None:
     if not any(map(_is_constraint, _outside_models(kind))):
         return None
-    try:
-        prepare(kind)
-        return _Field(kind, msgspec.NODEFAULT)
-    except TypeError as error:  # the agent must still be able to open its data
-        warnings.warn(f"{kind} is not validated: {error}", stacklevel=1)
-        return None
+    return _Field("the saved data", kind, lambda: msgspec.NODEFAULT)
 
 
 def check_change(kind: Any, new: Any, stored: bytes | None, place: str) -> None:
