@@ -14,7 +14,7 @@ from integration.conftest import fresh_network
 from muster.base.uv import OWN_PYTHON
 from muster.node.commands.local_cluster import LocalCluster
 from testkit.daemons import muster, with_workers
-from testkit.layouts import LAYOUTS, TAG, Layout, package
+from testkit.layouts import COLOUR, LAYOUTS, TAG, Layout, package
 from testkit.wheels import write_index, write_runtime, write_wheel
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("deps-like-uv")]
@@ -107,3 +107,14 @@ def test_a_version_that_needs_the_repository_is_refused(host, create):
     )
     run = ("run", "--deps", "--once", "--project", str(create(Layout(files, TAG), "sent")))
     assert "app 1 gets the version 0" in muster(host, *run, "main.py", code=1)
+
+
+def test_a_private_package_runs_although_pips_mirror_has_a_namesake(
+    host, create, indexes, monkeypatch
+):
+    """The host lists both indexes, and each has its own build of this version."""
+    monkeypatch.delenv("UV_DEFAULT_INDEX")
+    monkeypatch.setenv("PIP_INDEX_URL", indexes["@OTHER@"])
+    layout = Layout({"requirements.txt": "--index-url @MAIN@\ncolour"} | COLOUR)
+    run = ("run", "--deps", "--once", "--name", "private", "--project", str(create(layout, "sent")))
+    assert result(muster(host, *run, "main.py")).startswith("result: 2 ('main")

@@ -420,3 +420,24 @@ def test_a_script_may_have_a_bom_but_may_not_be_utf_16(environ, app):
     (app / "train.py").write_text(HEADER, "utf-16")
     with pytest.raises(UsageError, match="UTF-16"):
         declare(environ, command="app/train.py")
+
+
+@pytest.mark.parametrize(
+    "create",
+    [
+        lambda path: path.write_bytes(random.Random(1).randbytes(200_000)),
+        lambda path: path.symlink_to("nowhere"),
+        os.mkfifo,
+    ],
+    ids=["too-large", "broken-link", "pipe"],
+)
+def test_a_linked_directory_that_cannot_be_sent_is_left_out(environ, app, create):
+    (app / "requirements.txt").touch()
+    (app / "own").write_bytes(random.Random(2).randbytes(100_000))
+    for name in ("code", "data"):
+        Path(name).mkdir()
+        (app / name).symlink_to(f"../{name}")
+    Path("code/shared.py").write_text("pass\n" * 60_000)
+    create(Path("data/file"))
+    assert "the hosts do not get data" in notes(environ)
+    assert "code/shared.py" in files(declare(environ, command="app")["code"])
