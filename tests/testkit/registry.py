@@ -24,6 +24,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 OCI = "application/vnd.oci.image"
 ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}[os.uname().machine]
 
+UNDATED = 0
+"""This release has no time of creation, like the images of some reproducible builds."""
+
 
 def digest_of(content):
     return f"sha256:{hashlib.sha256(content).hexdigest()}"
@@ -74,6 +77,8 @@ class Registry(ThreadingHTTPServer):
             "config": {"Env": [f"RELEASE={release}", "PATH=/bin"]},
             "rootfs": {"type": "layers", "diff_ids": [digest_of(layer)]},
         }
+        if release == UNDATED:
+            del config["created"]
         manifest = self._document(
             "manifest",
             config=self._add(f"{OCI}.config.v1+json", json.dumps(config).encode()),

@@ -23,13 +23,7 @@ from muster.worker.instances import NOT_STARTED, CannotStart, not_allowed
 from muster.worker.pinned_tags import PinnedTags
 from muster.worker.podman import Podman
 from muster_protocol.programs.exchange import ImagesKnown
-from muster_protocol.programs.images import (
-    HostImage,
-    ImageLookup,
-    is_pullable_tag,
-    reference,
-    repository,
-)
+from muster_protocol.programs.images import HostImage, ImageLookup, is_pullable_tag, reference
 
 CONFIRM_TIMEOUT_S: Final = 20.0
 """For a registry's answer about an image whose layers are here already."""
@@ -47,8 +41,10 @@ ERROR_CHARS_MAX: Final = 500
 """Each renewal carries all errors."""
 
 INSPECT: Final = (
-    "image={{.ID}} {{.Created.Unix}} {{.Architecture}} {{.Digest}};\n"
+    "image={{.ID}} {{with .Created}}{{.Unix}}{{else}}0{{end}} {{.Architecture}} {{.Digest}};\n"
     "{{range .RepoDigests}}name={{.}};\n{{end}}"
+    "{{range .RepoTags}}tag={{.}};\n{{end}}"
+    "{{range .NamesHistory}}earlier={{.}};\n{{end}}"
 )
 
 
@@ -59,6 +55,10 @@ class _Local(msgspec.Struct, frozen=True):
     image: HostImage = HostImage()
     digests: tuple[str, ...] = ()
     names: tuple[str, ...] = ()
+    tags: frozenset[str] = frozenset()
+    """With their registries. `podman tag` would put localhost before a short name."""
+    was_pinned: bool = False
+    """It has been pulled by a digest, so it is known to come from a registry."""
 
 
 class ImageLookups:
@@ -78,7 +78,7 @@ class ImageLookups:
         self._section = section
         self._report = report
         self._clock = clock
-        self._running: dict[ImageLookup, trio.CancelScope] = {}
+        self._running: dict[ImageLookup, trio.Event] = {}
         self._answers: dict[ImageLookup, HostImage] = {}
         self._inspections = trio.Semaphore(INSPECTIONS_MAX)
         self._pulling: dict[str, trio.Lock] = collections.defaultdict(trio.Lock)
@@ -88,11 +88,11 @@ class ImageLookups:
     def follow(self, lookups: tuple[ImageLookup, ...]) -> None:
         """Make these lookups, and end all others."""
         for lookup in self._running.keys() - lookups:
-            self._running.pop(lookup).cancel()
+            self._running.pop(lookup).set()
             self._answer(lookup, None)
         for lookup in lookups:
             if lookup not in self._running:
-                self._running[lookup] = trio.CancelScope()
+                self._running[lookup] = trio.Event()
                 self._podman.nursery.start_soon(self._repeat, lookup, self._running[lookup])
 
     def why_unresolved(self, image: str) -> str:
@@ -102,23 +102,25 @@ class ImageLookups:
                 return answer.error
         return ""
 
-    async def _repeat(self, lookup: ImageLookup, wanted: trio.CancelScope) -> None:
-        """`wanted` does not cancel the first attempt: a pull has to put its tag back, and the host
+    async def _repeat(self, lookup: ImageLookup, ended: trio.Event) -> None:
+        """The end of a lookup cancels no attempt: a pull has to put its tag back, and the host
         needs the layers anyway."""
-        answer = await self._attempt(lookup)
         retry_s = RETRY_INTERVAL_S
-        with wanted:
-            while not wanted.cancel_called:
-                self._answer(lookup, answer)
-                if answer is not None and answer.error:
-                    await self._clock.sleep(retry_s)
-                    if lookup.source == "digest":  # nobody waits, and registries limit requests
-                        retry_s = min(2 * retry_s, PINNED_INTERVAL_S)
-                elif lookup.request:
-                    return
-                else:
-                    await self._clock.sleep(PINNED_INTERVAL_S if lookup.digest else TAG_INTERVAL_S)
-                answer = await self._attempt(lookup)
+        while True:
+            answer = await self._attempt(lookup)
+            if ended.is_set():
+                return
+            self._answer(lookup, answer)
+            if answer is not None and answer.error:
+                await self._clock.sleep(retry_s)
+                if lookup.source == "digest":  # nobody waits, and registries limit requests
+                    retry_s = min(2 * retry_s, PINNED_INTERVAL_S)
+            elif lookup.request:
+                return
+            else:
+                await self._clock.sleep(PINNED_INTERVAL_S if lookup.digest else TAG_INTERVAL_S)
+            if ended.is_set():
+                return
 
     def _answer(self, lookup: ImageLookup, answer: HostImage | None) -> None:
         before = self._answers.pop(lookup, None)
@@ -153,9 +155,15 @@ class ImageLookups:
             return here
         if lookup.source != "pull":
             here = replace(here, digest=await self._digest(image, tagged))
-            if lookup.source == "host" or (here.id and not here.digest):
+        is_unconfirmed = lookup.source == "registry" and here.id and not here.digest
+        if lookup.source == "host" or (is_unconfirmed and not tagged.was_pinned):
+            return here
+        try:
+            pulled = await self._pull(image)
+        except CannotStart:
+            if is_unconfirmed:  # the registry is down, or has lost both the image and the tag
                 return here
-        pulled = await self._pull(image)
+            raise
         if pulled == tagged and here.digest:
             return here
         if digest := await self._digest(image, pulled):
@@ -173,8 +181,8 @@ class ImageLookups:
                 if not before.image.id:
                     await self._tags.created(image, pulled.image.id)
                 elif before.image.id != pulled.image.id:
-                    tag = _full_tag(image, pulled)
-                    await self._podman.demand("tag", before.image.id, tag, what=f"keep {image}")
+                    for tag in before.tags & pulled.tags:
+                        await self._podman.demand("tag", before.image.id, tag, what=f"keep {image}")
                 return pulled
             finally:
                 del self._before_pull[image]
@@ -182,16 +190,19 @@ class ImageLookups:
     async def _digest(self, image: str, local: _Local) -> str:
         """The digest under which the registry has this image; "" if it confirms none. The pull also
         gives the image that name, so `podman image prune` leaves it."""
-        for digest in await self._indexes_first(image, local.digests):
+        for digest in await self._candidates(image, local.digests):
             pull = ("pull", "--quiet", reference(image, digest))
             code, _ = await self._podman.ask(*pull, timeout_s=CONFIRM_TIMEOUT_S)
             if not code:
                 return digest
         return ""
 
-    async def _indexes_first(self, image: str, digests: tuple[str, ...]) -> list[str]:
-        """Podman does not say which of an image's digests is that of an index. An index lists one
-        of the others. Of several indexes, the one that the tag names now comes first."""
+    async def _candidates(self, image: str, digests: tuple[str, ...]) -> list[str]:
+        """The digests of an image's indexes, or all of its digests if it has no index.
+
+        Podman does not say which digest is that of an index. An index lists one of the others. Of
+        several indexes, the one that the tag names now comes first.
+        """
         if len(digests) < 2:
             return list(digests)
         current = await self._listed(image) if len(digests) > 2 else None
@@ -202,7 +213,7 @@ class ImageLookups:
                 indexes.insert(0, digest)
                 if current in (None, listed):
                     break
-        return list(dict.fromkeys((*indexes, *digests)))
+        return indexes or list(digests)
 
     async def _listed(self, name: str) -> set[str]:
         """The digests in a registry's index. Podman fails for most manifests of a single image."""
@@ -224,11 +235,6 @@ class ImageLookups:
             HostImage(id=facts[1], created=int(facts[2]), architecture=facts[3]),
             digests=tuple(dict.fromkeys((facts[4], *(digest for _, digest in names)))),
             names=tuple(name for name, _ in names),
+            tags=frozenset(re.findall(r"^tag=(\S+);$", output, re.MULTILINE)),
+            was_pinned=bool(re.search(r"^earlier=\S+@", output, re.MULTILINE)),
         )
-
-
-def _full_tag(image: str, pulled: _Local) -> str:
-    """With the registry that Podman has found. `podman tag` puts localhost before a short name."""
-    short = repository(image)
-    full = [name for name in pulled.names if f"/{name}".endswith(f"/{short}")]
-    return min(filter(is_pullable_tag, full), key=len, default=short) + image.removeprefix(short)

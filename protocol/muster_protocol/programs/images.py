@@ -29,7 +29,7 @@ Source = Literal["tag", "digest", "host", "registry", "pull"]
     tag        reports the image that it has under the tag
     digest     pulls the pinned image if it is missing, and reports only a failure
     host       as `tag`, and finds the digest under which a registry has that image
-    registry   pulls the tag, unless it has an image under it that no registry confirms
+    registry   pulls the tag, unless the image under it may have been built or loaded on the host
     pull       pulls the tag
 """
 
