@@ -23,6 +23,10 @@ from testkit.registry import UNDATED, serving
 pytestmark = [pytest.mark.integration, pytest.mark.root]
 
 
+async def sleep_briefly(_seconds):
+    await trio.sleep(0.01)
+
+
 class Host:
     """It runs Podman's commands directly, in place of a worker's `Processes`."""
 
@@ -48,7 +52,7 @@ class Host:
             PinnedTags(directory / "tags", logger=None),
             section=lambda: WorkerSection(images=("*",)),
             report=lambda known: known.images and self.reports.send_nowait(known.images[0][1]),
-            clock=SimpleNamespace(sleep=lambda _: trio.sleep(0.01)),
+            clock=SimpleNamespace(sleep=sleep_briefly),
         )
 
     async def run_short(self, spec, **_):

@@ -34,6 +34,14 @@ Source = Literal["tag", "digest", "host", "registry", "pull"]
 """
 
 
+class HostFilter(msgspec.Struct, frozen=True, array_like=True):
+    """The hosts that a declaration allows."""
+
+    on: tuple[str, ...] = ()
+    labels: tuple[tuple[str, str], ...] = ()
+    gpus: int = 0
+
+
 class ImageLookup(msgspec.Struct, frozen=True, array_like=True):
     """A question to the hosts about one image of a program. `digest`: the one that is pinned now.
     `request`: with another value, the hosts look again."""
@@ -43,6 +51,8 @@ class ImageLookup(msgspec.Struct, frozen=True, array_like=True):
     source: Source
     digest: str = ""
     request: str = ""
+    hosts: HostFilter | None = None
+    """For a declaration that is not stored yet. None: the hosts of the stored program."""
 
 
 class HostImage(msgspec.Struct, frozen=True, array_like=True):

@@ -77,9 +77,12 @@ class Images:
         return tuple(each for each in lookups if self._is_asked(host, each))
 
     def _is_asked(self, host: CandidateHost, lookup: ImageLookup) -> bool:
+        if (wanted := lookup.hosts) is not None:
+            is_named = not wanted.on or host.name in wanted.on
+            has_labels = all(host.labels.get(label) == value for label, value in wanted.labels)
+            return is_named and has_labels and host.gpus >= wanted.gpus
         entry = self._programs.get(lookup.program)
-        # A pull belongs to a declaration that is not stored yet, and that may name other hosts.
-        return lookup.source == "pull" or (entry is not None and not excluded(entry.record, host))
+        return entry is not None and not excluded(entry.record, host)
 
     def _asked(self, lookup: ImageLookup) -> dict[str, ReportedWorker]:
         hosts = self._hosts.values()

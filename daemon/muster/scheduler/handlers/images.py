@@ -13,7 +13,7 @@ from muster.scheduler.handlers.versions import Versions
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs import declare, images
-from muster_protocol.programs.images import DIGESTS_SINCE, HostImage, ImageLookup
+from muster_protocol.programs.images import DIGESTS_SINCE, HostFilter, HostImage, ImageLookup
 
 if TYPE_CHECKING:
     from muster.control.requests import Caller
@@ -55,7 +55,8 @@ async def pulled(
     if node.cluster_version() < DIGESTS_SINCE:
         why = f"--pull needs cluster version {DIGESTS_SINCE}: see muster upgrade"
         raise Refused("unsupported", why)
-    lookups = [ImageLookup(name, tag, "pull", request=request) for tag in tags]
+    hosts = HostFilter(wanted.on, tuple(sorted(wanted.labels.items())), wanted.task.gpus)
+    lookups = [ImageLookup(name, tag, "pull", request=request, hosts=hosts) for tag in tags]
     found = await _look_up(node, lookups, within_s=PULL_WAIT_S)
     if found is None:
         return None

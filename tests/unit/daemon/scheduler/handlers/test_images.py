@@ -117,6 +117,23 @@ async def test_older_workers_get_no_digest_that_they_would_ignore(daemon, monkey
     assert (await daemon.ask("programs.list")).programs[0].rollout.state == "healthy"
 
 
+async def test_only_hosts_that_may_run_the_new_version_pull_its_image(daemon):
+    await deploy(daemon, shop(on=("h0",)))
+    look_up = daemon.cluster.look_up
+    pulling = set()
+
+    def record(host, lookup):
+        if lookup.source == "pull":
+            pulling.add(daemon.cluster.names[host.node])
+        return look_up(host, lookup)
+
+    daemon.cluster.look_up = record
+    await deploy(daemon, shop(on=("h1",)), pull="a")
+    assert pulling == {"h1"}
+    with pytest.raises(Refused, match="no host can run it"):
+        await deploy(daemon, shop(labels={"disk": "sdd"}), pull="b")
+
+
 async def test_a_pull_is_a_release_and_needs_its_right(daemon):
     ci = replace(ME, kind="token", name="ci", rights=rights_of(["deploy:shop"]))
     await deploy(daemon, shop())
