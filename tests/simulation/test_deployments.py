@@ -10,6 +10,8 @@ from msgspec.structs import replace
 
 from muster.client.errors import OutcomeUnknown
 from muster.control.cli.context import Context
+from muster_protocol.programs.exchange import Fit, SentReplica, TryFit
+from muster_protocol.programs.images import HostImage
 from muster_simulator.machines.rollouts_swarm import BEHAVIOURS, WORKING
 from testkit.deployments import HOSTS, Deployments, Release
 
@@ -209,7 +211,7 @@ def test_a_label_that_no_host_has_fails_and_never_becomes_good(monkeypatch, opti
     for _ in range(2):
         outcome = site.deploy(Release(code, label=TYPO))
         assert (outcome.code, f"lacks the label {TYPO}" in outcome.stderr) == (1, True)
-    assert len(site.hosts.starts) == 1 or "--everywhere" in options
+    assert len(site.hosts.starts) == (3 if "--everywhere" in options else 1)
     assert "no host but" not in site.ask("programs.explain", name="web").note
     site.options = options or ROLLBACK
     assert site.deploy(Release(3, "crashes")).code == 1
@@ -222,6 +224,19 @@ def test_a_change_of_hosts_passes_once_it_has_moved(monkeypatch, options, replic
     site = running_first(monkeypatch, *options, replicas=replicas)
     assert site.deploy(Release(code), "--on", host).code == 0
     assert site.running()[host] == code
+
+
+def test_a_mistyped_label_stops_no_instance_of_a_program_that_runs_everywhere(monkeypatch):
+    site = running_first(monkeypatch, "--everywhere")
+    outcome = site.deploy(Release(1, label=TYPO))
+    assert (outcome.code, f"lacks the label {TYPO}" in outcome.stderr) == (1, True)
+    site.hosts.elect()
+    site.run(30.0)
+    assert site.serving() == [1, 1, 1]
+    assert site.muster("drain", "h0").code == 0
+    assert site.deploy(Release(1), "--on", "h1").code == 0
+    site.run(10.0)
+    assert (site.running(), len(site.hosts.starts)) == ({"h1": 1}, 3)
 
 
 def test_an_earlier_crash_does_not_fail_a_change_of_options(monkeypatch):
@@ -265,6 +280,57 @@ def test_scaling_down_a_paused_rollout_keeps_a_healthy_instance(monkeypatch, beh
     assert list(site.running().values()) == [3]
 
 
+def test_the_rollback_of_a_smaller_version_leaves_the_healthy_instance_alone(monkeypatch):
+    site = running_first(monkeypatch, *ROLLBACK, replicas=3)
+    first_epochs = set(site.hosts.healthy)
+    assert site.deploy(Release(2, "hangs")).code == 1
+    assert site.serving() == [1, 1, 1]
+    assert first_epochs & {process.epoch for _, process in site.hosts.running()}
+
+
+def test_a_rollout_says_that_the_hosts_for_its_snapshot_are_drained(monkeypatch):
+    site = Deployments(monkeypatch, *VOLUME)
+    site.run(5.0)
+    for host in HOSTS[1:]:
+        assert site.muster("drain", host).code == 0
+    assert site.deploy(Release(1)).code == 0
+    outcome = site.deploy(Release(2))
+    assert (outcome.code, site.serving()) == (1, [1])
+    assert "for the rollback (h1, h2: the host is drained)" in outcome.stderr
+
+
+@pytest.mark.parametrize(("full_hosts", "code"), [(1, 2), (2, 1)])
+def test_a_rollout_needs_only_one_keeper_with_free_space(monkeypatch, full_hosts, code):
+    site = running_first(monkeypatch, *VOLUME)
+    hosts = site.hosts
+    full = [each.node for each in hosts.hosts if not each.processes][:full_hosts]
+    take = hosts._take
+
+    def take_unless_full(sender, node, snapshot):
+        if node not in full:
+            return take(sender, node, snapshot)
+        before = sender.replicas.get(node, SentReplica(node))
+        sender.replicas[node] = replace(before, why_not="its disk is full")
+        hosts._report(sender.host)
+        return False
+
+    hosts._take = take_unless_full
+    site.run(30.0)
+    outcome = site.deploy(Release(2))
+    assert site.serving() == [code]
+    assert (outcome.code == 0) if code == 2 else ("its disk is full" in outcome.stderr)
+
+
+def test_a_slow_copy_to_a_second_keeper_does_not_keep_the_program_down(monkeypatch):
+    site = running_first(monkeypatch, *VOLUME)
+    site.begin(Release(2, "hangs"))
+    site.run(3.0)
+    site.hosts._hand_over = lambda *_: None
+    outcome = site.deploy(Release(3, "crashes"))
+    assert (outcome.code, "version 3 of web has failed" in outcome.stderr) == (1, True)
+    assert site.hosts.starts[-2:] == [(3, {1}), (1, {1})]
+
+
 @pytest.mark.parametrize("host", HOSTS)
 @pytest.mark.parametrize(("behaviour", "code"), [("hangs", 1), ("slow", 2)])
 def test_a_drain_waits_for_the_verdict_on_a_volume(monkeypatch, behaviour, code, host):
@@ -289,6 +355,29 @@ def test_a_restore_brings_back_the_good_version(monkeypatch, options, replicas, 
     assert (outcome.code, "version 1 comes back" in outcome.stderr) == (0, True)
     assert site.hosts.starts[-1] == (1, {1} if options else set())
     assert "is restored already" in site.muster("restore", "backup").stderr
+
+
+@pytest.mark.parametrize("options", [(), VOLUME])
+def test_a_restore_names_the_way_out_if_the_registry_has_lost_a_digest(monkeypatch, options):
+    site = running_first(monkeypatch, *options, "--image", "registry.example.org/shop")
+    hosts = site.hosts
+    perform = hosts._do
+
+    def without_old_image(host, machine, effect):
+        if isinstance(effect, TryFit) and effect.check.task.container.digest != "sha256:2":
+            fit = Fit("web", effect.check.version, "cannot pull", asked=effect.check.asked)
+            hosts.heap.at(0.01, hosts._deliver, host, machine, fit)
+        else:
+            perform(host, machine, effect)
+
+    site.run(30.0)
+    backup = site.back_up()
+    hosts._do = without_old_image
+    hosts.look_up = lambda _, each: HostImage("2", "sha256:2") if each.source == "pull" else None
+    outcome = site.restore(backup)
+    assert (outcome.code, "--pull" in outcome.stderr) == (1, True)
+    assert site.deploy(Release(1), "--pull").code == 0
+    assert hosts.starts[-1] == (1, {1} if options else set())
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -204,7 +204,9 @@ class KeptSnapshot(Volume):
             decision.notes[instance] = note
             return False
         if not keepers:
-            self._note_no_keeper(instance, lacks)
+            choices = decision.hosts.evaluate(self._name, self._program)
+            causes = {each.node: each.why_not for each in choices}
+            self._note_no_keeper(instance, {n: causes.get(n) or why for n, why in lacks.items()})
         return bool(keepers)
 
     def _coming_keeper(self, instance: InstanceKey, lacks: Mapping[NodeId, str]) -> str:

@@ -96,7 +96,7 @@ class Plan:
     def _keep_stand_ins(self) -> None:
         decision = self._decision
         for name in decision.rollouts:
-            if instance := rollout.stand_in(decision, name, self._kinds[name].program):
+            for instance in rollout.stand_ins(decision, name, self._kinds[name].program):
                 del decision.leaving[instance]
                 decision.notes[instance] = rollout.KEEPS_EARLIER.format("the new one")
 

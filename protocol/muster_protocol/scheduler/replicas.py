@@ -68,6 +68,10 @@ KEEPERS: Final = 2
 """So many other hosts keep the snapshot during a trial, if there are enough. Then the death of one
 does not block the rollback."""
 
+SECOND_KEEPER_TIMEOUT_S: Final = 30.0
+"""How long a program that is down waits for the copy to a second keeper. A full copy can take
+hours, and one keeper is enough for a rollback."""
+
 REPAIR_REPLAY_S: Final = 30.0
 """A new leader announces repairs of this time again, rather than miss one."""
 
@@ -459,6 +463,9 @@ class Replicas:
         hosts = self._hosts
         data = self.choose(name, program, place)
         if not 0 < len(data.nodes) <= KEEPERS or data.origin.is_told or data.origin.base == NO_MARK:
+            return ""
+        down_since = max(program.declared_wall, place.ended.wall if place.ended else 0.0)
+        if len(data.nodes) > 1 and self._known.wall - down_since > SECOND_KEEPER_TIMEOUT_S:
             return ""
         volumes = self._volumes(name, program, place)
         former = self._previous_hand_overs.get(name)

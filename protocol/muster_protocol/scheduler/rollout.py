@@ -9,7 +9,7 @@ from muster_protocol.programs.records import Place, Program
 from muster_protocol.scheduler.decision import Decision, HostSearch
 from muster_protocol.scheduler.gpus import is_busy
 from muster_protocol.scheduler.instances import STABLE_S
-from muster_protocol.scheduler.placement import is_refusal
+from muster_protocol.scheduler.placement import is_refusal, mismatch
 from muster_protocol.scheduler.stored import InstanceKey
 
 MIN_HEALTHY_S: Final = 5.0
@@ -60,17 +60,48 @@ def is_its_turn(
     return True
 
 
-def stand_in(decision: Decision, name: str, program: Program) -> InstanceKey | None:
+def stand_ins(decision: Decision, name: str, program: Program) -> list[InstanceKey]:
+    """The instances that a declaration on trial does not want, and that keep serving for now. Call
+    this after all other decisions."""
+    if program.everywhere:
+        return _on_excluded_hosts(decision, name, program)
+    surplus = _surplus(decision, name, program)
+    return [surplus] if surplus else []
+
+
+def _on_excluded_hosts(decision: Decision, name: str, program: Program) -> list[InstanceKey]:
+    """A program that runs everywhere stays on the hosts of its good version until it runs on a host
+    that the new declaration allows. Otherwise a mistyped label would stop all instances."""
+    rollout = decision.rollouts[name]
+    good = rollout.good
+    if good is None or not (good.everywhere and rollout.is_open and program.is_wanted):
+        return []
+    states = (decision.state((name, slot)) for slot in decision.slots(name, program))
+    if any(state is not None and state.phase is Phase.RUNNING for state in states):
+        return []
+    hosts = decision.hosts
+
+    def is_newly_excluded(node: str) -> bool:
+        facts = hosts.facts(node)
+        if facts is None or hosts.why_not_here(name, good, node):
+            return False
+        return bool(mismatch(program, hosts.name(node), facts.labels))
+
+    leaving = (each for each in decision.leaving if each not in decision.previous_leaving)
+    return [each for each in leaving if each[0] == name and is_newly_excluded(each[1])]
+
+
+def _surplus(decision: Decision, name: str, program: Program) -> InstanceKey | None:
     """The surplus instance that keeps running after a program was scaled down during a rollout.
 
     One of the remaining instances is on trial, and may never work. So one instance of an earlier
     version stays until the verdict, unless the new version needs its host. Agents have no stand-in,
-    because each of their instances has its own state. Call this after all other decisions.
+    because each of their instances has its own state.
     """
     rollout = decision.rollouts.get(name)
     if rollout is None or not (rollout.is_new and rollout.is_open and program.is_wanted):
         return None
-    if program.everywhere or program.task.agent or program.task.data or program.task.address:
+    if program.task.agent or program.task.data or program.task.address:
         return None
     wanted = [(name, slot) for slot in decision.slots(name, program)]
     lacks_host = any(each in decision.refused or each in decision.awaiting_gpus for each in wanted)

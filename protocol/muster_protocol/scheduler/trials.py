@@ -367,7 +367,7 @@ class _Trial:
         failure = replace(failure, note=self._note_on_data())
         verdict = Verdict(state="rolled-back", why=failure.why)
         program = rollouts.returned(self.program, good, wall=decision.wall)
-        places = [decision.place(instance) for instance in self.instances]
+        places = [decision.place(each) for each in decision.stored.places if each[0] == self.name]
         before = rollouts.with_verdict(self.rollout, verdict)
         rollout = rollouts.current(before, program, places, decision.stored.cluster)
         assert rollout is not None

@@ -25,6 +25,7 @@ from muster.scheduler.commands import program_views, waiting
 from muster.scheduler.commands.data_transfer import REPLY_TIMEOUT_S, send_archive
 from muster.store.commands.contents import listed, programs_of
 from muster_protocol.errors import LocalError, UsageError
+from muster_protocol.programs.images import is_pinned
 from muster_protocol.programs.rollouts import UP_S, deadline_s
 from muster_protocol.scheduler.instances import FAILURES_PER_HOST, STABLE_S
 from muster_protocol.volumes.import_hosts import choose_host
@@ -239,8 +240,16 @@ def _report(context: Context, manifest: m.Manifest) -> int:
     result, is_done = waiting.until(context, classify)
     context.show(result, program_views.programs)
     if late := [row.name for row in result.programs if not (is_done or _is_restored(row))]:
-        context.terminal.error(f"not running yet: {listed(late)}", f"muster explain {late[0]}")
+        hint = f"muster explain {late[0]}"
+        if any(_may_lack_image(row) for row in result.programs if row.name in late):
+            hint += "; if a registry has lost the saved digest of an image, deploy with --pull"
+        context.terminal.error(f"not running yet: {listed(late)}", hint)
     return Exit.FAILED if late else Exit.OK
+
+
+def _may_lack_image(row: ProgramRow) -> bool:
+    is_refused = any(instance.is_refused for instance in row.copies)
+    return is_refused and row.program is not None and is_pinned(row.program.task)
 
 
 def _is_starting(row: ProgramRow, instance: InstanceRow) -> bool:
