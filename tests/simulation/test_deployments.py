@@ -191,6 +191,15 @@ def test_a_remote_command_that_repeats_its_request_reports_the_trial(monkeypatch
     assert outcomes == ["changed", "unchanged"]
 
 
+def test_a_restart_reports_the_trial_of_an_image_that_was_pulled_by_hand(monkeypatch):
+    site = running_first(monkeypatch, "--image", "registry.example.org/shop")
+    pulled = HostImage("2", "sha256:2", is_moved=True)
+    site.hosts.look_up = lambda _, each: None if each.source == "digest" else pulled
+    outcome = site.muster("restart", "web")
+    assert (outcome.code, site.serving()) == (0, [1]), outcome.stderr
+    assert "sha256:2" in site.muster("history", "web").out
+
+
 # --- the last good version ------------------------------------------------------------------------
 
 

@@ -44,7 +44,8 @@ def _begin(context: Context, method: str, names: list[str]) -> int:
     """Start programs, and wait for each as `muster run` does. Returns the exit code."""
     from muster.scheduler.commands.job_streams import refuse_input
     from muster.scheduler.commands.run import await_start
-    from muster.scheduler.commands.waiting import ask_hosts, for_each
+    from muster.scheduler.commands.waiting import ask_hosts, ask_patiently, for_each
+    from muster_protocol.programs.images import is_pinned
 
     refuse_input(context)
 
@@ -59,7 +60,12 @@ def _begin(context: Context, method: str, names: list[str]) -> int:
                 context.terminal.note(
                     f"{name} runs already, and another command may get its output"
                 )
-            return await_start(context, name, program.task, number=program.number)
+            number = program.number
+            if method == "programs.restart" and is_pinned(program.task):
+                # An image that was pulled by hand has made a new declaration.
+                rows = ask_patiently(context, "programs.list", name=name).programs
+                number = rows[0].rollout.number if rows and rows[0].rollout else number
+            return await_start(context, name, program.task, number=number)
         ask_hosts(context, name)
         context.show(done, render.done)
         return Exit.OK
