@@ -199,7 +199,8 @@ def with_verdict(rollout: Rollout, verdict: Verdict) -> Rollout:
     """With this verdict on its declaration."""
     verdicts = {**rollout.verdicts, rollout.number: verdict}
     needed = (rollout.number, rollout.good.number if rollout.good is not None else 0)
-    newest = sorted(verdicts)[-VERDICTS_MAX:]
+    healthy = sorted(number for number, each in verdicts.items() if each.state == "healthy")
+    newest = sorted(verdicts)[-VERDICTS_MAX:] + healthy[-VERDICTS_MAX:]
     kept = {number: each for number, each in verdicts.items() if number in (*newest, *needed)}
     return replace(rollout, verdicts=kept)
 

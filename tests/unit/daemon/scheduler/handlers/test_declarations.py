@@ -424,3 +424,9 @@ async def test_the_slow_start_of_a_group_does_not_count_as_time_that_it_has_run(
     members = (Task(command=("migrate",), once=True), Task(command=("serve",)))
     await deploy(daemon, task={"members": members}, on_failure="rollback")
     assert await states(daemon) == ({1: "healthy", 2: "rolled-back"}, 1)
+
+
+async def test_retries_of_a_bad_release_leave_the_good_ones_in_the_history(daemon):
+    for command in [("one",), ("two",), *[CRASHES] * 11]:
+        await deploy(daemon, *command, on_failure="rollback", for_s=20.0)
+    assert (await daemon.ask("programs.rollback", name="web")).message == "web returns to version 1"
