@@ -97,6 +97,14 @@ async def test_a_stale_tag_is_not_taken_for_a_local_build_after_the_registry_has
     assert (await host.look_up("registry")).digest == second
 
 
+async def test_a_tag_that_only_the_host_has_runs_without_a_digest(host):
+    host.registry.push("shop:latest", release=1, others=())
+    await host.podman.pull(host.image)
+    host.registry.tags.clear()
+    answer = await host.look_up("registry")
+    assert (answer.error, answer.digest, len(answer.id)) == ("", "", 64)
+
+
 async def test_the_tag_behind_an_alias_is_put_back(host):
     for release in (1, 2, 3):
         digest = host.registry.push("shop:latest", release=release, others=())

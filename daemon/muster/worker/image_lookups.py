@@ -161,8 +161,8 @@ class ImageLookups:
         try:
             pulled = await self._pull(image)
         except CannotStart:
-            if is_unconfirmed:  # the registry is down, or has lost both the image and the tag
-                return here
+            if lookup.source == "registry" and here.id:  # it is down, or does not have this tag
+                return replace(here, digest="")
             raise
         if pulled == tagged and here.digest:
             return here

@@ -64,6 +64,8 @@ class PinnedTags:
         async with self._saving:
             newest = list(self._entries.values())[-ENTRIES_MAX:]
             try:
-                await self._path.write_bytes(msgspec.json.encode(newest))
+                partial = self._path.with_suffix(".new")  # a full disk leaves the old entries
+                await partial.write_bytes(msgspec.json.encode(newest))
+                await partial.replace(self._path)
             except OSError as error:
                 self._logger.warning("tags.unwritten", why=str(error))

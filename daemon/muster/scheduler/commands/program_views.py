@@ -275,7 +275,8 @@ def _unpinned(program: Program | None) -> list[str]:
     from muster_protocol.programs.images import containers, is_pullable_tag
 
     return [
-        f"{image} is not pinned to a digest: each host runs the image that it has under this tag"
+        f"{image} is not pinned to a digest: each host runs what it has under this tag, which may "
+        "be out of date; --pull gets the registry's image, or says why it cannot"
         for image, each in (containers(program.task) if program is not None else {}).items()
         if is_pullable_tag(image) and not (each.digest or each.resolve)
     ]

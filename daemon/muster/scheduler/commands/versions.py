@@ -14,7 +14,6 @@ from muster.control.cli.render import Block, Styled, Table
 from muster.scheduler.commands import program_views as views
 from muster.scheduler.commands.differences import differences
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.images import containers
 from muster_protocol.programs.options import option_of
 
 if TYPE_CHECKING:
@@ -83,6 +82,8 @@ def _history_view(history: HistoryResult) -> list[Block]:
 
 def _images(declarations: list[DeclarationRow]) -> list[Block]:
     """The digest of each image of these versions, unless the user has written it."""
+    from muster_protocol.programs.images import containers
+
     rows = [
         [str(row.number), image, "not resolved" if each.resolve else each.digest or "not pinned"]
         for row in declarations
