@@ -30,6 +30,14 @@ WORKER: Final = "muster.programs.worker"
 ENVIRONMENT_BUILD: Final = "muster.worker.environment_build"
 """Builds the environment of a program with `--deps`."""
 
+UNMOVED: Final = (
+    "muster.agents.pool",
+    "muster.api",
+    "muster.volumes.archives",
+    "muster.volumes.fill",
+)
+"""Release 9e03eb2e also starts these, which still do the work themselves."""
+
 FORWARDED: Final = {
     # A worker of 80e3efab starts these. It starts the subreaper by its path.
     "muster.worker.agents": "muster.agents.process",

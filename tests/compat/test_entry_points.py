@@ -15,7 +15,7 @@ import pytest
 from compat.test_mixed_programs import ALONE, COUNTER, Upgrade, hosts, today
 from compat.test_mixed_releases import assert_nothing_was_skipped
 from muster import Number, Program, Task
-from muster.entry_points import FORWARDED, WORKER
+from muster.entry_points import FORWARDED, UNMOVED, WORKER
 from muster.node.commands.local_cluster import ask, launch, wait_for
 from testkit.daemons import IN_TIME_S, muster, with_workers
 from testkit.releases import RELEASES, ROOT, environment
@@ -36,7 +36,8 @@ def test_each_module_that_a_release_starts_is_there(release):
         pytest.skip(f"commit {release[:12]} is not in this checkout")
     started = {name.rstrip(".") for name in STARTED.findall(found.stdout)}
     assert started & {"muster.worker.agents", "muster.agents.process"}
-    assert started - NOT_ACROSS_RELEASES - {*FORWARDED, *FORWARDED.values()} == set()
+    assert started - NOT_ACROSS_RELEASES - {*FORWARDED, *FORWARDED.values(), *UNMOVED} == set()
+    assert all(map(importlib.util.find_spec, UNMOVED))
 
 
 @pytest.mark.parametrize("release", RELEASES)

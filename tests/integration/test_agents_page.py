@@ -26,7 +26,7 @@ TOPICS = ("state", "keys", "turns", "streams", "workflows", "deployment", "failu
 """The pages that continue the tutorial, with its cluster and its files."""
 
 SLOW = re.compile(
-    r"^muster: .*( check whether they can run it|: (stopping|starting) on .*"
+    r"^muster: .*( check whether they can run it|: (stopping|starting|loading.*) on .*"
     r"|: \d+ of \d+ instances run.*)\n",
     re.MULTILINE,
 )

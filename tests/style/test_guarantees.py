@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from acceptance.catalog import TESTS
+from systemd.parts import PARTS
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/guarantees.md").read_text(encoding="utf-8")
@@ -33,6 +34,8 @@ def test_a_named_test_exists(named: str) -> None:
             assert kind in ["nodes", *(name for name, _, _ in machines)]
         case ["make", "acceptance", "NAME", name]:
             assert name in TESTS
+        case ["make", "test-systemd", "ONLY", part]:
+            assert part in PARTS
         case ["make", target]:
             assert f"\n{target}:" in (ROOT / "Makefile").read_text()
         case [path, test]:

@@ -219,6 +219,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "member that restarts alone": [protocol("scheduler.instances:FAILURES_MAX")],
         "an instance on trial waits for a host that its options allow": [
             protocol("scheduler.trials:MISPLACED_TIMEOUT_S")],
+        "a program that is down waits for a second copy of its snapshot": [
+            protocol("scheduler.replicas:SECOND_KEEPER_TIMEOUT_S")],
         "hosts compare images that are not pinned": [daemon("worker.image_lookups:TAG_INTERVAL_S")],
         "hosts check that they have a pinned image": [
             daemon("worker.image_lookups:PINNED_INTERVAL_S")],

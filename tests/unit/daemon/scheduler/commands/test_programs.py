@@ -767,13 +767,18 @@ def test_a_file_declares_many_programs(
 ) -> None:
     serve(at, "old")
     outcome = at("apply", str(file), "--yes")
-    assert outcome.out.splitlines() == [
+    *plan, web_hosts, db_host = outcome.out.splitlines()
+    assert plan == [
         "create web: serve 'two words'",
         "create db: serve db",
         "not in the file: old; see --prune",
-        "web runs on h1, h0",
-        "db runs on h2",
     ]
+    hosts = {
+        process.copy: cluster.cluster.names[host.node]
+        for host, process in cluster.cluster.running()
+    }
+    assert web_hosts == f"web runs on {hosts['web', '0']}, {hosts['web', '1']}"
+    assert db_host == f"db runs on {hosts['db', '0']}"
     web = next(p for p in daemon.params("programs.put") if p.name == "web")
     assert web.program.task.command == ("serve", "two words")
     assert dict(web.program.task.environment) == {"A": "1", "PORT": "8080", "MASK": "= 0x10"}
