@@ -57,10 +57,12 @@ class PicklingExecutor(Executor, abc.ABC):
         """As `Executor.map`. Chunks adapt to the function, and `chunksize` is only their limit."""
         if chunksize < 1:
             raise ValueError("chunksize must be at least 1")
-        function = self._prepared(fn, min(chunksize, CHUNK_CALLS_MAX))  # pickled once for all
+        function = self._prepared(fn, min(chunksize, CHUNK_CALLS_MAX), is_shared=True)
         return super().map(cast("Any", function), *iterables, timeout=timeout, **options)
 
-    def _prepared(self, function: object, calls_max: int = CHUNK_CALLS_MAX) -> Function:
+    def _prepared(
+        self, function: object, calls_max: int = CHUNK_CALLS_MAX, *, is_shared: bool = False
+    ) -> Function:
         if isinstance(function, Function):
             return function
         inner = function.func if isinstance(function, functools.partial) else function
@@ -69,7 +71,7 @@ class PicklingExecutor(Executor, abc.ABC):
             raise UsageError(f"{name} is async: submit a plain function that calls asyncio.run")
         self._check_code()
         what = f"{name}, with the data that it uses,"
-        data, code = pickled_input(function, what, self._generators)
+        data, code = pickled_input(function, what, self._generators, is_shared=is_shared)
         return Function(name, data, calls_max, code)
 
     def _check_open(self) -> None:

@@ -6,8 +6,9 @@ generators therefore live as long as a process of the pool, as with `ProcessPool
 * The generator behind a library's functions, such as `random.random`, travels by name.
 * A generator that a function takes from an outer scope is copied once for each process.
 
-A generator among the arguments is an ordinary value. No library is imported here: a program that
-has one of its generators has imported it already.
+A generator in the arguments, in a partial or in the object of a method is an ordinary value, so
+calls that share one only get a warning. No library is imported here: a program that has one of its
+generators has imported it already.
 """
 
 from __future__ import annotations
@@ -34,6 +35,12 @@ SAME_START: Final = (
     "of it, so the processes repeat each other's numbers: pass a seed to each call instead"
 )
 
+SAME_COPY: Final = (
+    "several calls get a copy of the same random generator, through an argument, a partial or the "
+    "object of a method. If they draw from it, they all get the same numbers: pass a seed to each "
+    "call instead"
+)
+
 
 def generator_classes() -> tuple[type, ...]:
     """The classes of generators in the libraries that this process has imported."""
@@ -57,6 +64,21 @@ class GeneratorIds:
         self._lock = threading.Lock()
         self._known: dict[int, tuple[object, bytes]] = {}
         """By address, the most recently used last. The reference keeps the address unique."""
+        self._copied: dict[int, object] = {}
+        """The latest generators of which a call has got its own copy, by address."""
+        self._has_warned_of_copies = False
+
+    def note_copy(self, generator: object, *, is_shared: bool) -> None:
+        """Warn once if several calls get a copy of one generator. `is_shared`: they do for sure."""
+        with self._lock:
+            if self._has_warned_of_copies:
+                return
+            if is_shared or id(generator) in self._copied:
+                self._has_warned_of_copies = True
+                logging.getLogger("muster").warning(SAME_COPY)
+            self._copied[id(generator)] = generator
+            if len(self._copied) > GENERATORS_MAX:
+                del self._copied[next(iter(self._copied))]
 
     def id_of(self, generator: object, user: str) -> bytes:
         """The first call logs a warning that names the `user` of the generator."""

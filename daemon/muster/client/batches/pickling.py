@@ -194,9 +194,10 @@ def pickled(value: object, what: str, *, beside: int = 0, python: str = PYTHON) 
 
 
 def pickled_input(
-    value: object, what: str, generators: GeneratorIds, *, beside: int = 0
+    value: object, what: str, generators: GeneratorIds, *, beside: int = 0, is_shared: bool = False
 ) -> tuple[bytes, int]:
-    """As `pickled`, for a function or its arguments. Also returns a hash of the code in them."""
+    """As `pickled`, for a function or its arguments. Also returns a hash of the code in them.
+    `is_shared`: several calls will use this pickle."""
     pickler = _Pickler(value)
     code: list[FunctionType | type] = [*pickler.functions, *pickler.classes]
     if pickler.generators and code:
@@ -204,6 +205,8 @@ def pickled_input(
         outer = _Pickler(code).generators
         ids = {id(each): generators.id_of(each, code[0].__qualname__) for each in outer}
         pickler = _Pickler(value, ids=ids)
+    for generator in pickler.generators:
+        generators.note_copy(generator, is_shared=is_shared)
     return _within_limit(pickler, what, beside), hash(frozenset(pickler.codes))
 
 

@@ -311,3 +311,27 @@ def test_a_generator_of_a_closure_advances_with_a_warning(caplog: pytest.LogCapt
     assert numbers == [-rng.random() for _ in range(5)]
     [warning] = caplog.messages
     assert "<lambda> uses a random generator" in warning
+
+
+class Simulation:
+    def __init__(self) -> None:
+        self.rng = np.random.default_rng()
+
+    def draw(self, _: object = None) -> float:
+        return self.rng.random()
+
+
+@pytest.mark.parametrize(
+    ("run", "distinct"),
+    [
+        (lambda pool, model: pool.map(model.draw, range(9)), 1),
+        (lambda pool, model: pool.map(functools.partial(Simulation.draw, model), range(9)), 1),
+        (lambda pool, model: pool.map(Simulation.draw, [model] * 9), 1),
+        (lambda pool, model: (pool.submit(model.draw).result() for _ in range(9)), 1),
+        (lambda pool, model: pool.map(lambda rng: rng.random(), model.rng.spawn(9)), 9),
+        (lambda pool, _: (pool.submit(Simulation().draw).result() for _ in range(9)), 9),
+    ],
+)
+def test_only_calls_that_share_a_generator_get_a_warning(run, distinct, caplog) -> None:
+    assert len({*run(InlineExecutor(), Simulation())}) == distinct
+    assert caplog.text.count("the same random generator") == (1 if distinct == 1 else 0)
