@@ -27,6 +27,7 @@ from muster_protocol.agents.type_hints import (
     fields_of,
     is_field,
     is_model,
+    is_pydantic_value,
     is_record,
     parts,
     takes_raw_input,
@@ -40,6 +41,8 @@ class _Unconverted(msgspec.Struct, frozen=True, eq=False):
     """Marks a parameter whose validator also takes input that msgspec would refuse."""
 
     kind: Any
+    needs_pydantic: bool = False
+    """msgspec cannot build this type at all."""
 
 
 def _is_constraint(part: Any) -> bool:
@@ -99,6 +102,27 @@ def _model_for(kind: Any) -> Any:
         raise TypeError(" ".join(str(error).partition("\n\n")[0].split())) from error
 
 
+def _needs_pydantic(kind: Any) -> bool:
+    """Whether only pydantic can build this type, such as `list[HttpUrl]`. Errors: those of
+    `values.check_annotations`, if neither library can."""
+    try:
+        values.check_annotations(kind)
+    except (TypeError, NameError, RecursionError):
+        found = [*parts(kind)]
+        known = {id(part) for each in filter(is_pydantic_value, found) for part in parts(each)}
+        if not known or not all(id(part) in known or _is_standard(part) for part in found):
+            raise
+        return True
+    return False
+
+
+def _is_standard(part: Any) -> bool:
+    """Whether pydantic understands this part of an annotation without the help of msgspec."""
+    if isinstance(part, type):
+        return part.__module__ in ("builtins", "collections.abc", "typing", "datetime", "uuid")
+    return not isinstance(part, msgspec.Meta)
+
+
 def parameter(kind: Any, *default: Any) -> tuple[Any, Any]:
     """The annotation and the default of a parameter in the struct of its action. pydantic does not
     validate defaults, so an omitted argument with constraints stays `UNSET` until `validated` fills
@@ -110,20 +134,22 @@ def parameter(kind: Any, *default: Any) -> tuple[Any, Any]:
         own_default = functools.partial(field.get_default, call_default_factory=True)
         factory = msgspec.NODEFAULT if field.is_required() else own_default
     plain = kind, msgspec.field(default_factory=factory)
-    if not (metadata := _own_metadata(kind)):
+    needs_pydantic = _needs_pydantic(kind)
+    if not (metadata := _own_metadata(kind)) and not needs_pydantic:
         return plain
-    values.check_annotations(kind)
     try:
         model = _model_for(kind)
         if default:
             kind = Annotated[kind, sys.modules["pydantic"].Field(default=default[0])]
             model = _model_for(kind)
-    except TypeError:  # `_Field` logs the reason
-        return plain
+    except TypeError:
+        if needs_pydantic:
+            raise
+        return plain  # `_Field` logs the reason
     if any(map(is_encoded_bytes, metadata)):  # msgspec decodes a text, and bytes must stay whole
         return plain
-    if any(takes_raw_input(each) or _decodes(each) for each in metadata):
-        kind = Annotated[Any, _Unconverted(kind)]
+    if needs_pydantic or any(takes_raw_input(each) or _decodes(each) for each in metadata):
+        kind = Annotated[Any, _Unconverted(kind, needs_pydantic)]
     return kind, msgspec.NODEFAULT if model.model_fields["value"].is_required() else msgspec.UNSET
 
 
@@ -135,6 +161,7 @@ class _Field:
         self._name = name
         self._kind = marks[0].kind if marks else kind
         self._is_raw = bool(marks)
+        self._needs_pydantic = any(mark.needs_pydantic for mark in marks)
         self.default = default
         self._metadata = _own_metadata(self._kind)
         self._runs_user_code = any(hasattr(each, "func") for each in self._metadata)
@@ -145,7 +172,7 @@ class _Field:
         if any(is_record(get_origin(part)) and _own_metadata(part) for part in inner):
             self._why_unchecked = "it is a type argument: put it on the field, or use msgspec.Meta"
         try:
-            self._model = _model_for(self._kind) if self._metadata else None
+            self._model = _model_for(self._kind) if self._metadata or marks else None
         except TypeError as error:
             self._model = None
             self._why_unchecked = str(error)
@@ -157,7 +184,7 @@ class _Field:
         """Errors: ValidationError."""
         if self._why_unchecked:
             _warn_once(self._name, self._why_unchecked)
-        if not self._is_raw or value is msgspec.UNSET:
+        if not self._is_raw or self._needs_pydantic or value is msgspec.UNSET:
             return self._apply(value, place)
         try:
             result = self._apply(value, place)
@@ -187,7 +214,8 @@ class _Field:
             # These errors mean a parser that has got a finished value, or a constraint that does
             # not fit its type, such as a length for a number.
             is_parsed = not self._is_raw and any(map(takes_raw_input, self._metadata))
-            if isinstance(error, _WRONG_TYPE) and (is_parsed or not self._runs_user_code):
+            may_skip = (is_parsed or not self._runs_user_code) and not self._needs_pydantic
+            if isinstance(error, _WRONG_TYPE) and may_skip:
                 _warn_once(self._name, f"it cannot be applied to the type {type(value).__name__}")
                 return value
             why = pydantic_models.explained(error, place, skipped=1)

@@ -38,6 +38,7 @@ from muster.runtime.actions import PureActionInvalid as PureActionInvalid
 from muster.runtime.directives import Invoke, Reply, Schedule, TurnResult, is_answer
 from muster_protocol.agents import values
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE, Called, P, Plain
+from muster_protocol.agents.type_hints import is_pydantic_value
 from muster_protocol.base.wire.framing import CannotEncode, encode, encoded
 from muster_protocol.effects import Effect, Emit
 from muster_protocol.errors import UsageError
@@ -182,7 +183,7 @@ def _completed(action: Action, method: Any, place: str, names: Mapping[str, Any]
             )
         if parameter.name == "timeout_s":
             raise UsageError(f"{place}: timeout_s is a parameter of each call: take another name")
-        with _checking_types(place):
+        with _checking_types(f"{place}, parameter {parameter.name}"):
             default = () if parameter.default is parameter.empty else (parameter.default,)
             kind = types.get(parameter.name, Any)
             fields.append((parameter.name, *constraints.parameter(kind, *default)))
@@ -210,7 +211,10 @@ def _completed(action: Action, method: Any, place: str, names: Mapping[str, Any]
 def _types(annotated: Any, place: str, names: Mapping[str, Any]) -> dict[str, Any]:
     try:
         types = typing.get_type_hints(annotated, localns=dict(names), include_extras=True)
-        return {name: without_alias(kind) for name, kind in types.items()}
+        return {
+            name: kind if is_pydantic_value(kind) else without_alias(kind)
+            for name, kind in types.items()
+        }
     except (NameError, AttributeError, SyntaxError, TypeError) as error:
         raise UsageError(f"{place}: its types must be known when it runs: {error}") from None
 

@@ -7,11 +7,16 @@ import sys
 import typing
 from collections.abc import Callable, Iterator
 from types import UnionType
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Final, TypeVar
 
 import msgspec
 
 T = TypeVar("T")
+
+_PYDANTIC_VALUES: Final = (
+    "AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime", "PastDate", "FutureDate",
+    "ByteSize", "JsonValue",
+)  # fmt: skip
 
 
 def cached_if_hashable(function: Callable[[Any], T]) -> Callable[[Any], T]:
@@ -45,6 +50,15 @@ def is_field(value: Any) -> bool:
     """Whether this is the result of `Field` of pydantic 2."""
     base = getattr(sys.modules.get("pydantic.fields"), "FieldInfo", ())
     return isinstance(value, base) and hasattr(value, "metadata")
+
+
+def is_pydantic_value(kind: Any) -> bool:
+    """Whether this is one of pydantic's types for plain data, such as `HttpUrl`. Types that hide
+    their value or import code, such as `SecretStr` and `ImportString`, do not count."""
+    if isinstance(kind, type) and kind.__module__ == "pydantic.networks":
+        return hasattr(kind, "__get_pydantic_core_schema__")
+    types = getattr(sys.modules.get("pydantic.types"), "__dict__", {})
+    return any(kind is types[name] for name in _PYDANTIC_VALUES if name in types)
 
 
 def is_union(kind: Any) -> bool:

@@ -18,6 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from muster_protocol.agents import arrays, pydantic_models
+from muster_protocol.agents.type_hints import is_pydantic_value
 from muster_protocol.base.wire import framing
 
 _LIST_EXPECTED: Final = re.compile(r"Expected `array( \| null)?`, got `object`")
@@ -41,6 +42,8 @@ def _pack(value: Any) -> Any:
         return arrays.pack_scalar(value)
     if pydantic_models.is_model(kind):
         return pydantic_models.pack(value)
+    if is_pydantic_value(kind) or kind.__module__ == "ipaddress":
+        return int(value) if isinstance(value, int) else str(value)
     raise _UnknownType(f"Encoding objects of type {kind.__name__} is unsupported")
 
 

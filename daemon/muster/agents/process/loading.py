@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import io
 import sys
@@ -80,7 +81,8 @@ def _reason(error: BaseException) -> str:
     frames = [
         frame
         for frame in traceback.extract_tb(error.__traceback__)
-        if "importlib" not in frame.filename and not frame.filename.startswith(OUR_DIRECTORIES)
+        if "importlib" not in frame.filename
+        and not frame.filename.startswith((*OUR_DIRECTORIES, contextlib.__file__))
     ]
     location = f" ({Path(frames[-1].filename).name}, line {frames[-1].lineno})" if frames else ""
     what = str(error).lower() if isinstance(error, ModuleNotFoundError) else str(error)

@@ -110,3 +110,45 @@ async def test_a_stored_plan_that_violates_a_constraint_waits_for_a_fix(autojump
         await cluster.replace(keeper(int))
         await cluster.advance(600)
         assert await agent.call("kept") == -1
+
+
+@pytest.mark.parametrize(
+    ("kind", "good", "bad"),
+    [
+        (pydantic.HttpUrl, "https://example.org", "ftp://example.org"),
+        (list[pydantic.HttpUrl] | None, ["https://example.org"], [1]),
+        (pydantic.AwareDatetime, "2020-01-01T00:00:00Z", "2020-01-01T00:00:00"),
+        (pydantic.PastDate, "2020-01-01", "2999-01-01"),
+        (pydantic.IPvAnyAddress, "::1", "1.2.3"),
+        (pydantic.ByteSize, "2KiB", "much"),
+        (pydantic.JsonValue, {"a": [1, None]}, b"x"),
+        (dict[str, pydantic.JsonValue], {"a": [1, None]}, [1]),
+    ],
+)
+async def test_a_parameter_can_have_a_type_of_pydantic(autojump_clock, kind, good, bad):
+    expected = pydantic.TypeAdapter(kind).validate_python(good)
+    received = []
+
+    class Taker(muster.Agent):
+        @muster.action
+        def take(self, x: kind) -> None:
+            received.append(x)
+            self.plan(1.0, Taker.later, x)
+
+        @muster.action
+        async def later(self, x: kind, default: kind = expected) -> None:
+            received.extend([x, default])
+
+    async with Cluster(Taker) as cluster:
+        for value in (good, expected):
+            await cluster.agent("taker").call(Taker.take, value)
+        with pytest.raises(muster.UsageError, match="take: x"):
+            await cluster.agent("taker").call(Taker.take, bad)
+        await cluster.advance(5)
+    assert [(type(each), each) for each in received] == [(type(expected), expected)] * 6
+
+
+@pytest.mark.parametrize("other", [pydantic.SecretStr, pydantic.ImportString, Box[int]])
+def test_a_type_of_pydantic_does_not_let_other_classes_pass(other):
+    with pytest.raises(muster.UsageError, match="keep, parameter x: muster cannot send"):
+        keeper(tuple[pydantic.HttpUrl, other])

@@ -233,7 +233,7 @@ def outside(self) -> None:
         ("def add(self, *items: str): ...", "add: callers give each parameter by its name"),
         ("def add(self, timeout_s: float): ...", "add: timeout_s is a parameter of each call"),
         ("def add(self, item: Later): ...", "add: its types must be known when it runs: name 'La"),
-        ("def add(self, items: list[Unsent]): ...", "add: muster cannot send a Unsent: use a"),
+        ("def add(self, items: list[Unsent]): ...", "add, parameter items: muster cannot send a"),
         ("def add(self) -> Unsent: ...", "add: muster cannot send a Unsent: use a"),
         ("def handle(self, item: str): ...", "handle cannot be an action: each agent has"),
         ("def state(self): ...", "state cannot be an action: each agent has"),

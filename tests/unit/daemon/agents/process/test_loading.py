@@ -51,3 +51,11 @@ def test_a_wrong_range_is_refused_with_the_users_line(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(CannotLoad, match=r"or log=True \(rate_of_one.py, line 2\)$"):
         load(AgentCode(module="rate_of_one"))
+
+
+def test_a_wrong_type_is_refused_with_its_parameter_and_the_users_line(tmp_path, monkeypatch):
+    text = "import muster\nclass A(muster.Agent):\n  @muster.action\n  def f(self, x: range): ...\n"
+    (tmp_path / "ranged.py").write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(CannotLoad, match=r"^A.f, parameter x: .* \(ranged.py, line 2\)$"):
+        load(AgentCode(module="ranged"))
