@@ -161,3 +161,16 @@ async def test_a_renamed_field_survives_a_rollback_and_can_be_migrated(autojump_
             await pin(Mistaken)
         assert await pin(Migrating) == {"content": "hello", "pins": 4}
         assert await pin(Mistaken) == {"content": "hello", "pins": 5}
+
+
+def test_a_rename_in_two_steps_survives_a_rollback():
+    def version(field, other):
+        entries = AgentEntries(msgspec.defstruct("Order", [(field, str)]), untyped.encoded)
+        entries.migrate = lambda old: {field: old[other]}
+        return entries
+
+    _, untyped = written_by_another_version(Order, {"item": "tea"})
+    for field, other in [("item", "product"), ("product", "item")] * 2:
+        entries = version(field, other)
+        entries["a"] = entries["a"]
+        assert untyped["a"] == {field: "tea"}
