@@ -65,7 +65,7 @@ from muster.runtime.directives import (
     cause_of,
     is_answer,
 )
-from muster.runtime.entries import AgentEntries
+from muster.runtime.entries import AgentEntries, UnreadableEntry
 from muster.runtime.method_actions import Acting
 from muster.runtime.sensors import SensorMaker, Surroundings
 from muster.runtime.skills import SKILL_PRIORITY, Skill
@@ -591,6 +591,9 @@ class Agent(Acting):
             context = replace(context, entries=self.own_entries.read_only(why_not))
         try:
             after, effects = apply(declared, before, params, context)
+        except UnreadableEntry as error:
+            self.own_entries.note_failure(error)
+            raise
         finally:
             self.own_entries.end_action()
         if type(after) is not type(before):

@@ -38,6 +38,12 @@ def _warn_once(field: str) -> None:
     )
 
 
+class UnreadableEntry(msgspec.ValidationError):
+    """A saved entry does not fit the `entry_schema` of this version."""
+
+    key = ""
+
+
 class AgentEntries(MutableMapping[str, Any]):
     """The entries of one agent, decoded."""
 
@@ -54,6 +60,21 @@ class AgentEntries(MutableMapping[str, Any]):
         self._origins: dict[int, tuple[Any, bytes]] = {}
         """The values that this action has read from entries of another version, with those entries,
         by `id`. Such a value keeps its unknown fields under another key, too."""
+        self._unreadable: tuple[str, bytes, str] | None = None
+        """The last entry that has made an action fail: its key, its value and the error."""
+
+    def note_failure(self, error: BaseException | None) -> None:
+        """Take the error that has ended an action. One that the action catches is no problem."""
+        if isinstance(error, UnreadableEntry) and error.key in self.encoded:
+            self._unreadable = error.key, self.encoded[error.key], str(error)
+
+    @property
+    def problem(self) -> str:
+        """For operators: why an entry cannot be read, until it is replaced or deleted."""
+        if self._unreadable is None:
+            return ""
+        key, stored, why = self._unreadable
+        return why if self.encoded.get(key) == stored else ""
 
     def read_only(self, why_not: str) -> AgentEntries:
         """The same entries for somebody who may not change them."""
@@ -74,7 +95,14 @@ class AgentEntries(MutableMapping[str, Any]):
 
     def __getitem__(self, key: str) -> Any:
         stored = self._migrated(key)
-        value = self._decoder.decode(stored)
+        try:
+            value = self._decoder.decode(stored)
+        except msgspec.ValidationError as error:
+            hint = "correct `migrate_entry`" if self.migrate else "convert it in `migrate_entry`"
+            why = f"the entry {key} does not fit `entry_schema` ({error})"
+            unreadable = UnreadableEntry(f"{why}: {hint}")
+            unreadable.key = key
+            raise unreadable from None
         if self.kind is not Any and encode(value) != stored:
             # Checking only the first one keeps a scan of many entries fast.
             if not self._origins and (field := self._unknown_field(stored)):

@@ -467,6 +467,8 @@ class AgentHost:
             why_not = f"action {declared.name} is read_only, so it cannot change entries"
             snapshot = self.agent.own_entries.read_only(why_not).fork()
             full_context = replace(full_context, entries=snapshot)
-        return await attempt(
+        outcome = await attempt(
             prepared, state, params, full_context, clock=clock, rng=self._rng, slots=self.slots
         )
+        self.agent.own_entries.note_failure(outcome.error)
+        return outcome

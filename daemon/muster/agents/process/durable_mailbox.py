@@ -240,6 +240,12 @@ class DurableMailbox:
     @property
     def problem(self) -> str:
         """The agent's problem, for operators; "" if all is well."""
+        return self._lasting_problem or self.agent.own_entries.problem
+
+    @property
+    def _lasting_problem(self) -> str:
+        """A problem that keeps a keyed agent awake. An unreadable entry does not, because all keys
+        may have one, and they would fill the memory."""
         problem = self._plans.problem or self.agent.own_trouble or nearly_full(self._usage())
         until = self._plans.wall_time(self._backoff_until)
         if self._wall() >= until or self._next_due() is None:
@@ -266,7 +272,9 @@ class DurableMailbox:
     def is_idle(self) -> bool:
         """The agent can go to sleep: all is saved, nobody waits for an answer, and no problem would
         be forgotten."""
-        return self.is_saved and not (self._calls or self._in_flight.has_planned or self.problem)
+        return self.is_saved and not (
+            self._calls or self._in_flight.has_planned or self._lasting_problem
+        )
 
     @property
     def is_blank(self) -> bool:

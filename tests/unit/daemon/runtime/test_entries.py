@@ -1,5 +1,6 @@
 """The entries of an agent, as its actions see them."""
 
+import contextlib
 import random
 
 import msgspec
@@ -174,3 +175,43 @@ def test_a_rename_in_two_steps_survives_a_rollback():
         entries = version(field, other)
         entries["a"] = entries["a"]
         assert untyped["a"] == {field: "tea"}
+
+
+@pytest.mark.parametrize("action", ["read", "read_async", "read_in_turn"])
+async def test_an_unreadable_entry_is_a_problem_once_an_action_fails(autojump_clock, action):
+    class Old(muster.Agent):
+        @muster.action
+        def write(self, value):
+            self.entries["2026/7"] = value
+
+    class New(Old):
+        entry_schema = Order
+
+        @muster.action
+        def read(self):
+            return self.entries["2026/7"]
+
+        @muster.action(read_only=True)
+        async def read_async(self):
+            return self.read()
+
+        @muster.action(exclusive=True)
+        async def read_in_turn(self):
+            return self.read()
+
+        @muster.action
+        def problem(self):
+            with contextlib.suppress(msgspec.ValidationError):
+                self.read()
+            return self.own_entries.problem
+
+    async with Cluster(shop=Old) as cluster:
+        shop = cluster.agent("shop")
+        await shop.call("write", value={"name": "tea"})
+        await cluster.replace(shop=New)
+        assert not await shop.call("problem")
+        with pytest.raises(Refused, match=r"entry 2026/7 .*`item`.*migrate_entry"):
+            await shop.call(action)
+        assert "entry 2026/7" in await shop.call("problem")
+        await shop.call("write", value={"item": "tea"})
+        assert not await shop.call("problem")

@@ -24,6 +24,7 @@ from muster.runtime.directives import (
     Schedule,
     Started,
 )
+from muster.runtime.entries import UnreadableEntry
 from muster_protocol.agents.gate import Gate, Save
 from muster_protocol.agents.link import OUTCOMES, AgentCall, CallAnswer, Ending
 from muster_protocol.agents.ownership import NotSaved, Saved
@@ -401,3 +402,15 @@ def test_two_equal_planned_actions_of_an_earlier_release_are_both_done() -> None
     story.play("start", 0.0)
     story.wait(6.0)
     assert story._mailbox.agent.state == Items(["x", "x"])
+
+
+def test_an_unreadable_entry_is_a_problem_that_lets_the_agent_sleep() -> None:
+    story = Story()
+    story.play("start", 0.0)
+    story.play("saved 1", 0.1)
+    entries = story._mailbox.agent.own_entries
+    entries.encoded.load({"a": encode(1)})
+    error = UnreadableEntry("it does not fit")
+    error.key = "a"
+    entries.note_failure(error)
+    assert (story._mailbox.problem, story._mailbox.is_idle) == ("it does not fit", True)
