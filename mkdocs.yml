@@ -7,7 +7,14 @@ docs_dir: packaging/site
 site_dir: build/site
 use_directory_urls: false  # the pages also open from the disk; search needs a web server
 exclude_docs: __pycache__/
-not_in_nav: /docs/adr/0*.md
+# The decisions have their own index. The others are pointers at paths that released messages name.
+not_in_nav: |
+  /docs/internals/decisions/0*.md
+  /docs/*.md
+  /docs/operating/alarms.md
+  /docs/operating/api.md
+  /docs/operating/doctor.md
+  /docs/operating/events.md
 
 validation:
   omitted_files: warn
@@ -39,44 +46,44 @@ nav:
   - Home: README.md
   - Start:
       - Contents: docs/README.md
-      - Quickstart: docs/quickstart.md
-      - Concepts: docs/concepts.md
-      - First cluster: docs/operating/first-cluster.md
+      - Quickstart: docs/start/quickstart.md
+      - Concepts: docs/start/concepts.md
+      - First cluster: docs/start/first-cluster.md
   - Run programs:
-      - Services: docs/programs.md
-      - Deployments: docs/deployments.md
-      - Placement: docs/placement.md
-      - GPUs: docs/gpus.md
-      - Jobs: docs/jobs.md
-      - Containers: docs/containers.md
-      - Groups: docs/groups.md
-      - Compose files: docs/compose.md
-      - A web stack: docs/stack.md
-      - Volumes: docs/data.md
-      - DNS names: docs/names.md
-      - Resolvers and proxies: docs/operating/resolvers.md
-      - PostgreSQL: docs/postgresql.md
+      - Services: docs/programs/services.md
+      - Deployments: docs/programs/deployments.md
+      - Placement: docs/programs/placement.md
+      - GPUs: docs/programs/gpus.md
+      - Jobs: docs/programs/jobs.md
+      - Containers: docs/programs/containers.md
+      - Groups: docs/programs/groups.md
+      - Compose files: docs/programs/compose-files.md
+      - Web stack: docs/programs/web-stack.md
+      - Volumes: docs/programs/volumes.md
+      - DNS names: docs/programs/dns-names.md
+      - Resolvers and proxies: docs/programs/resolvers-and-proxies.md
+      - PostgreSQL: docs/programs/postgresql.md
   - Write Python:
-      - Write an agent: docs/agents.md
-      - State: docs/agents/state.md
-      - Keys and instances: docs/agents/keys.md
-      - Streams: docs/agents/streams.md
-      - Turns: docs/agents/turns.md
-      - Workflows: docs/agents/workflows.md
-      - Deployment: docs/agents/deployment.md
-      - Failures: docs/agents/failures.md
-      - Testing agents: docs/agents/testing.md
-      - Serve a model: docs/models.md
-      - Python dependencies: docs/dependencies.md
-      - Arguments and answers: docs/values.md
-      - Queues: docs/queues.md
-      - Batches: docs/batches.md
-      - Client library: docs/library.md
-      - Locks and elections: docs/locks.md
-      - Shared data: docs/shared.md
-      - Signals: docs/signals.md
-      - Votes: docs/votes.md
-      - Variables: docs/variables.md
+      - Write an agent: docs/python/write-an-agent.md
+      - Agent state: docs/python/agent-state.md
+      - Keyed agents: docs/python/keyed-agents.md
+      - Streams: docs/python/streams.md
+      - Turns: docs/python/turns.md
+      - Workflows: docs/python/workflows.md
+      - Deploy agents: docs/python/deploy-agents.md
+      - Agent failures: docs/python/agent-failures.md
+      - Test agents: docs/python/test-agents.md
+      - Serve a model: docs/python/serve-a-model.md
+      - Dependencies: docs/python/dependencies.md
+      - Arguments and results: docs/python/arguments-and-results.md
+      - Queues: docs/python/queues.md
+      - Process pools: docs/python/process-pools.md
+      - Client library: docs/python/client-library.md
+      - Locks and elections: docs/python/locks-and-elections.md
+      - Shared data: docs/python/shared-data.md
+      - Signals: docs/python/signals.md
+      - Votes: docs/python/votes.md
+      - Variables: docs/python/variables.md
       - Examples: examples/README.md
       - Web shop: examples/webshop/README.md
       - Chat: examples/chat/README.md
@@ -84,48 +91,48 @@ nav:
       - Install: docs/operating/install.md
       - Ansible: docs/operating/ansible.md
       - WireGuard: docs/operating/wireguard.md
-      - Roles and tokens: docs/access.md
-      - Remote access: docs/remote.md
-      - The API service: docs/operating/api.md
-      - The worker: docs/operating/worker.md
-      - Hosts: docs/operating/members.md
+      - Roles and tokens: docs/operating/roles-and-tokens.md
+      - Remote access: docs/operating/remote-access.md
+      - API service: docs/operating/api-service.md
+      - Worker: docs/operating/worker.md
+      - Hosts: docs/operating/hosts.md
       - Discovery: docs/operating/discovery.md
       - Upgrade: docs/operating/upgrade.md
       - Monitoring: docs/operating/monitoring.md
       - Alerts: docs/operating/alerts.md
-      - Host health: docs/operating/health.md
+      - Host health: docs/operating/host-health.md
       - Backup: docs/operating/backup.md
-      - Network partitions: docs/operating/splits.md
-      - Recovery: docs/recovery.md
+      - Network partitions: docs/operating/network-partitions.md
+      - Recovery: docs/operating/recovery.md
       - Fencing: docs/operating/fencing.md
-      - Cluster secret: docs/operating/keys.md
+      - Cluster secret: docs/operating/cluster-secret.md
       - systemd: docs/operating/systemd.md
   - Reference:
       - Commands: docs/reference/commands.md
       - Settings: docs/reference/settings.md
-      - Python API: docs/reference/python.md
-      - HTTP API: docs/http-api.md
+      - Python API: docs/reference/python-api.md
+      - HTTP API: docs/reference/http-api.md
       - Built-in signals: docs/reference/signals.md
-      - Limits and times: docs/limits.md
-      - Problems and alert rules: docs/operating/alarms.md
-      - Checks of muster doctor: docs/operating/doctor.md
-      - Events: docs/operating/events.md
-      - Metrics: docs/metrics.md
-      - Exit codes: docs/exit-codes.md
+      - Limits: docs/reference/limits.md
+      - Problems: docs/reference/problems.md
+      - Doctor checks: docs/reference/doctor-checks.md
+      - Events: docs/reference/events.md
+      - Metrics: docs/reference/metrics.md
+      - Exit codes: docs/reference/exit-codes.md
   - Why trust it:
-      - Guarantees: docs/guarantees.md
-      - Consistency of the store: docs/consistency.md
-      - How it is tested: docs/testing.md
-      - Simulation: docs/simulation.md
-      - Benchmarks: docs/benchmarks.md
-      - Comparison: docs/compared.md
+      - Guarantees: docs/trust/guarantees.md
+      - Consistency: docs/trust/consistency.md
+      - Testing: docs/trust/testing.md
+      - Simulation: docs/trust/simulation.md
+      - Benchmarks: docs/trust/benchmarks.md
+      - Comparison: docs/trust/comparison.md
       - Security: SECURITY.md
   - Internals:
       - Architecture: ARCHITECTURE.md
-      - Decisions: docs/adr/README.md
-      - Add a component: docs/components.md
-      - Scenario files: docs/scenarios.md
-      - Experiments: docs/experiments.md
+      - Decisions: docs/internals/decisions/README.md
+      - Add a component: docs/internals/add-a-component.md
+      - Scenario files: docs/internals/scenario-files.md
+      - Experiments: docs/internals/experiments.md
       - Contributing: CONTRIBUTING.md
       - Style: STYLE.md
       - Changelog: CHANGELOG.md

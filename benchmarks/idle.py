@@ -1,6 +1,6 @@
 """CPU time, memory and packets of an idle node, compared with serf.
 
-Run by `make bench NAME=idle`. It gives figures of docs/benchmarks.md. Each round starts three
+Run by `make bench NAME=idle`. It gives figures of docs/trust/benchmarks.md. Each round starts three
 nodes, three of the earlier release and three serf agents, and all nine idle in the same seconds.
 After the rounds, the leader of a new cluster is killed twenty times.
 """

@@ -9,9 +9,9 @@ time, at the same rate, whether earlier requests have ended or not:
 - one of HAProxy, and one of nginx, which lead to the service
 - one of HAProxy as many people set it up, with health checks and its own defaults
 
-These run as Debian has them, with the settings of docs/operating/resolvers.md. The service moves,
-and its hosts lose their power, but never the first one: the clients would die with it. A request
-has failed if its client gets an error, or nothing within 30 s.
+These run as Debian has them, with the settings of docs/programs/resolvers-and-proxies.md. The
+service moves, and its hosts lose their power, but never the first one: the clients would die with
+it. A request has failed if its client gets an error, or nothing within 30 s.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The manual pages, from what they describe. deb.py puts them into the package.
 
 muster(1), musterd(8) and muster-api(8) come from the parsers of the programs and the tables of
-docs/exit-codes.md, muster.toml(5) from configs/example.toml. So there is no second text that could
-become untrue.
+docs/reference/exit-codes.md, muster.toml(5) from configs/example.toml. So there is no second text
+that could become untrue.
 """
 
 from __future__ import annotations
@@ -176,7 +176,7 @@ def _options(listed: Iterable[Option]) -> Iterator[str]:
 
 def _exit_codes(heading: str) -> Iterator[str]:
     """The rows of the table below that heading."""
-    text = (ROOT / "docs/exit-codes.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/reference/exit-codes.md").read_text(encoding="utf-8")
     part = text.partition(f"\n{heading}\n")[2].partition("\n## ")[0]
     for code, row in re.findall(r"^\| (\d+) \| (.*) \|$", part, flags=re.MULTILINE):
         meaning = re.split(r"(?<!\\) \| ", row)[0].rstrip(" |").replace("\\|", "|")

@@ -17,7 +17,7 @@ from muster.control.cli.main import command_of, complete_parser
 from muster.node.arguments import argument_parser
 from muster_protocol.signals.built_in import FAMILIES, INTERNAL
 
-FOLDER: Final = ROOT / "docs" / "reference"
+FOLDER: Final = ROOT / "docs/reference"
 NOTICE: Final = "<!-- Generated from the code by `make docs`. Do not edit. -->"
 
 
@@ -26,7 +26,7 @@ def pages() -> dict[str, str]:
     made = {
         "commands.md": _commands(),
         "settings.md": _settings(),
-        "python.md": reference_python.page(),
+        "python-api.md": reference_python.page(),
         "signals.md": _signals(),
     }
     return {
@@ -39,7 +39,7 @@ def _commands() -> Iterator[str]:
     yield "# Commands"
     yield (
         "Every command of `muster`, as `muster COMMAND --help` shows it. "
-        "See also the [exit codes](../exit-codes.md)."
+        "See also the [exit codes](exit-codes.md)."
     )
     links = {
         title: ", ".join(f"[{word}](#{anchor(f'muster {word}')})" for word in commands)
@@ -112,7 +112,8 @@ def _comment(lines: Sequence[str]) -> Iterator[str]:
 def _signals() -> Iterator[str]:
     yield "# Built-in signals"
     yield (
-        "The [signals](../signals.md) that muster itself publishes. `muster signals tail` shows "
+        "The [signals](../python/signals.md) that muster itself publishes. "
+        "`muster signals tail` shows "
         "them, and an agent receives them through its `routes`. A signal with the scope `node` "
         "stays on the node that has observed it. One with the scope `cluster` reaches every member."
     )

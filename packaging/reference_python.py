@@ -153,8 +153,9 @@ def page() -> Iterator[str]:
     yield (
         "Everything that `import muster` and `muster.testing` offer. The client is shown as "
         "`muster.connect()` returns it, for asyncio and trio. `muster.Client` has the same members "
-        "without `await` and `async`. To learn the API, begin with [agents](../agents.md) and "
-        "[the library](../library.md)."
+        "without `await` and `async`. To learn the API, begin with "
+        "[agents](../python/write-an-agent.md) and "
+        "[the library](../python/client-library.md)."
     )
     yield "\n".join(
         f"- **{section}:** " + ", ".join(f"[{e.title}](#{anchor(e.title)})" for e in items)

@@ -1,4 +1,4 @@
-"""Write the table of pysyncobj's deviations into docs/consistency.md: `make deviations`.
+"""Write the table of pysyncobj's deviations into docs/trust/consistency.md: `make deviations`.
 
 It runs every test of `tests/deviations`, and writes what each has shown about the stock library and
 about ours, side by side. If a test fails, the table says so, and the exit code is 1.
@@ -16,7 +16,7 @@ sys.path[0] = str(ROOT / "tests")  # in this folder, `deviations` is this script
 
 from deviations.table import Shown, render, replaced, shown_by  # noqa: E402 (see above)
 
-DOCUMENT = ROOT / "docs" / "consistency.md"
+DOCUMENT = ROOT / "docs/trust/consistency.md"
 
 
 class Results:

@@ -1,7 +1,8 @@
 """The Python library of muster, which keeps programs running on a small cluster of Linux hosts.
 
-A client talks to the daemon of its own host, or to a remote cluster (docs/remote.md). It gives
-access to the key-value store, locks, shared data, agents and queues (docs/library.md):
+A client talks to the daemon of its own host, or to a remote cluster
+(docs/operating/remote-access.md). It gives access to the key-value store, locks, shared data,
+agents and queues (docs/python/client-library.md):
 
     async with muster.connect() as cluster:  # asyncio or trio
         await cluster.kv.put("colour", b"blue")
@@ -10,7 +11,7 @@ access to the key-value store, locks, shared data, agents and queues (docs/libra
         print(cluster.kv.get("colour").value)
 
 An agent is a durable actor. The cluster saves its state, and restarts it on another host if its own
-dies (docs/agents.md):
+dies (docs/python/write-an-agent.md):
 
     class State(msgspec.Struct):
         total: int = 0

@@ -1,5 +1,5 @@
 # Prometheus alert rules for muster. Checked by promtool (tests/operating/test_operating.py); what each
-# means and what to do: alarms.md. Every node is scraped; the label `instance` names it.
+# means and what to do: docs/reference/problems.md. Every node is scraped; the label `instance` names it.
 groups:
   - name: muster
     rules:
@@ -10,7 +10,7 @@ groups:
         annotations:
           summary: "muster on {{ $labels.instance }} is not answering"
           cause: "the daemon stopped or crashed, or the host is down"
-          cure: "docs/operating/alarms.md#musterdown"
+          cure: "docs/reference/problems.md#musterdown"
 
       - alert: MusterNotQuorate
         expr: muster_status{verdict="not-quorate"} == 1
@@ -19,7 +19,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no quorum: it refuses writes and reads through the quorum"
           cause: "it reaches too few voters, or they cannot agree on a leader"
-          cure: "docs/operating/alarms.md#musternotquorate"
+          cure: "docs/reference/problems.md#musternotquorate"
 
       - alert: MusterNoLeader
         expr: >-
@@ -30,7 +30,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} knows no leader"
           cause: "elections end without a winner, or this node reaches no voter"
-          cure: "docs/operating/alarms.md#musternoleader"
+          cure: "docs/reference/problems.md#musternoleader"
 
       - alert: MusterNotFounded
         expr: muster_status{verdict="founding"} == 1
@@ -39,7 +39,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not belong to a cluster yet"
           cause: "fewer nodes are here than bootstrap_expect, or no member answers"
-          cure: "docs/operating/alarms.md#musternotfounded"
+          cure: "docs/reference/problems.md#musternotfounded"
 
       - alert: MusterTwoLeaders
         expr: sum by (job) (muster_raft_leader) > 1
@@ -48,7 +48,7 @@ groups:
         annotations:
           summary: "{{ $value }} nodes of {{ $labels.job }} say that they are the leader"
           cause: "the job covers several clusters, or one side was recovered while the other was alive"
-          cure: "docs/operating/alarms.md#mustertwoleaders"
+          cure: "docs/reference/problems.md#mustertwoleaders"
 
       - alert: MusterOneMoreLossStops
         expr: >-
@@ -60,7 +60,7 @@ groups:
         annotations:
           summary: "the loss of one more voter stops the cluster, as {{ $labels.instance }} sees it"
           cause: "some voters are down or cut off; reachable voters: {{ $value }}"
-          cure: "docs/operating/alarms.md#musteronemorelossstops"
+          cure: "docs/reference/problems.md#musteronemorelossstops"
 
       - alert: MusterTooFewVoters
         expr: >-
@@ -71,7 +71,7 @@ groups:
         annotations:
           summary: "fewer members vote than should ({{ $value }})"
           cause: "too few members are alive, or a learner does not catch up"
-          cure: "docs/operating/alarms.md#mustertoofewvoters"
+          cure: "docs/reference/problems.md#mustertoofewvoters"
 
       - alert: MusterMemberFailed
         expr: muster_members{state="failed"} > 0
@@ -80,7 +80,7 @@ groups:
         annotations:
           summary: "{{ $value }} members have failed, as {{ $labels.instance }} sees it"
           cause: "hosts or daemons are down, or the network to them is"
-          cure: "docs/operating/alarms.md#mustermemberfailed"
+          cure: "docs/reference/problems.md#mustermemberfailed"
 
       - alert: MusterDegraded
         expr: muster_status{verdict="degraded"} == 1
@@ -89,7 +89,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} works, and something has been wrong for a while"
           cause: "muster status on it names the problems"
-          cure: "docs/operating/alarms.md#musterdegraded"
+          cure: "docs/reference/problems.md#musterdegraded"
 
       - alert: MusterVotingSuspended
         expr: muster_raft_voting_suspended == 1
@@ -97,7 +97,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is a voter, but has suspended its vote"
           cause: "its promises may be lost, its id is in use elsewhere, or the cluster was recovered without it"
-          cure: "docs/operating/alarms.md#mustervotingsuspended"
+          cure: "docs/reference/problems.md#mustervotingsuspended"
 
       - alert: MusterStatesDiverged
         expr: muster_raft_states_diverged > 0
@@ -105,7 +105,7 @@ groups:
         annotations:
           summary: "{{ $value }} voters have different data from the others"
           cause: "a bug, or a disk or memory that corrupts data"
-          cure: "docs/operating/alarms.md#musterstatesdiverged"
+          cure: "docs/reference/problems.md#musterstatesdiverged"
 
       - alert: MusterWitnessCalled
         expr: muster_raft_witness_called == 1
@@ -114,7 +114,7 @@ groups:
         annotations:
           summary: "new writes reach fewer disks than usual"
           cause: "a voter is missing or behind, and the witness votes in its place"
-          cure: "docs/operating/alarms.md#musterwitnesscalled"
+          cure: "docs/reference/problems.md#musterwitnesscalled"
 
       - alert: MusterFrequentElections
         expr: sum by (job) (increase(muster_raft_elections_won_total[1h])) > 5
@@ -122,7 +122,7 @@ groups:
         annotations:
           summary: "{{ $value | printf \"%.0f\" }} elections were won in an hour"
           cause: "the network loses packets, or hosts are too busy to answer within a second"
-          cure: "docs/operating/alarms.md#musterfrequentelections"
+          cure: "docs/reference/problems.md#musterfrequentelections"
 
       - alert: MusterFollowerBehind
         expr: muster_raft_follower_lag_entries > 10000
@@ -131,7 +131,7 @@ groups:
         annotations:
           summary: "{{ $labels.follower }} is {{ $value }} log entries behind"
           cause: "its disk or network is slow, or it is down"
-          cure: "docs/operating/alarms.md#musterfollowerbehind"
+          cure: "docs/reference/problems.md#musterfollowerbehind"
 
       - alert: MusterAgentDown
         expr: muster_agent_running == 0
@@ -140,7 +140,7 @@ groups:
         annotations:
           summary: "component {{ $labels.agent }} of {{ $labels.instance }} does not run"
           cause: "it failed; after too many failures, the daemon no longer restarts it"
-          cure: "docs/operating/alarms.md#musteragentdown"
+          cure: "docs/reference/problems.md#musteragentdown"
 
       - alert: MusterAgentRestarts
         expr: increase(muster_agent_restarts_total[1h]) > 3
@@ -148,7 +148,7 @@ groups:
         annotations:
           summary: "component {{ $labels.agent }} of {{ $labels.instance }} fails again and again"
           cause: "a bug, which its restarts hide"
-          cure: "docs/operating/alarms.md#musteragentrestarts"
+          cure: "docs/reference/problems.md#musteragentrestarts"
 
       - alert: MusterSlowDisk
         expr: histogram_quantile(0.99, rate(muster_raft_sync_seconds_bucket[5m])) > 0.25
@@ -157,7 +157,7 @@ groups:
         annotations:
           summary: "one in a hundred syncs of {{ $labels.instance }} takes {{ $value | humanizeDuration }}"
           cause: "the disk is slow, or other programs keep it busy"
-          cure: "docs/operating/alarms.md#musterslowdisk"
+          cure: "docs/reference/problems.md#musterslowdisk"
 
       - alert: MusterReadOnly
         expr: max by (job) (muster_read_only) == 1
@@ -166,7 +166,7 @@ groups:
         annotations:
           summary: "the cluster {{ $labels.job }} is read-only"
           cause: "the disks of too many voters are full"
-          cure: "docs/operating/alarms.md#musterreadonly"
+          cure: "docs/reference/problems.md#musterreadonly"
 
       - alert: MusterDiskNearlyFull
         expr: muster_state_free_bytes < 1073741824
@@ -175,7 +175,7 @@ groups:
         annotations:
           summary: "{{ $value | humanize1024 }}B are free for the state of {{ $labels.instance }}"
           cause: "the file system of the state directory fills up"
-          cure: "docs/operating/alarms.md#musterdisknearlyfull"
+          cure: "docs/reference/problems.md#musterdisknearlyfull"
 
       - alert: MusterBusyLoop
         expr: histogram_quantile(0.99, rate(muster_loop_lag_seconds_bucket[5m])) > 0.25
@@ -184,7 +184,7 @@ groups:
         annotations:
           summary: "the daemon on {{ $labels.instance }} wakes {{ $value | humanizeDuration }} too late"
           cause: "the host or the daemon is overloaded"
-          cure: "docs/operating/alarms.md#musterbusyloop"
+          cure: "docs/reference/problems.md#musterbusyloop"
 
       - alert: MusterWritesRefused
         expr: rate(muster_raft_proposals_total{outcome="overload"}[5m]) > 0
@@ -193,7 +193,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses writes, because too many wait"
           cause: "clients write faster than the disks of a majority can store"
-          cure: "docs/operating/alarms.md#musterwritesrefused"
+          cure: "docs/reference/problems.md#musterwritesrefused"
 
       - alert: MusterRefusedPackets
         expr: rate(muster_refused_total[10m]) > 0.1
@@ -202,7 +202,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses {{ $labels.kind }}s: {{ $labels.cause }}"
           cause: "another cluster, another secret, or an attack"
-          cure: "docs/operating/alarms.md#musterrefusedpackets"
+          cure: "docs/reference/problems.md#musterrefusedpackets"
 
       - alert: MusterEventsLost
         expr: increase(muster_events_lost_total[1h]) > 0
@@ -210,7 +210,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} could not write events"
           cause: "its disk was full or failing for minutes"
-          cure: "docs/operating/alarms.md#mustereventslost"
+          cure: "docs/reference/problems.md#mustereventslost"
 
       - alert: MusterSeveralBuilds
         expr: count by (job) (count by (job, build) (muster_build_info)) > 1
@@ -219,4 +219,4 @@ groups:
         annotations:
           summary: "{{ $value }} builds of muster have run side by side for a day"
           cause: "an upgrade is not finished"
-          cure: "docs/operating/alarms.md#musterseveralbuilds"
+          cure: "docs/reference/problems.md#musterseveralbuilds"

@@ -35,7 +35,7 @@ from testkit.api_shop import new_token, start_shop
 from testkit.daemons import muster
 
 JUDGES: Final = Path(__file__).with_name("api_judges")
-MANUAL: Final = Path(__file__).parents[2] / "docs/http-api.md"
+MANUAL: Final = Path(__file__).parents[2] / "docs/reference/http-api.md"
 
 PYTHON_TOOLS: Final = ("schemathesis>=4,<5", "openapi-spec-validator")
 NODE_TOOLS: Final = (

@@ -1,4 +1,4 @@
-"""The deviations of pysyncobj 0.3.17, and their table in docs/consistency.md.
+"""The deviations of pysyncobj 0.3.17, and their table in docs/trust/consistency.md.
 
 Each test names the deviation that it shows, and describes in a few words what the stock library and
 ours do. The table contains these words only if the test passes: `make deviations` runs all tests

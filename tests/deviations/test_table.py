@@ -1,4 +1,4 @@
-"""The table in docs/consistency.md agrees with the tests, and the control is the stock library."""
+"""The table in docs/trust/consistency.md agrees with the tests, which also run stock pysyncobj."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from deviations.table import BEGIN, DEVIATIONS, END, Shown, render, shown_by
 from muster.store.raft import rebound
 
 HERE = Path(__file__).parent
-DOCUMENT = HERE.parents[1] / "docs" / "consistency.md"
+DOCUMENT = HERE.parents[1] / "docs/trust/consistency.md"
 
 
 def marked() -> Iterator[tuple[str, list[pytest.Mark]]]:

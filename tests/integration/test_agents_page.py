@@ -22,7 +22,16 @@ pytestmark = pytest.mark.integration
 DOCS = Path(__file__).parents[2] / "docs"
 BLOCK = re.compile(r"([^\n]*)\n\n```(console|python)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
-TOPICS = ("state", "keys", "turns", "streams", "workflows", "deployment", "failures", "testing")
+TOPICS = (
+    "agent-state",
+    "keyed-agents",
+    "turns",
+    "streams",
+    "workflows",
+    "deploy-agents",
+    "agent-failures",
+    "test-agents",
+)
 """The pages that continue the tutorial, with its cluster and its files."""
 
 SLOW = re.compile(
@@ -114,17 +123,13 @@ def a_reader(directory: Path, network: str) -> Iterator[Reader]:
         reader.leave()
 
 
-def test_each_topic_is_followed() -> None:
-    assert sorted(TOPICS) == sorted(page.stem for page in DOCS.glob("agents/*.md"))
-
-
 @pytest.mark.parametrize(
     "pages",
     [
-        ["agents.md", *(f"agents/{topic}.md" for topic in TOPICS)],
-        pytest.param(["quickstart.md"], marks=pytest.mark.thorough),
-        pytest.param(["queues.md"], marks=pytest.mark.thorough),
-        pytest.param(["variables.md"], marks=pytest.mark.thorough),
+        ["python/write-an-agent.md", *(f"python/{topic}.md" for topic in TOPICS)],
+        pytest.param(["start/quickstart.md"], marks=pytest.mark.thorough),
+        pytest.param(["python/queues.md"], marks=pytest.mark.thorough),
+        pytest.param(["python/variables.md"], marks=pytest.mark.thorough),
     ],
     ids=lambda pages: pages[0],
 )

@@ -29,7 +29,7 @@ from testkit.daemons import IN_TIME_S
 pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parents[2]
-MANUAL = (ROOT / "docs/operating/api.md").read_text()
+MANUAL = (ROOT / "docs/operating/api-service.md").read_text()
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""Follow `docs/components.md` in a copy of the source, and get an agent that runs."""
+"""Follow `docs/internals/add-a-component.md` in a copy of the source, and run the result."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from testkit.transcripts import matches
 pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs" / "components.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/internals/add-a-component.md").read_text(encoding="utf-8")
 SOURCE = ("daemon", "protocol", "tests/conftest.py", "pyproject.toml")
 UNTIL_CTRL_C = ("exec muster dev ", "exec muster signals tail ")
 OUTPUT_TIMEOUT_S = 120.0

@@ -297,7 +297,7 @@ def test_the_page_leads_to_a_batch(tmp_path: Path, network: str) -> None:
     """Its scripts for scikit-learn and Optuna are only written, because they need an index."""
     (tmp_path / ".musterignore").write_text("demo\n")  # on the page, the cluster is elsewhere
     with a_reader(tmp_path, network) as reader:
-        for block in BLOCK.findall((DOCS / "batches.md").read_text(encoding="utf-8")):
+        for block in BLOCK.findall((DOCS / "python/process-pools.md").read_text(encoding="utf-8")):
             reader.read(*block)
 
 

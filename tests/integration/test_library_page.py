@@ -23,7 +23,11 @@ pytestmark = [pytest.mark.integration, pytest.mark.quick]
 ROOT = Path(__file__).parents[2]
 sys.path.append(str(ROOT / "scripts"))
 
-PAGES = ("docs/library.md", "docs/locks.md", "docs/shared.md")
+PAGES = (
+    "docs/python/client-library.md",
+    "docs/python/locks-and-elections.md",
+    "docs/python/shared-data.md",
+)
 TEXT = "".join((ROOT / page).read_text(encoding="utf-8") for page in PAGES)
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 PRINTED = re.compile(r"^ *print\(.*\) +# (.*)$", re.MULTILINE)

@@ -131,7 +131,7 @@ def test_an_agent_counts_on_both_sides_of_a_partition(
     for node in hosts.nodes:
         node.start_worker()
     first = hosts.wait_for_leader()
-    page = (Path(__file__).parents[2] / "docs/agents/failures.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/python/agent-failures.md").read_text()
     _, _, rest = page.partition("`votes.py`:\n\n```python\n")
     (tmp_path / "votes.py").write_text(rest.partition("```")[0])
 

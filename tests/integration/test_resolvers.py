@@ -1,5 +1,5 @@
-"""The settings of docs/operating/resolvers.md: their programs accept them, and HAProxy finds a
-service that has moved."""
+"""The settings of docs/programs/resolvers-and-proxies.md: their programs accept them, and HAProxy
+finds a service that has moved."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Run the examples of `docs/shared.md` on three real nodes."""
+"""Run the examples of `docs/python/shared-data.md` on three real nodes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from testkit.transcripts import matches
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough]
 
-PAGE = (Path(__file__).parents[2] / "docs/shared.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/python/shared-data.md").read_text(encoding="utf-8")
 PYTHON = re.findall(r"^```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 CONSOLE = re.findall(r"^```console\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 

@@ -130,7 +130,7 @@ tests:
             exp_annotations:
               summary: "the loss of one more voter stops the cluster, as a sees it"
               cause: "some voters are down or cut off; reachable voters: 3"
-              cure: "docs/operating/alarms.md#musteronemorelossstops"
+              cure: "docs/reference/problems.md#musteronemorelossstops"
       - {eval_time: 25m, alertname: MusterOneMoreLossStops}
 
   - name: a quorum that is lost is not one loss away
@@ -210,4 +210,4 @@ tests:
             exp_annotations:
               summary: "2 builds of muster have run side by side for a day"
               cause: "an upgrade is not finished"
-              cure: "docs/operating/alarms.md#musterseveralbuilds"
+              cure: "docs/reference/problems.md#musterseveralbuilds"

@@ -20,7 +20,7 @@ from muster_protocol.health.sign_rules import ERROR, RULES
 from muster_protocol.health.signs import VITAL_SIGNS
 
 ROOT = Path(__file__).parents[2]
-DOCS = ROOT / "docs" / "operating"
+DOCS = ROOT / "docs/operating"
 ALERTS = DOCS / "alerts.yml"
 UNITS = {"none", "s", "bytes", "Bps", "cps", "reqps", "percentunit"}
 """Of Grafana's, those that we use."""
@@ -134,7 +134,7 @@ def slug(heading: str) -> str:
 
 
 def headings() -> list[str]:
-    text = (DOCS / "alarms.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/reference/problems.md").read_text(encoding="utf-8")
     return re.findall(r"^#{1,3} (.+)$", text, flags=re.MULTILINE)
 
 
@@ -144,7 +144,7 @@ def test_an_alert_has_summary_cause_and_cure(name: str, text: str) -> None:
         assert field in text
     expression = text.partition("expr:")[2].partition("labels:")[0]
     check_expression(re.sub(r"\bfor: \w+", "", expression))
-    (anchor,) = re.findall(r'cure: "docs/operating/alarms\.md#([\w-]+)"', text)
+    (anchor,) = re.findall(r'cure: "docs/reference/problems\.md#([\w-]+)"', text)
     assert anchor == slug(name)
 
 
@@ -154,7 +154,7 @@ def test_every_alert_has_its_heading_in_the_runbook_and_no_other_has() -> None:
 
 
 def test_every_heading_of_an_alert_says_cause_and_fix() -> None:
-    text = (DOCS / "alarms.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/reference/problems.md").read_text(encoding="utf-8")
     parts = re.split(r"^### (Muster\w+)$", text, flags=re.MULTILINE)[1:]
     for name, part in zip(parts[::2], parts[1::2], strict=True):
         assert "**Cause.**" in part, name
@@ -162,7 +162,7 @@ def test_every_heading_of_an_alert_says_cause_and_fix() -> None:
 
 
 def test_links_within_the_runbook_lead_somewhere() -> None:
-    text = (DOCS / "alarms.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/reference/problems.md").read_text(encoding="utf-8")
     anchors = {slug(heading) for heading in headings()}
     assert set(re.findall(r"\]\(#([^)]+)\)", text)) <= anchors
 
@@ -209,7 +209,7 @@ def keys_of_the_code() -> Iterator[str]:
 
 
 def test_every_problem_is_in_the_runbook() -> None:
-    runbook = (DOCS / "alarms.md").read_text(encoding="utf-8")
+    runbook = (ROOT / "docs/reference/problems.md").read_text(encoding="utf-8")
     found = set(keys_of_the_code())
     assert {"member", "config", "program:", "fit:", "worker"} <= found
     assert [key for key in sorted(found) if f"| `{key}" not in runbook] == []
@@ -220,7 +220,10 @@ def test_every_problem_is_in_the_runbook() -> None:
 
 def test_every_type_of_event_is_described() -> None:
     described = set(
-        re.findall(r"`([a-z]+(?:\.[a-z]+)+)`", (DOCS / "events.md").read_text(encoding="utf-8"))
+        re.findall(
+            r"`([a-z]+(?:\.[a-z]+)+)`",
+            (ROOT / "docs/reference/events.md").read_text(encoding="utf-8"),
+        )
     )
     assert {"node.started", "leader.changed", "events.lost", "member.failed"} <= set(KINDS)
     assert set(KINDS) - described == set()
@@ -228,7 +231,7 @@ def test_every_type_of_event_is_described() -> None:
 
 def test_the_page_about_health_works_as_it_says(tmp_path: Path) -> None:
     """Its examples are valid together."""
-    text = (DOCS / "health.md").read_text(encoding="utf-8")
+    text = (DOCS / "host-health.md").read_text(encoding="utf-8")
     file = tmp_path / "muster.toml"
     file.write_text("\n".join(re.findall(r"```toml\n(.*?)```", text, flags=re.DOTALL)))
     health = load_config(file, host=ConfigHost({}, 0, "web1")).config.health
@@ -236,7 +239,7 @@ def test_the_page_about_health_works_as_it_says(tmp_path: Path) -> None:
 
 
 def test_the_page_about_health_has_each_threshold() -> None:
-    text = (DOCS / "health.md").read_text(encoding="utf-8")
+    text = (DOCS / "host-health.md").read_text(encoding="utf-8")
     table = text.partition("## Default thresholds")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| (`.+?`) \|.+?\|(.+?)\|(.+?)\|$", table, flags=re.MULTILINE)
     listed = {sign: cells for signs, *cells in rows for sign in re.findall(r"`(.+?)`", signs)}

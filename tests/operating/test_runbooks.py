@@ -1,4 +1,4 @@
-"""Run every command in the runbooks of docs/operating and docs/recovery.md, on separate hosts."""
+"""Run every command in the runbooks of docs/operating, on separate hosts."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from testkit.site import Site, site
 from testkit.transcripts import Step, run_step, steps_of
 
 DOCS = Path(__file__).parents[2] / "docs" / "operating"
-FIRST = DOCS / "first-cluster.md"
+FIRST = DOCS / "../start/first-cluster.md"
 HOSTS = ["web1", "web2", "web3", "web4"]
 TOGETHER = [
-    ["first-cluster", "members", "monitoring"],
-    ["backup", "../recovery", "keys", "upgrade", "discovery"],
+    ["../start/first-cluster", "hosts", "monitoring"],
+    ["backup", "recovery", "cluster-secret", "upgrade", "discovery"],
 ]
 """Pages that run one after the other on the same hosts. Each finds a cluster of web1, web2 and web3
 that works. Only the last may leave another one."""
@@ -48,9 +48,9 @@ def founding_steps() -> list[Step]:
     return list(steps_of(text[:until]))
 
 
-@pytest.mark.parametrize("pages", TOGETHER, ids=lambda pages: pages[0])
+@pytest.mark.parametrize("pages", TOGETHER, ids=lambda pages: Path(pages[0]).name)
 def test_runbooks_do_what_they_say(pages: list[str], hosts: Site) -> None:
-    if pages[0] != FIRST.stem:
+    if Path(pages[0]).name != FIRST.stem:
         for step in founding_steps():
             run_step(hosts, step)
     for page in pages:

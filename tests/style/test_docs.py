@@ -22,6 +22,8 @@ agents.md benchmarks.md components.md consistency.md data.md exit-codes.md exper
 library.md locks.md metrics.md programs.md queues.md recovery.md shared.md votes.md
 operating/alarms.md operating/alerts.yml operating/backup.md operating/doctor.md
 operating/grafana.json operating/monitoring.md operating/systemd.md operating/worker.md
+access.md batches.md dependencies.md operating/api.md operating/events.md quickstart.md remote.md
+reference/signals.md values.md
 """
 """The pages that help texts, messages, units and alert rules of earlier releases name."""
 
@@ -82,8 +84,10 @@ def test_the_pages_that_earlier_releases_name_exist() -> None:
 def test_the_contents_and_the_site_list_each_page_in_the_same_order() -> None:
     index = DOCS / "README.md"
     listed = [(DOCS / link).resolve() for link in links_of(index)]
-    decisions = [DOCS / "adr" / link for link in links_of(DOCS / "adr/README.md")]
-    assert set(DOCS.rglob("*.md")) - {index, *listed, *decisions} == set()
+    folder = DOCS / "internals/decisions"
+    decisions = [folder / link for link in links_of(folder / "README.md")]
+    pointers = [DOCS / page for page in RELEASED.split()]
+    assert set(DOCS.rglob("*.md")) - {index, *listed, *decisions, *pointers} == set()
 
     navigation = re.findall(
         r"- [^:\n]+: (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE

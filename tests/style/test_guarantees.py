@@ -1,4 +1,4 @@
-"""Each promise in docs/guarantees.md has a page, and tests that still exist."""
+"""Each promise in docs/trust/guarantees.md has a page, and tests that still exist."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from acceptance.catalog import TESTS
 from systemd.parts import PARTS
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/guarantees.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/trust/guarantees.md").read_text(encoding="utf-8")
 PROMISES = re.findall(r"^- .*(?:\n .*)*", PAGE.partition("## Not promised")[0], re.MULTILINE)
 
 

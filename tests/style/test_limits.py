@@ -1,4 +1,4 @@
-"""Every number in docs/limits.md is the one in the code."""
+"""Every number in docs/reference/limits.md is the one in the code."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from muster_protocol.membership.config import MembershipConfig
 from muster_protocol.programs.records import DIRECTORIES_MAX, DataRules, Health
 from muster_protocol.store import leases, reserve
 
-PAGE = (Path(__file__).parents[2] / "docs" / "limits.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/reference/limits.md").read_text(encoding="utf-8")
 UNITS = {
     "ms": 0.001, "s": 1, "min": 60, "h": 3_600, "day": 86_400, "days": 86_400,
     "KiB": 2**10, "MiB": 2**20, "KB": 10**3, "MB": 10**6, "GB": 10**9,

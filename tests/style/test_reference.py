@@ -14,7 +14,7 @@ from muster.base.config.schema import RENAMED, SECTIONS
 from testkit.commandline import muster as run_muster
 
 ROOT = Path(__file__).parents[2]
-REFERENCE = ROOT / "docs" / "reference"
+REFERENCE = ROOT / "docs/reference"
 
 
 def page(name: str) -> str:
@@ -58,13 +58,15 @@ def test_each_setting_is_there() -> None:
 def test_each_public_name_is_there() -> None:
     names = [f"muster.{name}" for name in muster.__all__ if name != "__version__"]
     names += [f"muster.testing.{n}" for n, each in vars(muster.testing).items() if callable(each)]
-    described = [title.split()[0] for title in sections(page("python.md"), "###")]
+    described = [title.split()[0] for title in sections(page("python-api.md"), "###")]
     assert [name for name in names if name not in described] == []
 
 
 def test_each_public_member_is_explained() -> None:
     """A docstring that only points elsewhere does not count."""
-    text = re.sub(r"^```python\n.*?^```$", "", page("python.md"), flags=re.MULTILINE | re.DOTALL)
+    text = re.sub(
+        r"^```python\n.*?^```$", "", page("python-api.md"), flags=re.MULTILINE | re.DOTALL
+    )
     explained = {
         name: body.partition("\n#")[0].strip() for name, body in sections(text, "####?").items()
     }

@@ -254,15 +254,15 @@ def test_the_architecture_draws_the_layers_that_the_linter_checks() -> None:
 
 
 def test_each_decision_is_in_the_index() -> None:
-    index = (ROOT / "docs" / "adr" / "README.md").read_text(encoding="utf-8")
-    records = sorted(path.name for path in ROOT.glob("docs/adr/[0-9]*.md"))
+    index = (ROOT / "docs/internals/decisions/README.md").read_text(encoding="utf-8")
+    records = sorted(path.name for path in ROOT.glob("docs/internals/decisions/[0-9]*.md"))
     assert re.findall(r"\]\((\d.*?)\)", index) == records
 
 
 def test_metrics_are_documented_one_by_one() -> None:
     from muster.health.handlers.metrics import FAMILIES, HISTOGRAMS
 
-    text = (ROOT / "docs" / "metrics.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/reference/metrics.md").read_text(encoding="utf-8")
     row = r"^\| `(\w+)` \| (\w+) \| (.+?) \| (.*?) \| (.*?) \| (.+?) \|$"
     found = re.findall(row, text, flags=re.MULTILINE)
     rows = [(name, kind, labels, meaning) for name, kind, _, labels, meaning, _ in found]

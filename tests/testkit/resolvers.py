@@ -1,4 +1,4 @@
-"""Run programs that ask a node for names, with the settings of docs/operating/resolvers.md.
+"""Run DNS clients with the settings of docs/programs/resolvers-and-proxies.md.
 
 The programs see these settings in place of the machine's files, and a /run of their own. So they
 run as Debian installs them, and change nothing on the machine.
@@ -16,7 +16,7 @@ from typing import Final
 
 from muster.node.commands.local_cluster import die_with_parent
 
-MANUAL: Final = Path(__file__).parents[2] / "docs/operating/resolvers.md"
+MANUAL: Final = Path(__file__).parents[2] / "docs/programs/resolvers-and-proxies.md"
 HAPROXY: Final = Path("/etc/haproxy/haproxy.cfg")
 NGINX: Final = Path("/etc/nginx/conf.d")
 RESOLVED: Final = Path("/lib/systemd/systemd-resolved")

@@ -97,8 +97,8 @@ async def connect(
             await cluster.kv.put("colour", b"blue")
 
     - `path`: the daemon's Unix socket, or addresses such as "ssh://web1" or
-      "https://web1,https://web2" (docs/remote.md). By default `$MUSTER_SOCKET`, `$MUSTER_ADDRESS`,
-      those of `muster login`, or else the standard socket.
+      "https://web1,https://web2" (docs/operating/remote-access.md). By default `$MUSTER_SOCKET`,
+      `$MUSTER_ADDRESS`, those of `muster login`, or else the standard socket.
     - `timeout_s`: seconds for each request, including retries while the daemon restarts or a leader
       is elected. Calls to agents have their own timeout.
     - `name`: identifies this program in the daemon's log.
@@ -196,7 +196,7 @@ class AsyncClient(AsyncCluster):
 
     def executor(self, name: str) -> Executor:
         """Return a `concurrent.futures.Executor` whose functions run on the pool `name`, which
-        `muster run --pool` has started (docs/batches.md).
+        `muster run --pool` has started (docs/python/process-pools.md).
 
             with cluster.executor("pool") as pool:
                 power = await asyncio.get_running_loop().run_in_executor(pool, pow, 2, 10)

@@ -78,8 +78,8 @@ class Client(BaseClient, Cluster):
         """Create a client. It connects at its first request.
 
         - `path`: the daemon's Unix socket, or addresses such as "ssh://web1" or
-          "https://web1,https://web2" (docs/remote.md). By default `$MUSTER_SOCKET`,
-          `$MUSTER_ADDRESS`, those of `muster login`, or else the standard socket.
+          "https://web1,https://web2" (docs/operating/remote-access.md). By default
+          `$MUSTER_SOCKET`, `$MUSTER_ADDRESS`, those of `muster login`, or else the standard socket.
         - `timeout_s`: seconds for each request, including retries while the daemon restarts or a
           leader is elected. Calls to agents have their own timeout.
         - `name`: identifies this program in the daemon's log.
@@ -106,7 +106,7 @@ class Client(BaseClient, Cluster):
 
     def executor(self, name: str) -> Executor:
         """Return a `concurrent.futures.Executor` whose functions run on the pool `name`, which
-        `muster run --pool` has started (docs/batches.md).
+        `muster run --pool` has started (docs/python/process-pools.md).
 
             with cluster.executor("pool") as pool:
                 squares = list(pool.map(lambda x: x * x, range(1000)))

@@ -1,5 +1,5 @@
 """Finds a client's daemon and token: in its arguments, in the environment, or in the file of
-`muster login`. docs/remote.md gives the order."""
+`muster login`. docs/operating/remote-access.md gives the order."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
 """Run `musterd`, the daemon's process.
 
 It reads the configuration, opens the real disk and network, and runs one node. If that ends with an
-error, it prints one line and returns an exit code (`docs/exit-codes.md`). SIGTERM and SIGINT stop
-the node gracefully. SIGHUP reloads secrets and configuration, and reports which changes need a
-restart.
+error, it prints one line and returns an exit code (`docs/reference/exit-codes.md`). SIGTERM and
+SIGINT stop the node gracefully. SIGHUP reloads secrets and configuration, and reports which changes
+need a restart.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ EXIT_CODES: Final[tuple[tuple[type[BaseException], int], ...]] = (
     (LocalError, EXIT_TEMPORARY),
     (MusterError, EXIT_FAILED),
 )
-"""The first match wins. See docs/exit-codes.md."""
+"""The first match wins. See docs/reference/exit-codes.md."""
 
 
 def main(arguments: argparse.Namespace) -> int:

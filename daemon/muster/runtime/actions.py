@@ -395,8 +395,8 @@ def action(
     """Mark a method of an `Agent` as an action, which callers, signals and timers can run.
 
     Arguments are checked against the annotations, and the return value is the reply. Both may be
-    plain values, `msgspec.Struct`s, dataclasses, pydantic models or numpy arrays (docs/values.md).
-    Raise `Refused` to reject a call.
+    plain values, `msgspec.Struct`s, dataclasses, pydantic models or numpy arrays
+    (docs/python/arguments-and-results.md). Raise `Refused` to reject a call.
 
         class Mailer(muster.Agent):
             @muster.action

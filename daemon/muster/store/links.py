@@ -12,7 +12,7 @@ voters, and between voters and learners. They decide nothing.
   because its own electorate may be the older one (`electorate.Peers`).
 - The frames that wait for a link are bounded. If a peer does not read and the queue is full, the
   link is closed. The engine then sees a disconnected node, which is the only back-pressure it knows
-  (D31 in docs/consistency.md).
+  (D31 in docs/trust/consistency.md).
 - Over an idle link, a frame is sent in the same iteration of the event loop in which it was made,
   and no task has to wake for it.
 - An idle link sends an empty frame once in `KEEP_ALIVE_INTERVAL_S`. After `LINK_TIMEOUT_S` without

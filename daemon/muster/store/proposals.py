@@ -8,7 +8,7 @@ arrive together become one log entry, a `Batch`, which carries this voter's name
 number. When the entry is applied here, each change gets its result. A change that is not applied by
 its deadline ends with `OutcomeUnknown`, since it may still be applied later. The callbacks of the
 engine (pysyncobj) are not used: they are never called for entries that were truncated, or skipped
-by a snapshot (D29 in docs/consistency.md).
+by a snapshot (D29 in docs/trust/consistency.md).
 
 A batch costs the same whether it holds one command or hundreds: frames to the followers, a sync on
 each disk, a tick of the engine. So at most `IN_FLIGHT_MAX` batches are in flight at a time.

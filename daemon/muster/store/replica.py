@@ -5,8 +5,8 @@ that proposed it, its result goes back to `proposals`.
 
 **Applying.** `Replica` owns the store (`Registry`) and applies each committed batch to it. Applying
 never raises: every node would repeat the exception on every tick, and the whole cluster would stop
-(deviation D16 in docs/consistency.md). A batch that cannot be decoded is skipped. All nodes skip
-the same ones, and each counts and reports them. There is one exception: a node must end if its
+(deviation D16 in docs/trust/consistency.md). A batch that cannot be decoded is skipped. All nodes
+skip the same ones, and each counts and reports them. There is one exception: a node must end if its
 release does not know the cluster's version. It might skip a command that the others apply.
 
 **Reading without a quorum.** After a start without a quorum, the state is that of the newest

@@ -41,7 +41,7 @@ RequestId = UInt
 
 
 class Code(enum.StrEnum):
-    """The reason of a failure. The CLI maps each to an exit code (docs/exit-codes.md)."""
+    """The reason of a failure. The CLI maps each to an exit code (docs/reference/exit-codes.md)."""
 
     FAILED = "failed"
     USAGE = "usage"

@@ -3,7 +3,7 @@
 The consumer passes three open files with its hello (`SCM_RIGHTS`): its `/proc/self/status`, its
 `/proc/self/cgroup`, and a memfd with one frame of `HELD_JOBS`, which it rewrites whenever it takes
 or ends jobs. Within a batch, it only overwrites the byte of a job's `stage`.
-docs/adr/034-the-daemon-vouches-for-a-consumer.md gives the reasons.
+docs/internals/decisions/034-the-daemon-vouches-for-a-consumer.md gives the reasons.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ Exit codes: 0 all histories are linearizable, 1 one is not, 2 one is unknown and
 
 
 class HistoryExit(enum.IntEnum):
-    """The exit codes of this command alone. See docs/exit-codes.md."""
+    """The exit codes of this command alone. See docs/reference/exit-codes.md."""
 
     LINEARIZABLE = 0
     NOT_LINEARIZABLE = 1

@@ -26,9 +26,9 @@ muster experiment starved --json | jq -r '.rows[] | @tsv'
 """
 
 HELP = """
-These commands produce the tables of docs/experiments.md. Some take seconds, some take hours; fewer
---members and --seeds make them faster. The seeds decide all random choices, so the same command
-always gives the same table, on any number of processes.
+These commands produce the tables of docs/internals/experiments.md. Some take seconds, some take
+hours; fewer --members and --seeds make them faster. The seeds decide all random choices, so the
+same command always gives the same table, on any number of processes.
 """
 
 

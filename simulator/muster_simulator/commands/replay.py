@@ -40,7 +40,7 @@ and shows, indented, what it decides. It always replays the whole record; --from
 what is shown. Differences are always shown.
 
 Exit codes: 0 all decisions are the same as then, 1 one differs, 2 usage, no flight record, or no
-decision to compare, 5 no such file, 6 no permission. See docs/exit-codes.md.
+decision to compare, 5 no such file, 6 no permission. See docs/reference/exit-codes.md.
 """
 
 FILE_BYTES_MAX = 64 * 1024 * 1024

@@ -1,1 +1,1 @@
-"""Replay a flight record through the state machines: see `docs/adr/008`."""
+"""Replay a flight record through the state machines: see `docs/internals/decisions/008`."""

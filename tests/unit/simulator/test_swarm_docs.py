@@ -1,4 +1,4 @@
-"""docs/scenarios.md describes every fault and field, and no others."""
+"""docs/internals/scenario-files.md describes every fault and field, and no others."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from muster_simulator.faults import KINDS, Fault
 from muster_simulator.links import Link
 from muster_simulator.workload import Workload
 
-TEXT = (Path(__file__).parents[3] / "docs" / "scenarios.md").read_text()
+TEXT = (Path(__file__).parents[3] / "docs/internals/scenario-files.md").read_text()
 ROWS = dict(re.findall(r"^\| `([a-z-]+)` \| (.*)$", TEXT, re.MULTILINE))
 LINK = list(Link.__struct_fields__)
 

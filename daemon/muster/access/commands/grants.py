@@ -26,7 +26,7 @@ ROLES_HELP: Final = """
 Each role includes those before it. view: status, programs and events. use: keys, locks, shared
 data, agents and queues. deploy: programs and their output. admin: everything. The pattern 'shop'
 covers that name and all below it, such as shop/anna; 'shop*' covers all names that begin so.
-docs/access.md shows more.
+docs/operating/roles-and-tokens.md shows more.
 """
 
 

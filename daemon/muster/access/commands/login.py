@@ -32,7 +32,7 @@ LOGIN_HELP = """
 The token comes from MUSTER_TOKEN or MUSTER_TOKEN_FILE, or else from the terminal or standard input.
 ssh:// needs none. The command checks the login, and stores it with MUSTER_CA_FILE in
 ~/.config/muster/login.json. Later commands and the Python library use it, unless --socket,
-MUSTER_SOCKET or MUSTER_ADDRESS is set. docs/remote.md shows more.
+MUSTER_SOCKET or MUSTER_ADDRESS is set. docs/operating/remote-access.md shows more.
 """
 
 INPUT_BYTES_MAX: Final = 1024

@@ -209,8 +209,8 @@ class Runs(msgspec.Struct, frozen=True):
 class AgentsSection(Section, frozen=True, kw_only=True):
     """[agents]: the components of the daemon, in the order in which they start.
 
-    This is the only list of them. `docs/components.md` shows how to add one. A component's
-    own settings stand below its switch, and begin with its name.
+    This is the only list of them. `docs/internals/add-a-component.md` shows how to add one. A
+    component's own settings stand below its switch, and begin with its name.
     """
 
     failure: Annotated[bool, Runs("muster.membership.failure"), Runs("muster.signals.relay")] = True

@@ -1,1 +1,1 @@
-"""The flight record: stored input of a node's state machines, for replays. See `docs/adr/008`."""
+"""The flight record: stored input of a node's state machines, for replays. See decision 8."""

@@ -1,1 +1,1 @@
-"""`cluster.executor`: function calls on a pool. docs/batches.md is the manual."""
+"""`cluster.executor`: function calls on a pool. docs/python/process-pools.md is the manual."""

@@ -1,4 +1,4 @@
-"""Queues: `cluster.queue(name)`. docs/queues.md says what happens when something fails."""
+"""Queues: `cluster.queue(name)`. docs/python/queues.md says what happens when something fails."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
 """Shared data: `cluster.shared`. Every host can always read and write it, also while it is isolated
-from all others. docs/shared.md says what happens when two hosts write at the same time."""
+from all others. docs/python/shared-data.md says what happens when two hosts write at the same
+time."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 # --- exit -----------------------------------------------------------------------------------------
-# The exit codes. Scripts rely on them: see docs/exit-codes.md.
+# The exit codes. Scripts rely on them: see docs/reference/exit-codes.md.
 
 
 class Exit(enum.IntEnum):

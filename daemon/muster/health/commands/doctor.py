@@ -24,8 +24,8 @@ muster doctor --json | jq '.findings[] | select(.verdict == "FAIL")'
 HELP = """
 Problems come first, each with its fix below: FAIL (it does not work) and WARN (it works, but needs
 attention). Then come the checks that are OK, and those that were skipped (SKIP), with the reason.
---json has the details of all. A run takes ten seconds at most. docs/operating/doctor.md explains
-each check.
+--json has the details of all. A run takes ten seconds at most. docs/reference/doctor-checks.md
+explains each check.
 
 Exit codes: 0 no check failed, 1 a check failed, 2 usage.
 """

@@ -35,7 +35,7 @@ muster events --type 'leadership.*' --json | jq -r '.events[].cause'
 EVENTS_HELP = """
 With --follow, the command runs until Ctrl-C (exit code 130) or until the daemon ends (3). Times are
 local. Each node records what it saw itself, and keeps its events over restarts; if the daemon is
-killed, the last second may be missing. docs/operating/events.md explains each type of event.
+killed, the last second may be missing. docs/reference/events.md explains each type of event.
 """
 
 

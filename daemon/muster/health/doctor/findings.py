@@ -38,7 +38,7 @@ CHECKS: Final = (
     "disk-space", "disk-sync", "wall-clock", "status", "applied", "quorum", "release",
     "tcp", "cluster", "udp", "mtu", "way-back", "clock-skew", "settings",
 )  # fmt: skip
-"""All checks, as docs/operating/doctor.md explains them. The findings have this order."""
+"""All checks, as docs/reference/doctor-checks.md explains them. The findings have this order."""
 
 
 def ok(check: str, what: str, subject: str = "") -> Finding:

@@ -145,7 +145,7 @@ _FIX_DUPLICATE_ID: Final = (
     "stop the copy, move its state directory away, and start it again; restart the original if it "
     "still reports this"
 )
-_REJOIN: Final = "then: muster raft recover --rejoin CLUSTER (docs/recovery.md)"
+_REJOIN: Final = "then: muster raft recover --rejoin CLUSTER (docs/operating/recovery.md)"
 
 REFUSALS: Final[Mapping[str, tuple[str, str, str]]] = {
     "wrong-secret": ("secret", "it has another cluster secret", _FIX_OTHER_KEY),

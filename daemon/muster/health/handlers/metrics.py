@@ -1,7 +1,7 @@
 """Prometheus metrics, read from the node's components at the moment of the scrape.
 
 Each component counts for itself (`statistics()`). This module gives the numbers their names, units
-and help texts. A test compares `docs/metrics.md` with the table below.
+and help texts. A test compares `docs/reference/metrics.md` with the table below.
 """
 
 from __future__ import annotations

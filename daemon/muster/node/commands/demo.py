@@ -72,7 +72,7 @@ class Demo:
         self._muster("dev revive n1")
         print(f"\nThe agent answered again after {agent_s:.1f} s, and had lost nothing.")
         print(f"The service answered again after {service_s:.1f} s.")
-        print("To type this yourself, see docs/quickstart.md.")
+        print("To type this yourself, see docs/start/quickstart.md.")
 
     def _muster(self, arguments: str, *, expected: str | None = None) -> None:
         """Show a command, run it, and show its output. Errors: LocalError."""

@@ -35,10 +35,10 @@ RUN_EXAMPLES = """
 muster run --name web -- python3 -m http.server 8000 --bind 127.0.0.1 --directory /usr/share/doc
 muster run --unit postgresql@15-main.service --address 192.0.2.100/24
 muster run --name shop --image registry.example.org/shop:7 --port http=8080
-muster run counter.py                                       # a Python agent: docs/agents.md
-muster run --deps --project . -- uvicorn web:app            # with packages: docs/dependencies.md
-muster run --pool . --name pool                             # for map: docs/batches.md
-muster run --name wiki --data /srv/wiki -- /usr/local/bin/wiki  # with a volume: docs/data.md
+muster run counter.py  # a Python agent
+muster run --deps --project . -- uvicorn web:app  # with packages
+muster run --pool . --name pool                             # for map: docs/python/process-pools.md
+muster run --name wiki --data /srv/wiki -- /usr/local/bin/wiki  # with a volume
 muster run --name backup --cron '0 3 * * *' -- /usr/local/bin/backup
 muster run --name import --once -- /usr/local/bin/import    # prints its output; its exit code
 muster run --name backup --replace --cron '0 4 * * *' -- /usr/local/bin/backup
@@ -47,7 +47,7 @@ muster run --name backup --replace --cron '0 4 * * *' -- /usr/local/bin/backup
 RUN_HELP = """
 The command shows its progress, and returns when the program is healthy. Otherwise it shows the
 program's last lines, and ends with exit code 1. Without --data, all that a program stores must be
-where it runs. docs/programs.md explains the options.
+where it runs. docs/programs/services.md explains the options.
 """
 
 

@@ -34,7 +34,7 @@ and SIGKILL after 7.75 s, and others get the lock after 10 s.
 
 The command gets MUSTER_LOCK and MUSTER_TOKEN. This fencing token rises with each holder: a service
 that remembers the highest one can refuse a former holder. So does muster kv put --held.
-docs/locks.md shows more.
+docs/python/locks-and-elections.md shows more.
 """
 
 

@@ -46,7 +46,7 @@ Recovery loses the writes that only dead nodes had stored. Use it only if those 
 back.
 
 Muster deletes nothing: the previous contents of the state directory stay there as aside-*.
-docs/recovery.md describes all steps.
+docs/operating/recovery.md describes all steps.
 
 Exit codes: 0 done; 1 failed or cancelled (a daemon runs; a disk error); 2 usage (not a survey;
 surveys of two clusters); 5 no state in the directory, or not a voter's; 6 no permission; 8 refused,

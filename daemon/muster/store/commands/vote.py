@@ -28,7 +28,8 @@ muster vote                                           # the last results, and wh
 
 VOTE_HELP = """
 Each host votes with the command that [votes.commands] in its settings names for the question. A
-vote is accepted if nobody rejects and more than half of all hosts accept. docs/votes.md shows more.
+vote is accepted if nobody rejects and more than half of all hosts accept. docs/python/votes.md
+shows more.
 """
 
 

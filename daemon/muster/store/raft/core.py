@@ -1,8 +1,8 @@
 """Guard, engine and journal as one deterministic machine without any I/O.
 
 The engine is pysyncobj's Raft, the journal its log, and the electorate its configuration. The guard
-(`muster_protocol.store.raft`) corrects its deviations from Raft, which docs/consistency.md lists as
-D1, D2 and so on.
+(`muster_protocol.store.raft`) corrects its deviations from Raft, which docs/trust/consistency.md
+lists as D1, D2 and so on.
 
 A batch of puts comes from `proposals`. The engine appends it to the journal and sends it to the
 followers through `links`. Once it is committed, the core passes it to `replica`.

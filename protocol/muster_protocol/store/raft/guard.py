@@ -1,8 +1,8 @@
 """The guard, a safety layer: it checks every message to and from the Raft engine.
 
-pysyncobj 0.3.17 is a Raft engine with known deviations from Raft (D1-D34, docs/consistency.md). The
-guard is a pure machine around it. It lets through only those messages that the engine handles
-correctly, and does the rest itself:
+pysyncobj 0.3.17 is a Raft engine with known deviations from Raft (D1-D34,
+docs/trust/consistency.md). The guard is a pure machine around it. It lets through only those
+messages that the engine handles correctly, and does the rest itself:
 
 * **Terms** (D3, D25). Every frame carries its sender's term. Answers of another term are dropped. A
   leader of an old term gets the newer term as its answer, and steps down: its guard gives the

@@ -157,7 +157,7 @@ def test_a_resource_that_cannot_work_is_refused_with_its_class():
 
 
 def test_the_test_in_the_manual_passes(tmp_path, monkeypatch):
-    page = (Path(__file__).parents[4] / "docs/models.md").read_text()
+    page = (Path(__file__).parents[4] / "docs/python/serve-a-model.md").read_text()
     agent, _client, test = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     (tmp_path / "digits.py").write_text(agent)
     (tmp_path / "test_digits.py").write_text(test)

@@ -52,7 +52,7 @@ def test_help_and_the_reference_have_no_entry_for_the_others() -> None:
     entries = set(re.findall(r"^ \|  (?:async )?(\w+)(?:\(| = |$)", text, flags=re.MULTILINE))
     assert {"plan", "migrate", "routes"} < entries
     assert not entries & UNLISTED
-    reference = (ROOT / "docs/reference/python.md").read_text()
+    reference = (ROOT / "docs/reference/python-api.md").read_text()
     described = set(re.findall(r"^(?:#### |- \*\*`)self\.(\w+)", reference, flags=re.MULTILINE))
     assert "plan" in described
     assert described <= USER_MEMBERS

@@ -66,7 +66,7 @@ def test_a_value_that_is_no_sealed_file_is_refused(value: bytes) -> None:
 
 
 def test_files_stay_readable_when_the_secret_is_exchanged() -> None:
-    """The three steps of docs/operating/keys.md: add, use, remove."""
+    """The three steps of docs/operating/cluster-secret.md: add, use, remove."""
     registry = Registry()
     added, used, removed = ring(OLD, NEW), ring(NEW, OLD), ring(NEW)
     value = seal(ring(OLD), KEY, b"hunter2", nonce=bytes(12))

@@ -1,5 +1,5 @@
 # Generated from queue.py: edit that, and run `make twin`.
-"""Queues: `cluster.queue(name)`. docs/queues.md says what happens when something fails."""
+"""Queues: `cluster.queue(name)`. docs/python/queues.md says what happens when something fails."""
 
 from __future__ import annotations
 

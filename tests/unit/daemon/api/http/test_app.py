@@ -388,7 +388,7 @@ async def test_a_line_of_output_names_its_instance(api: Api, daemon: FakeDaemon)
 
 
 def test_the_document_and_the_manual_have_each_route() -> None:
-    manual = (Path(__file__).parents[5] / "docs/http-api.md").read_text()
+    manual = (Path(__file__).parents[5] / "docs/reference/http-api.md").read_text()
     assert len({route.id for route in ALL_ROUTES}) == len(ALL_ROUTES)
     for route in ALL_ROUTES:
         path = route.path.replace(":path", "")

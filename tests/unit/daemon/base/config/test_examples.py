@@ -90,7 +90,9 @@ def test_the_seeds_own_values_are_in_its_file() -> None:
 
 def test_the_exit_codes_are_documented() -> None:
     """A row each, of `muster`, of the command that has its own, and of `musterd`."""
-    text, _, of_daemon = (ROOT / "docs/exit-codes.md").read_text().partition("## `musterd`")
+    text, _, of_daemon = (
+        (ROOT / "docs/reference/exit-codes.md").read_text().partition("## `musterd`")
+    )
     cli, _, others = text.partition("## `muster check-history`")
     of_histories, _, _ = others.partition("\n## ")
     for part, codes_of in ((cli, (*Exit, NO_SIMULATOR)), (of_histories, HistoryExit)):

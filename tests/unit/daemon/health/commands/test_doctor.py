@@ -304,6 +304,6 @@ def test_what_is_wrong_comes_first_and_the_rest_in_a_line_for_each_reason() -> N
 
 
 def test_the_document_has_each_check_and_no_other() -> None:
-    text = (ROOT / "docs" / "operating" / "doctor.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/reference/doctor-checks.md").read_text(encoding="utf-8")
     documented = re.findall(r"^\| `([a-z-]+)` \|", text, flags=re.MULTILINE)
     assert documented == list(CHECKS)

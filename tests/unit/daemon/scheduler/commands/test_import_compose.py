@@ -51,7 +51,7 @@ def refusals(outcome: Outcome) -> list[str]:
 
 
 def test_the_example_of_the_manual_becomes_what_it_shows(imported: Importer) -> None:
-    page = (ROOT / "docs/compose.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/programs/compose-files.md").read_text(encoding="utf-8")
     source, shown = (re.findall(rf"(?s)```{kind}\n(.*?)```", page)[0] for kind in ("yaml", "toml"))
     outcome = imported(source, files={".env": "DB_PASSWORD=secret\n", "Caddyfile": ":80"})
     assert tomllib.loads(outcome.out) == tomllib.loads(shown)
