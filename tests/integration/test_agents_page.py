@@ -126,9 +126,15 @@ def a_reader(directory: Path, network: str) -> Iterator[Reader]:
 @pytest.mark.parametrize(
     "pages",
     [
-        ["python/write-an-agent.md", *(f"python/{topic}.md" for topic in TOPICS)],
+        [
+            "python/write-an-agent.md",
+            *(f"python/{topic}.md" for topic in TOPICS),
+            "reference/agent-details.md",
+        ],
         pytest.param(["start/quickstart.md"], marks=pytest.mark.thorough),
-        pytest.param(["python/queues.md"], marks=pytest.mark.thorough),
+        pytest.param(
+            ["python/queues.md", "reference/queue-details.md"], marks=pytest.mark.thorough
+        ),
         pytest.param(["python/variables.md"], marks=pytest.mark.thorough),
     ],
     ids=lambda pages: pages[0],

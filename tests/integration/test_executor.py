@@ -293,12 +293,13 @@ def test_a_pool_is_applied_stopped_replaced_and_removed(
 
 
 @pytest.mark.thorough
-def test_the_page_leads_to_a_batch(tmp_path: Path, network: str) -> None:
+def test_the_page_leads_to_a_pool_that_runs(tmp_path: Path, network: str) -> None:
     """Its scripts for scikit-learn and Optuna are only written, because they need an index."""
     (tmp_path / ".musterignore").write_text("demo\n")  # on the page, the cluster is elsewhere
     with a_reader(tmp_path, network) as reader:
-        for block in BLOCK.findall((DOCS / "python/process-pools.md").read_text(encoding="utf-8")):
-            reader.read(*block)
+        for page in ("python/process-pools.md", "reference/pool-details.md"):
+            for block in BLOCK.findall((DOCS / page).read_text(encoding="utf-8")):
+                reader.read(*block)
 
 
 @pytest.mark.parametrize(
