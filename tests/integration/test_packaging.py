@@ -253,10 +253,10 @@ def test_the_package_holds_what_the_documents_say(
     made = {"revisions": ["1"], "maintainer": "nobody <nobody@localhost>"}
     (package,) = deb.build(tmp_path, **made)
     contents = said("dpkg-deb", "--contents", package)
-    table = (ROOT / "docs/operating/install.md").read_text()
+    table = (ROOT / "docs/reference/systemd-units.md").read_text()
     # What is made at run time, by whom the table says so, or with the Python packages.
     elsewhere = ("/etc/muster/", "/etc/apt/", "/var/lib/", "/run/", "/usr/bin/", "/usr/lib/muster")
-    paths = re.findall(r"`(/(?:etc|usr|var|run)/[^`]+)`", table.split("### Uninstall")[0])
+    paths = re.findall(r"`(/(?:etc|usr|var|run)/[^`]+)`", table.split("## Build options")[0])
     packaged = [path for path in paths if not path.startswith(elsewhere)]
     assert len(packaged) > 4
     assert [path for path in packaged if f" .{path}" not in contents] == []

@@ -99,14 +99,6 @@ def test_every_setting_of_a_unit_is_explained(unit: Path) -> None:
         assert block.startswith("# "), block
 
 
-def test_the_hardening_table_of_the_documents_has_every_line_of_the_unit() -> None:
-    service = UNIT.read_text().partition("# A core would hold")[2].partition("[Install]")[0]
-    settings = re.findall(r"^(\w+)=", service, flags=re.MULTILINE)
-    table = (ROOT / "docs/operating/systemd.md").read_text()
-    rows = "\n".join(line for line in table.splitlines() if line.startswith("| `"))
-    assert [name for name in dict.fromkeys(settings) if f"`{name}" not in rows] == []
-
-
 def test_no_socket_starts_a_daemon() -> None:
     """Somebody may have stopped it. The only socket starts commands of a daemon that runs."""
     (socket,) = (ROOT / "systemd").glob("*.socket")

@@ -238,8 +238,8 @@ def test_the_page_about_health_works_as_it_says(tmp_path: Path) -> None:
     assert (health.checks["raid"].drain, health.recovery) == (True, ("drain", "restart"))
 
 
-def test_the_page_about_health_has_each_threshold() -> None:
-    text = (DOCS / "host-health.md").read_text(encoding="utf-8")
+def test_the_reference_has_each_threshold() -> None:
+    text = (ROOT / "docs/reference/diagnostics.md").read_text(encoding="utf-8")
     table = text.partition("## Default thresholds")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| (`.+?`) \|.+?\|(.+?)\|(.+?)\|$", table, flags=re.MULTILINE)
     listed = {sign: cells for signs, *cells in rows for sign in re.findall(r"`(.+?)`", signs)}

@@ -1,6 +1,6 @@
 """Test the Debian package under systemd, in containers: `make test-systemd` (as root).
 
-It boots Debian in systemd-nspawn. docs/operating/systemd.md lists the parts. The exit code is 0 if
+It boots Debian in systemd-nspawn. docs/trust/testing.md lists the parts. The exit code is 0 if
 all checks pass, 1 if not, and 2 if this machine lacks something.
 
 This process creates namespaces (mounts, network, processes) for the containers. So the containers

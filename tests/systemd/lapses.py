@@ -48,7 +48,7 @@ ExecStartPre=-/usr/local/bin/docker rm --force shop
 ExecStart=/usr/local/bin/docker run --rm --name shop registry.example.org/shop:7
 ExecStopPost=-/usr/local/bin/docker rm --force shop
 """
-"""As docs/operating/worker.md has it."""
+"""As docs/programs/containers.md has it."""
 
 LOOPS: Final = """
 [ -e /dev/loop-control ] || mknod /dev/loop-control c 10 237
