@@ -87,6 +87,8 @@ def usage(parser: argparse.ArgumentParser) -> str:
 
 def short_usage(parser: argparse.ArgumentParser) -> str:
     """The command line with its arguments, and one word for all options."""
+    if parser.usage:
+        return parser.usage
     formatter = parser._get_formatter()
     words = [parser.prog]
     if any(option.invocation.startswith("-") for option in options(parser)):

@@ -88,6 +88,8 @@ def _muster() -> Iterator[str]:
     yield ".SH EXAMPLES"
     yield from _example(EXAMPLES)
     yield ".SH OPTIONS"
+    yield from _options(options(parser))
+    yield ".PP"
     yield _text("Every command that asks the daemon takes these options:")
     yield from _options(options(parser, common=True))
     yield ".SH COMMANDS"

@@ -39,6 +39,7 @@ def _commands() -> Iterator[str]:
     yield "# Commands"
     yield (
         "Every command of `muster`, as `muster COMMAND --help` shows it. "
+        "`muster --help` lists the everyday commands, and `muster --help-all` lists them all. "
         "See also the [exit codes](exit-codes.md)."
     )
     links = {

@@ -36,7 +36,7 @@ def test_the_pages_are_those_that_the_code_gives(monkeypatch: pytest.MonkeyPatch
 
 def test_each_command_has_all_options_of_its_help() -> None:
     described = sections(page("commands.md"), "###")
-    words = re.findall(r"^  ([a-z-]+) {2,}", run_muster("--help").out, flags=re.MULTILINE)
+    words = re.findall(r"^  ([a-z-]+) {2,}", run_muster("--help-all").out, flags=re.MULTILINE)
     assert len(words) >= 67
     for word in words:
         shown = run_muster(word, "--help").out.partition("\nusage:")[2]

@@ -72,18 +72,18 @@ muster access list                        # users, groups, tokens and programs
 
 def _access_arguments(parser: Parser) -> None:
     verbs = Verbs(parser, required=False)
-    grant = verbs.add("grant", "give a user or a group a role on all hosts")
+    grant = verbs.add("grant", "grant a role to a user or group on all hosts")
     grant.add_argument("role", choices=ROLES, metavar="ROLE", help=", ".join(ROLES))
     _add_account(grant)
     _add_only(grant)
     grant.epilog = ROLES_HELP
-    revoke = verbs.add("revoke", "take grants away from a user or a group")
+    revoke = verbs.add("revoke", "revoke roles from a user or group")
     revoke.add_argument(
         "role", nargs="?", choices=ROLES, metavar="ROLE", help="only grants of this role"
     )
     _add_account(revoke)
     _add_only(revoke, "only grants with this pattern; repeatable")
-    verbs.add("list", "list who has which grants")
+    verbs.add("list", "list all granted roles (permissions)")
     parser.epilog = ROLES_HELP
 
 
@@ -129,7 +129,7 @@ muster token revoke ci      # its open connections end within 5 s
 
 def _token_arguments(parser: Parser) -> None:
     verbs = Verbs(parser, required=False)
-    create = verbs.add("create", "create a token, and print it")
+    create = verbs.add("create", "create an API token, and print it")
     create.add_argument("name", metavar="NAME", help="the log and the history show it")
     create.add_argument(
         "--role",
@@ -150,7 +150,7 @@ def _token_arguments(parser: Parser) -> None:
     verbs.add("list", "list the tokens, without their secrets")
     revoke = verbs.add("revoke", "revoke a token")
     revoke.add_argument("name", metavar="NAME", help="its name in muster token list")
-    reset = verbs.add("reset", "revoke all tokens, and replace the API's CA, as after a theft")
+    reset = verbs.add("reset", "revoke all tokens and rotate the API's CA, after a compromise")
     reset.add_argument("--yes", action="store_true", help="do not ask")
 
 

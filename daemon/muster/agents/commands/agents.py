@@ -193,7 +193,7 @@ RESET_TIMEOUT_S = 30.0
 
 def _state_arguments(parser: Parser) -> None:
     verbs = Verbs(parser)
-    show = verbs.add("show", "show what an agent has saved")
+    show = verbs.add("show", "show the saved state of an agent")
     show.add_argument("name", metavar="NAME", help=AN_AGENT)
     show.add_argument("--steps", action="store_true", help="show all that is planned or under way")
     show.add_argument(
@@ -202,8 +202,8 @@ def _state_arguments(parser: Parser) -> None:
         help="show the last state on a host that ran it without the cluster (--when-alone keep)",
     )
     for verb, summary in (
-        ("retry", "retry planned actions now, also if they may have been done"),
-        ("forget", "give up planned actions"),
+        ("retry", "retry planned actions now, even if they may already have run"),
+        ("forget", "cancel planned actions"),
     ):
         decide = verbs.add(verb, summary)
         decide.add_argument("name", metavar="NAME", help=AN_AGENT)
@@ -217,10 +217,10 @@ def _state_arguments(parser: Parser) -> None:
     entries = verbs.add("entries", "list the entries of an agent with their values")
     entries.add_argument("name", metavar="NAME", help=AN_AGENT)
     entries.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="of their keys")
-    listing = verbs.add("list", "list the agents of a class with keys that have a state")
+    listing = verbs.add("list", "list the keyed agents of a class that have a saved state")
     listing.add_argument("name", metavar="NAME", help="such as cart")
     listing.add_argument("--failed", action="store_true", help="list only those with a problem")
-    reset = verbs.add("reset", "delete the state of an agent, which then begins anew")
+    reset = verbs.add("reset", "delete the saved state of an agent, so that it starts afresh")
     reset.add_argument("name", metavar="NAME", help=f"{AN_AGENT}; cart for those of all keys")
     reset.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 

@@ -30,7 +30,7 @@ def _arguments(parser: Parser) -> None:
     parser.epilog = HELP
     verbs = Verbs(parser)
     parser.usual_verb = "create"
-    create = verbs.add("create", "write a new backup into DIR; this verb may be left out")
+    create = verbs.add("create", "create a backup in DIR (the default verb)")
     create.add_argument("directory", metavar="DIR", help="it is created if it is missing")
     create.add_argument(
         "--keep",
@@ -38,7 +38,7 @@ def _arguments(parser: Parser) -> None:
         type=count,
         help="afterwards, keep only the newest N backups of this cluster (default: all)",
     )
-    check = verbs.add("check", "read a whole backup, and show what it holds (offline)")
+    check = verbs.add("check", "verify a backup, and list its contents (offline)")
     check.add_argument("directory", metavar="DIR", help="a backup, or the newest one in DIR")
 
 

@@ -1,4 +1,4 @@
-"""The commands of `muster`, in the groups of `muster --help`.
+"""The commands of `muster`, in the groups of `muster --help-all`.
 
 The manual page and the reference in the manual have the same groups. This module imports nothing,
 because every command loads it.
@@ -7,127 +7,139 @@ because every command loads it.
 GROUPS = {
     "Set up": {
         "init": ("node.init", "create a cluster, with this host as its first member"),
-        "join": (
-            "node.join",
-            "add this host to a cluster, or give its daemon addresses of members",
+        "join": ("node.join", "add this host to a cluster, or reconnect it to its peers"),
+        "dev": ("node.dev", "run a local test cluster, and kill or revive its hosts"),
+        "config": ("node.config", "validate, show or reload the configuration"),
+        "keys": ("node.keys", "generate, list or rotate the cluster secret"),
+        "completion": (
+            "control.completion",
+            "print a shell completion script for bash, zsh or tcsh",
         ),
-        "dev": ("node.dev", "run a test cluster on this machine, and kill or revive its hosts"),
-        "config": ("node.config", "check and show settings"),
-        "keys": ("node.keys", "create, list or replace the cluster secret"),
-        "completion": ("control.completion", "print a completion script for your shell"),
-        "version": ("node.node", "show the versions of this program and of the daemon"),
+        "version": ("node.node", "show the versions of this client and of the daemon"),
     },
     "Run programs": {
-        "run": ("scheduler.run", "run a program on one host, and on another one when that dies"),
-        "apply": ("scheduler.apply", "run the programs of a file"),
-        "ps": ("scheduler.program_status", "list the programs of the cluster"),
+        "run": ("scheduler.run", "deploy a service, container, cron job or agent with failover"),
+        "apply": ("scheduler.apply", "deploy or update the programs declared in a TOML file"),
+        "ps": ("scheduler.program_status", "list programs with their status and hosts"),
         "where": ("scheduler.program_status", "show which hosts run a program"),
-        "logs": ("scheduler.program_status", "show what a program wrote, on all hosts"),
-        "start": ("scheduler.lifecycle", "start programs that have ended"),
-        "stop": ("scheduler.lifecycle", "end programs until they are started again"),
-        "restart": ("scheduler.lifecycle", "end programs, and start them again"),
-        "history": ("scheduler.versions", "list the last versions of a program"),
-        "rollback": ("scheduler.versions", "run an earlier version of a program again"),
-        "rm": ("scheduler.lifecycle", "end programs, and forget them"),
+        "logs": ("scheduler.program_status", "show or follow a program's logs from all hosts"),
+        "start": ("scheduler.lifecycle", "start stopped programs, or run a job now"),
+        "stop": ("scheduler.lifecycle", "stop programs until you start them again"),
+        "restart": ("scheduler.lifecycle", "restart programs"),
+        "history": ("scheduler.versions", "show the deployment history of a program"),
+        "rollback": ("scheduler.versions", "roll a program back to an earlier version"),
+        "rm": ("scheduler.lifecycle", "stop programs and remove them from the cluster"),
         "explain": (
             "scheduler.program_status",
-            "show why a program runs where it does, or nowhere",
+            "explain a program's placement, or why it is not running",
         ),
-        "hold": ("scheduler.lifecycle", "begin no planned runs of a program for a while"),
+        "move": ("scheduler.hosts", "move a program to another host (manual failover)"),
+        "moves": ("scheduler.hosts", "show the history of moves and failovers"),
+        "hold": ("scheduler.lifecycle", "pause the schedule of a cron job"),
         "resume": (
             "scheduler.lifecycle",
-            "let a held schedule, or a restored cluster's programs, go on",
+            "resume a paused schedule, or all programs after a restore",
         ),
-        "import-cron": ("scheduler.import_cron", "write a file for apply from a crontab"),
-        "import-compose": ("scheduler.import_compose", "write a file for apply from compose.yaml"),
-        "address": ("scheduler.run", "keep an address on the host on which a command succeeds"),
-        "names": ("scheduler.names", "show the names by which clients find programs in DNS"),
-        "data": ("scheduler.volumes", "show volumes and their replicas, or export and import them"),
+        "import-cron": ("scheduler.import_cron", "convert a crontab to a file for muster apply"),
+        "import-compose": (
+            "scheduler.import_compose",
+            "convert a Docker Compose file to a file for muster apply",
+        ),
+        "address": (
+            "scheduler.run",
+            "keep a floating IP (virtual IP) on a host that passes a check",
+        ),
+        "names": ("scheduler.names", "list the DNS names of programs, for service discovery"),
+        "data": ("scheduler.volumes", "show, sync, verify, export or import replicated volumes"),
     },
     "Python agents and queues": {
-        "new": ("agents.new", "write a small agent with its test"),
-        "call": ("agents.agents", "call an action of an agent"),
-        "state": ("agents.agents", "show the saved state of an agent, or begin a new one"),
-        "queue": ("agents.queue", "show the jobs of a queue, and retry failed ones"),
+        "new": ("agents.new", "create a Python agent and its test from a template"),
+        "call": ("agents.agents", "call an action (a method) of a Python agent"),
+        "state": ("agents.agents", "inspect or reset the saved state of an agent"),
+        "queue": ("agents.queue", "inspect a job queue, and retry failed jobs"),
     },
     "Coordinate": {
-        "kv": ("store.kv", "read and write the strongly consistent store"),
-        "shared": ("shared.shared", "read and write data on any host, also during a partition"),
-        "lock": ("store.locks", "run a command while nobody else has the same lock"),
-        "elect": ("store.locks", "run a command on one of many candidates"),
-        "locks": ("store.locks", "show who has which lock, and who waits"),
-        "vote": ("store.vote", "ask all hosts whether something may happen, such as a restart"),
-        "signals": ("signals.signals", "follow or send signals"),
+        "kv": ("store.kv", "read and write the strongly consistent key-value store"),
+        "shared": (
+            "shared.shared",
+            "read and write eventually consistent data, even without quorum",
+        ),
+        "lock": ("store.locks", "run a command while holding a distributed lock"),
+        "elect": ("store.locks", "run a command on the winner of a leader election"),
+        "locks": ("store.locks", "list locks with their holders and waiters"),
+        "vote": ("store.vote", "ask all hosts to approve or veto an action, such as a reboot"),
+        "signals": ("signals.signals", "publish signals, or subscribe to them"),
     },
     "Monitor and troubleshoot": {
-        "status": ("health.status", "show whether the cluster is healthy, and what to do if not"),
-        "doctor": ("health.doctor", "check this node and its connections, and suggest fixes"),
-        "top": ("health.top", "watch the hosts of the cluster, live"),
-        "page": ("health.page", "show the address of the status page for a browser"),
-        "alerts": (
-            "health.alerts",
-            "show current problems and who was notified, or silence them",
-        ),
-        "events": ("health.events", "show what happened to the cluster, and why"),
-        "monitor": ("health.events", "follow the daemon's log, at any level"),
+        "status": ("health.status", "show the cluster's health, its problems and how to fix them"),
+        "doctor": ("health.doctor", "diagnose this host and its network, and suggest fixes"),
+        "top": ("health.top", "monitor the cluster live in the terminal"),
+        "page": ("health.page", "show the URL of the status page (web dashboard)"),
+        "alerts": ("health.alerts", "list, silence or test alerts"),
+        "events": ("health.events", "show the cluster's event log"),
+        "monitor": ("health.events", "follow the daemon's log, at any log level"),
         "performance": (
             "scheduler.performance",
-            "show how fast the cluster is, and what would make it faster",
+            "show latencies and bottlenecks, with tuning advice",
         ),
-        "debug": ("health.debug", "collect everything for a bug report in one file"),
+        "debug": ("health.debug", "collect a support bundle for a bug report"),
     },
     "Manage hosts": {
-        "members": ("membership.members", "list the members of the cluster"),
-        "info": ("membership.members", "show details of one member"),
-        "move": ("scheduler.hosts", "move a program to another host"),
-        "moves": ("scheduler.hosts", "show how programs and agents moved between hosts"),
+        "members": (
+            "membership.members",
+            "list the hosts (nodes) of the cluster with their status",
+        ),
+        "info": ("membership.members", "show the details of one host"),
         "rebalance": ("scheduler.hosts", "move programs to hosts with less load"),
-        "drain": ("scheduler.hosts", "move all programs away from a host"),
-        "undrain": ("scheduler.hosts", "let a host take programs again"),
+        "drain": ("scheduler.hosts", "move all programs off a host for maintenance"),
+        "undrain": ("scheduler.hosts", "end maintenance, so that a host accepts programs again"),
         "fence": (
             "scheduler.hosts",
-            "show the fencing of unresponsive hosts, or confirm that one is off",
+            "show fencing (STONITH), or confirm that a host is powered off",
         ),
-        "safe-to-stop": (
-            "node.node",
-            "check whether the cluster can do without this node for a while",
-        ),
-        "upgrade": ("node.node", "list the members' releases, or finish an upgrade"),
-        "leave": ("membership.members", "leave the cluster for good, and stop the daemon"),
-        "forget": ("membership.members", "remove a failed member from the list"),
+        "safe-to-stop": ("node.node", "check whether it is safe to stop or reboot this host"),
+        "upgrade": ("node.node", "show each host's release, or finish a rolling upgrade"),
+        "leave": ("membership.members", "remove this host from the cluster, and stop its daemon"),
+        "forget": ("membership.members", "remove a dead host from the cluster"),
     },
     "Control access": {
-        "access": ("access.grants", "give users and groups a role, or list all grants"),
-        "token": ("access.grants", "create, list or revoke tokens, such as for CI"),
-        "login": ("access.login", "use a cluster from this machine, through ssh or with a token"),
-        "logout": ("access.login", "delete the stored login"),
-        "relay": ("access.login", "connect standard input and output to the daemon, for ssh://"),
-        "whoami": ("access.grants", "show who you are to the cluster, and what you may do"),
+        "access": ("access.grants", "grant, revoke or list the roles of users and groups"),
+        "token": ("access.grants", "create, list or revoke API tokens"),
+        "login": ("access.login", "log in to a remote cluster over SSH or with a token"),
+        "logout": ("access.login", "log out of the remote cluster by deleting the stored login"),
+        "relay": ("access.login", "forward stdin and stdout to the daemon (used by ssh://)"),
+        "whoami": ("access.grants", "show your identity and permissions"),
     },
     "Back up and restore": {
         "backup": (
             "backups.backup",
-            "save the store, the shared data and all volumes, or check that",
+            "back up the store, shared data and volumes, or verify a backup",
         ),
-        "restore": ("node.restore", "bring a backup to new hosts, up to running programs"),
+        "restore": ("node.restore", "restore a cluster from a backup (disaster recovery)"),
     },
     "Inspect and repair the cluster": {
-        "partition": ("store.partition", "show whether this side of a network partition may write"),
-        "topology": ("membership.network", "show which members reach each other, and how fast"),
+        "partition": (
+            "store.partition",
+            "diagnose a network partition (split brain) or a lost quorum",
+        ),
+        "topology": ("membership.network", "show the connectivity and latency between hosts"),
         "discovery": (
             "membership.network",
-            "show the sources of peer addresses, and their results",
+            "show the sources of peer discovery and what they found",
         ),
-        "raft": ("store.raft", "show the state of Raft, or change the voters"),
-        "store": ("store.store", "back up, restore or check the store alone"),
-        "bootstrap": ("store.raft", "withdraw from the creation of a cluster that cannot complete"),
-        "components": ("node.node", "list the daemon's own components (old name: agents)"),
+        "raft": ("store.raft", "show the Raft leader and voters, change them or recover quorum"),
+        "store": ("store.store", "back up, restore or verify only the key-value store"),
+        "bootstrap": ("store.raft", "reset a cluster creation that is stuck"),
+        "components": ("node.node", "list the daemon's internal components (old name: agents)"),
     },
     "Simulate": {
-        "simulate": ("simulator.simulate", "simulate a cluster under faults, in one process"),
+        "simulate": (
+            "simulator.simulate",
+            "simulate a cluster with fault injection, in one process",
+        ),
         "experiment": (
             "simulator.experiment",
-            "run many simulations and show the results in a table",
+            "run many simulations, and compare their results in a table",
         ),
         "replay": ("simulator.replay", "replay a node's recorded decisions (offline)"),
         "check-history": (
@@ -142,6 +154,14 @@ and its file: `store.kv` is `store/commands/kv.py`, and `simulator.replay` is
 `KV`, or `SAFE_TO_STOP` for `safe-to-stop`."""
 
 COMMANDS = {word: row for group in GROUPS.values() for word, row in group.items()}
+
+EVERYDAY = (
+    *("init", "join", "dev"),
+    *("run", "apply", "ps", "logs", "start", "stop", "rollback", "rm"),
+    *("status", "doctor", "events"),
+    *("members", "drain", "undrain"),
+)
+"""The commands that `muster --help` lists. It must fit a terminal of 40 lines and 80 columns."""
 
 ON_HOST_ONLY = {
     "init": (),
@@ -169,9 +189,8 @@ ALIASES = {"list": "ps", "ls": "ps", "inspect": "explain", "remove": "rm", "dele
 """Words of other tools that mean a command."""
 
 EXAMPLES = """
-muster dev --demo                # watch a failover on this machine
-muster status                    # is the cluster healthy, and what should I do?
-muster doctor                    # find problems and their fixes, with or without a daemon
-muster run --name web -- python3 -m http.server 8000 --bind 127.0.0.1 --directory /usr/share/doc
-muster events --since 1d
+muster dev --demo           # watch a failover on this machine
+muster run --name web -- python3 -m http.server -b 127.0.0.1 -d /usr/share/doc
+muster status               # check whether the cluster is healthy
+muster events --since 1d    # see what happened in the last 24 hours
 """

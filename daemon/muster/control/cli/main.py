@@ -11,13 +11,14 @@ import importlib
 import os
 import signal
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any
 
 from muster.base.linux import NEEDS_LINUX, is_linux
 from muster.control.cli.catalog import (
     ALIASES,
     COMMANDS,
+    EVERYDAY,
     EXAMPLES,
     GROUPS,
     LINUX_ONLY,
@@ -34,12 +35,22 @@ if TYPE_CHECKING:
 
     from muster.control.cli.context import Command
 
-_EXIT_CODES = (
-    "Exit codes: 0 ok, 1 failed, 2 usage, 3 daemon unreachable, 4 not quorate, 5 not "
-    "found,\n6 permission, 7 timed out, 8 conflict, 9 outcome unknown, 10 degraded "
-    "(status --strict).\ncheck-history has its own codes: see its --help. For replay, 1 "
-    "means that a decision differs."
-)
+_HELP_FOOTER = """\
+`muster COMMAND --help` shows a command's options and examples.
+`muster --help-all` lists the exit codes and all commands, including those for
+backups, volumes, cron jobs, alerts, upgrades, access control and Python agents.
+"""
+
+_HELP_ALL_FOOTER = """\
+`muster COMMAND --help` shows a command's options and examples.
+Every command takes --json. Commands that contact the daemon also take
+--socket PATH and --timeout S.
+
+Exit codes: 0 ok, 1 failed, 2 usage, 3 daemon unreachable, 4 not quorate,
+5 not found, 6 permission, 7 timed out, 8 conflict, 9 outcome unknown,
+10 degraded (status --strict). For replay, 1 means that a decision differs.
+check-history has its own codes: see its --help.
+"""
 
 
 NO_SIMULATOR = 69
@@ -168,6 +179,7 @@ def _usual_name(word: str) -> str:
 def complete_parser() -> Parser:
     """The whole grammar in one parser, for completion scripts."""
     parser = Parser(prog="muster", summary="Talk to the muster daemon on this host.")
+    parser.add_argument("--help-all", action="help", help="list all commands and the exit codes")
     add_global_options(parser)
     subparsers = parser.add_subparsers(dest="command", metavar="COMMAND", parser_class=Parser)
     for word, (_, summary) in COMMANDS.items():
@@ -216,7 +228,10 @@ def _parse(word: str, command: Command, rest: list[str]) -> argparse.Namespace:
 def _without_command(word: str, terminal: Terminal) -> int:
     """Print help, or suggest the command that the user probably meant. Errors: Misused."""
     if word in ("-h", "--help", "help"):
-        terminal.write_data(_overview())
+        terminal.write_data(_overview(EVERYDAY, _HELP_FOOTER))
+        return Exit.OK
+    if word == "--help-all":
+        terminal.write_data(_overview(COMMANDS, _HELP_ALL_FOOTER))
         return Exit.OK
     if not word:
         terminal.error("no command was given", "muster --help")
@@ -228,25 +243,23 @@ def _without_command(word: str, terminal: Terminal) -> int:
     close = difflib.get_close_matches(word, [*COMMANDS, *OLD_NAMES], n=1)
     raise Misused(
         f"there is no command {word!r}",
-        f"did you mean: muster {_usual_name(close[0])}" if close else "muster --help",
+        f"did you mean: muster {_usual_name(close[0])}" if close else "muster --help-all",
     )
 
 
-def _overview() -> str:
+def _overview(words: Collection[str], footer: str) -> str:
+    """The help of `muster` itself, which lists these commands in their groups."""
     examples = "\n".join(f"  {line}" for line in EXAMPLES.strip().splitlines())
     paragraphs = [
-        "muster keeps services, jobs, containers and Python agents running when a host dies.",
-        "usage: muster COMMAND [OPTIONS]      `muster COMMAND --help` shows options and examples",
+        "muster keeps services, jobs, containers and Python agents running\nwhen a host dies.",
+        "usage: muster COMMAND [OPTIONS]",
         f"Examples:\n{examples}",
     ]
     for title, commands in GROUPS.items():
-        rows = [f"  {word:15}{summary}" for word, (_, summary) in commands.items()]
-        paragraphs.append("\n".join([f"{title}:", *rows]))
-    paragraphs.append(
-        "Every command takes --json. Commands that ask the daemon also take --socket PATH and "
-        f"--timeout S.\n{_EXIT_CODES}\n"
-    )
-    return "\n\n".join(paragraphs)
+        rows = [f"  {word:16}{summary}" for word, (_, summary) in commands.items() if word in words]
+        if rows:
+            paragraphs.append("\n".join([f"{title}:", *rows]))
+    return "\n\n".join([*paragraphs, footer])
 
 
 def _message(error: BaseException) -> str:

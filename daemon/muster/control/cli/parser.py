@@ -56,6 +56,12 @@ class Formatter(argparse.RawDescriptionHelpFormatter):
     def __init__(self, prog: str) -> None:
         super().__init__(prog, max_help_position=28, width=HELP_WIDTH)
 
+    def _split_lines(self, text: str, width: int) -> list[str]:
+        """Wrap only at spaces, so that users can search for options and copy paths."""
+        import textwrap
+
+        return textwrap.wrap(" ".join(text.split()), width, break_on_hyphens=False)
+
 
 class Parser(argparse.ArgumentParser):
     """An `ArgumentParser` whose help leads with examples and whose errors are exceptions."""

@@ -31,8 +31,8 @@ SILENCE_MAX_S: Final = 366 * 86_400.0
 
 def arguments(parser: Parser) -> None:
     verbs = Verbs(parser, required=False)
-    verbs.add("test", "send a test message on each channel of this host")
-    silence = verbs.add("silence", "send no alerts about these problems for a while")
+    verbs.add("test", "send a test notification on each alert channel of this host")
+    silence = verbs.add("silence", "silence (mute) the alerts for some problems temporarily")
     silence.add_argument(
         "what",
         metavar="WHAT",

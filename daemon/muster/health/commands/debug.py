@@ -127,7 +127,7 @@ class Bundle:
 
 def arguments(parser: Parser) -> None:
     bundle = Verbs(parser).add(
-        "bundle", "write everything that is known about this node into a file", EXAMPLES
+        "bundle", "write this host's diagnostics to a support bundle", EXAMPLES
     )
     bundle.add_argument(
         "--output", metavar="FILE", help="name of the new file; it must not exist yet"

@@ -52,11 +52,11 @@ class CheckResult(msgspec.Struct, frozen=True, kw_only=True):
 
 def arguments(parser: Parser) -> None:
     verbs = Verbs(parser)
-    check = verbs.add("check", "check a configuration file as musterd on this host would read it")
+    check = verbs.add("check", "validate a configuration file for this host")
     check.add_argument(
         "file", nargs="?", metavar="FILE", help="default: the file that musterd reads"
     )
-    show = verbs.add("show", "show settings")
+    show = verbs.add("show", "show the configuration")
     show.add_argument(
         "file", nargs="?", metavar="FILE", help="default: the file that musterd reads"
     )
@@ -66,8 +66,8 @@ def arguments(parser: Parser) -> None:
     show.add_argument(
         "--running", action="store_true", help="show the settings that the daemon runs with"
     )
-    verbs.add("reload", "make the daemon reload its file and secrets")
-    verbs.add("example", "print a configuration file that explains every setting")
+    verbs.add("reload", "reload the daemon's configuration and secrets")
+    verbs.add("example", "print an example configuration that explains every setting")
 
 
 def run(args: argparse.Namespace, context: Context) -> int:

@@ -38,9 +38,9 @@ muster dev --tour                         # watch a cluster lose its leader, and
 """
 
 VERBS: Final = {
-    "kill": "kill hosts of the test cluster, with all that they run",
-    "revive": "start killed hosts again, with their data",
-    "stop": "stop the test cluster; its programs get a few seconds to end",
+    "kill": "crash hosts of the test cluster, with their programs",
+    "revive": "restart killed hosts with their data",
+    "stop": "shut down the test cluster and its programs",
 }
 
 

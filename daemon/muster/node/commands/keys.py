@@ -65,7 +65,7 @@ class KeysResult(msgspec.Struct, frozen=True, kw_only=True):
 
 def arguments(parser: Parser) -> None:
     verbs = Verbs(parser)
-    generate = verbs.add("generate", "create a cluster secret")
+    generate = verbs.add("generate", "generate a cluster secret")
     generate.add_argument(
         "file", metavar="FILE", help="the new file, with mode 0600; - writes to standard output"
     )
@@ -76,9 +76,9 @@ def arguments(parser: Parser) -> None:
     listing.add_argument(
         "--label", metavar="LABEL", help="the cluster's label, from which the ids are derived"
     )
-    add = verbs.add("add", "add a new secret to a file")
-    use = verbs.add("use", "choose which secret in a file nodes use for sending")
-    remove = verbs.add("remove", "remove a secret from a file")
+    add = verbs.add("add", "add a new secret to a file, to begin a rotation")
+    use = verbs.add("use", "activate a secret in a file, so that nodes send with it")
+    remove = verbs.add("remove", "remove a secret from a file, to finish a rotation")
     for verb in (use, remove):
         verb.add_argument(
             "id",

@@ -35,9 +35,9 @@ muster components call discovery DiscoverNodes
 def _components_arguments(parser: Parser) -> None:
     parser.epilog = "Your own agents are in `muster ps`."
     verbs = Verbs(parser, required=False)
-    unpark = verbs.add("unpark", "restart a parked component: one that failed too often")
+    unpark = verbs.add("unpark", "restart a component that was parked after repeated failures")
     unpark.add_argument("name", metavar="NAME", help="name of the component")
-    call = verbs.add("call", "let a component do one of its actions now")
+    call = verbs.add("call", "run an action of a component now")
     call.add_argument("name", metavar="NAME", help="name of the component")
     call.add_argument("action", metavar="ACTION", help="an action that needs no parameters")
 

@@ -13,8 +13,8 @@ if TYPE_CHECKING:
 
 def add_verbs(verbs: Verbs) -> None:
     """Add `export` and `import` to `muster data`."""
-    export = verbs.add("export", "write the volume of a program to a tar archive, on any host")
-    bring = verbs.add("import", "start a stopped program with the volume in a tar archive")
+    export = verbs.add("export", "export a volume to a tar archive, from any host")
+    bring = verbs.add("import", "import a volume from a tar archive, and start the stopped program")
     for verb, stream in ((export, "output"), (bring, "input")):
         verb.add_argument("name", metavar="NAME", help="a program")
         verb.add_argument(

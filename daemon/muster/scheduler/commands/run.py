@@ -35,32 +35,35 @@ RUN_EXAMPLES = """
 muster run --name web -- python3 -m http.server 8000 --bind 127.0.0.1 --directory /usr/share/doc
 muster run --unit postgresql@15-main.service --address 192.0.2.100/24
 muster run --name shop --image registry.example.org/shop:7 --port http=8080
-muster run counter.py  # a Python agent
-muster run --deps --project . -- uvicorn web:app  # with packages
-muster run --pool . --name pool                             # for map: docs/python/process-pools.md
+muster run counter.py                                           # a Python agent
+muster run --deps --project . -- uvicorn web:app                # with Python dependencies
+muster run --pool . --name pool                                 # a Python process pool
 muster run --name wiki --data /srv/wiki -- /usr/local/bin/wiki  # with a volume
 muster run --name backup --cron '0 3 * * *' -- /usr/local/bin/backup
-muster run --name import --once -- /usr/local/bin/import    # prints its output; its exit code
+muster run --name import --once -- /usr/local/bin/import        # a one-off job
 muster run --name backup --replace --cron '0 4 * * *' -- /usr/local/bin/backup
 """
 
 RUN_HELP = """
-The command shows its progress, and returns when the program is healthy. Otherwise it shows the
-program's last lines, and ends with exit code 1. Without --data, all that a program stores must be
-where it runs. docs/programs/services.md explains the options.
+The command shows its progress, and returns when the program is healthy. If the program fails,
+the command prints its last log lines and exits with 1. Without --data, the files that a program
+writes do not follow it to another host. For a guide, see docs/programs/services.md.
 """
 
 
 def _run_arguments(parser: Parser) -> None:
-    parser.add_argument("--name", metavar="NAME", default="", help="needed for a command or image")
     parser.add_argument(
-        "--replace", action="store_true", help="change the program of this name, if there is one"
+        "--name", metavar="NAME", default="", help="program name; required for a command or image"
     )
-    parser.add_argument("-d", "--detach", action="store_true", help="do not wait until it runs")
     parser.add_argument(
-        "--pull", action="store_true", help="run the image that the tag names in the registry now"
+        "--replace", action="store_true", help="update (redeploy) the program if it already exists"
+    )
+    parser.add_argument("-d", "--detach", action="store_true", help="do not wait for the start")
+    parser.add_argument(
+        "--pull", action="store_true", help="pull the tag's current image from the registry"
     )
     add_options(parser)
+    parser.usage = "muster run [OPTIONS] -- COMMAND"
     parser.epilog = RUN_HELP
 
 

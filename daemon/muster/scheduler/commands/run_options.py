@@ -19,13 +19,6 @@ from muster.scheduler.commands.option_values import (
     time_or_zero,
 )
 
-MAX_LOSS: Final = "after a failure, start from a replica only if it lacks no more than that"
-
-STOPS: Final = "default: 5s; a unit: 90s; an agent's running actions have that time to finish"
-
-EMAIL_TO: Final = """of failures and moves, instead of email_to in [alerts]; smtp there names the
-mail server, by default that of the leader's host"""
-
 OLD_KEYS: Final = {"data-copies": "data-replicas"}
 """Old names of options that still work, each with its usual name."""
 
@@ -36,21 +29,23 @@ Option = tuple[str, str, Callable[[str], Any], Any, str]
 the default is a list, and has no value if the type is `bool`."""
 
 CONTAINER_OPTIONS: Final[tuple[Option, ...]] = (
-    ("--volume", "V", str, [], "a mount, such as /srv/shop:/data"),
-    ("--network", "N", str, "", "its network, such as host"),
+    ("--volume", "V", str, [],
+     ("mount, such as /srv/shop:/data; --volume alone replicates nothing, so add --data for "
+      "files that must fail over")),
+    ("--network", "N", str, "", "container network, such as host"),
     ("--entrypoint", "WORDS", entrypoint, None,
-     "in place of the image's entrypoint and command, such as '/bin/sh -c'; '[]' for none"),
-    ("--hostname", "NAME", str, "", "its hostname inside"),
-    ("--init", "", bool, False, "process 1 is an init that forwards signals and reaps orphans"),
-    ("--stop-signal", "SIGNAL", str, "", "such as SIGINT (default: the image's)"),
-    ("--shm-size", "SIZE", size, 0, "the size of /dev/shm, such as 256M"),
-    ("--tmpfs", "PATH", str, [], "a directory in memory, such as /tmp or /tmp:size=64m"),
-    ("--read-only", "", bool, False, "its root file system is read-only"),
-    ("--cap-add", "CAP", str, [], "a capability such as NET_ADMIN, if the host allows it"),
-    ("--cap-drop", "CAP", str, [], "take a capability away, or ALL"),
-    ("--security-opt", "OPTION", str, [], "such as no-new-privileges"),
-    ("--pids-limit", "N", positive, 0, "at most so many processes and threads"),
-    ("--ulimit", "LIMIT", str, [], "such as nofile=1024:2048"),
+     "override the image's entrypoint and command, such as '/bin/sh -c'; '[]' for none"),
+    ("--hostname", "NAME", str, "", "hostname inside the container"),
+    ("--init", "", bool, False, "run an init as PID 1, which forwards signals and reaps zombies"),
+    ("--stop-signal", "SIGNAL", str, "", "stop signal, such as SIGINT (default: the image's)"),
+    ("--shm-size", "SIZE", size, 0, "size of /dev/shm, such as 256M"),
+    ("--tmpfs", "PATH", str, [], "mount a tmpfs, such as /tmp or /tmp:size=64m"),
+    ("--read-only", "", bool, False, "make the root file system read-only"),
+    ("--cap-add", "CAP", str, [], "add a capability, such as NET_ADMIN, if the host allows it"),
+    ("--cap-drop", "CAP", str, [], "drop a capability, or ALL"),
+    ("--security-opt", "OPTION", str, [], "security option, such as no-new-privileges"),
+    ("--pids-limit", "N", positive, 0, "maximum number of processes and threads"),
+    ("--ulimit", "LIMIT", str, [], "set a ulimit, such as nofile=1024:2048"),
 )  # fmt: skip
 """They need an `--image`."""
 
@@ -69,14 +64,20 @@ have them took `muster run --name web serve --file x`."""
 
 def add_options(parser: Parser) -> None:
     """Add the options, and the command at the end."""
-    _add_what(parser)
-    _add_container(parser)
-    _add_health(parser)
+    _add_process(parser)
+    _add_placement(parser)
     _add_ports_and_volume(parser)
-    _add_where_and_when(parser)
-    _add(parser, "who is notified", (("--email-to", "ADDRESS", mail_address, [], EMAIL_TO),))
+    _add_health(parser)
+    _add_jobs(parser)
+    _add_alerts(parser)
+    _add_container(parser)
+    _add_python(parser)
     parser.add_argument(
-        "command", nargs="...", metavar="COMMAND", help="the command, last; no shell reads it"
+        "command",
+        nargs="...",
+        metavar="COMMAND",
+        help="the command with its arguments, which runs without a shell; or, without --, the "
+        "file or directory of a Python agent",
     )
 
 
@@ -88,136 +89,163 @@ def add_member_options(parser: Parser) -> None:
     parser.add_argument("--await-health", action="store_true", default=True)
 
 
-def _add_what(parser: Parser) -> None:
-    _add(parser, "what to run", (
-        ("--unit", "U", str, "", "an existing systemd service, instead of a command"),
-        ("--module", "M:CLASS", str, "", "a Python agent, by its module and class"),
-        ("--python", "PATH", str, "",
-         "the interpreter that runs a Python agent; with --deps, a version such as 3.12"),
-        ("--deps", "", bool, False,
-         ("send a Python agent, script or --project, and let the hosts install the packages of its "
-         "PEP 723 header, uv.lock, pyproject.toml or requirements.txt")),
-        ("--project", "DIR", str, "", "with --deps: send this directory, and run COMMAND in it"),
-        ("--pool", "DIR", str, "",
-         "send this directory or Python file to each host, and run the calls of cluster.executor"),
-        ("--processes", "N", positive, 0, "of a pool, on each host (default: one for each core)"),
-        ("--keyed", "", bool, False,
-         "the agent's class has `keyed = True`; needed if it is installed on the hosts"),
+def _add_process(parser: Parser) -> None:
+    _add(parser, "process and environment", (
+        ("--unit", "U", str, "", "run an existing systemd service instead of a command"),
         ("-u --user", "U", str, "", "run the command as this user"),
-        ("-w --directory", "DIR", str, "", "where it starts (default: the user's home)"),
-        ("-e --env", "K=V", pair, [], "an environment variable"),
-        ("--env-file", "FILE", str, [], "a file here with lines K=V; --env wins over it"),
+        ("-w --directory", "DIR", str, "", "working directory (default: the user's home)"),
+        ("-e --env", "K=V", pair, [], "set an environment variable"),
+        ("--env-file", "FILE", str, [],
+         "read environment variables from a local file; --env overrides them"),
         ("--file", "FILE[:PATH]", str, [],
-         ("a configuration file or directory here that travels with it: to PATH in a container, "
-         "or below $MUSTER_FILES")),
+         ("deploy a local configuration file or directory, to PATH in a container or under "
+          "$MUSTER_FILES")),
         ("--secret", "NAME[=FILE]", str, [],
-         "a secret file, from FILE or standard input; $MUSTER_SECRETS is its directory"),
+         "read a secret from FILE or standard input, and provide it as $MUSTER_SECRETS/NAME"),
         ("--may", "ROLE:PATTERN", str, [],
-         "a right in the cluster, such as use:'cart*': it gets a token with only these"),
-        ("-m --memory", "SIZE", size, 0, "such as 200M"),
-        ("--cpus", "N", number, 0.0, "such as 0.5"),
-        ("--gpus", "N", positive, 0,
-         "each instance waits for so many GPUs of its own: $CUDA_VISIBLE_DEVICES"),
+         "give the program a token with only these permissions, such as use:'cart*'"),
         ("--stop-after", "T", seconds, None,
-         f"kill it if it has not ended so long after SIGTERM, such as 10m ({STOPS})"),
-        ("--start-within", "T", seconds, None,
-         "how long a host may take to import an agent and load its resources (default: 10m)"),
+         ("stop timeout between SIGTERM and SIGKILL, in which an agent may finish its running "
+          "actions (default: 5s, or 90s for a unit)")),
+    ))  # fmt: skip
+    _add(parser, "resource limits", (
+        ("-m --memory", "SIZE", size, 0, "memory limit, such as 200M"),
+        ("--cpus", "N", number, 0.0, "CPU limit in cores, such as 0.5"),
+        ("--gpus", "N", positive, 0,
+         "reserve N GPUs for each instance, and list them in $CUDA_VISIBLE_DEVICES"),
     ))  # fmt: skip
 
 
-def _add_container(parser: Parser) -> None:
-    _add(parser, "a container, which Podman runs", (
-        ("--image", "IMAGE", str, "", "the image to run; COMMAND, if there is one, runs inside"),
-        *CONTAINER_OPTIONS,
+def _add_placement(parser: Parser) -> None:
+    group = _add(parser, "placement and failover", (
+        ("--replicas", "N", instance_count, None, "run N instances, each on a different host"),
+        ("--everywhere", "", bool, False, "run one instance on every host"),
+        ("--on", "NODE,...", names, [], "run only on these hosts"),
+        ("--prefer", "NODE,...", names, [], "prefer these hosts, in this order"),
+        ("-l --label", "K=V", pair, [], "run only on hosts with this label"),
+        ("--needs-mount", "PATH", str, [], "run only on hosts where PATH is mounted"),
+        ("--where", "COMMAND", str, "",
+         "for an --address without a program: choose a host where this command succeeds"),
+        ("--balance", "", bool, False,
+         "allow rebalancing to move the program to a host with less load"),
+        ("--fence", "", bool, False,
+         "power off an unresponsive host before the failover (STONITH); needs [fencing]"),
+    ))  # fmt: skip
+    group.add_argument(
+        "--when-alone",
+        choices=("stop", "keep"),
+        default="stop",
+        help="if the host is cut off from the cluster, stop the program (default), or keep it "
+        "running at the risk that it runs twice (split brain)",
+    )
+
+
+def _add_ports_and_volume(parser: Parser) -> None:
+    _add(parser, "networking", (
+        ("--port", "NAME=PORT", port, [],
+         ("announce a port, such as http=8080; a container publishes "
+          "[ADDRESS:]HOST[:INSIDE][/udp], such as http=8080:80, dns=127.0.0.1:53/udp or "
+          "rtp=9000-9099/udp")),
+        ("--address", "A/P", str, "",
+         "floating IP (virtual IP) that follows the program, such as 192.0.2.100/24"),
+    ))  # fmt: skip
+    _add(parser, "replicated volume (not a backup)", (
+        ("--data", "DIR", str, [],
+         ("replicate this directory, so that it fails over with the program; repeat for more "
+          "directories ($MUSTER_DATA, $MUSTER_DATA_2 ...)")),
+        ("--data-every", "T", seconds, None, "replication interval (default: 30s)"),
+        ("--data-replicas --data-copies", "N", count, None,
+         "number of replicas on other hosts (default: 1); with 0, the volume stays on its host"),
+        ("--max-loss", "T", time_or_zero, None,
+         ("maximum data loss (RPO): fail over only to a replica that is at most this far behind "
+          "(default: 5m); 0 disables automatic failover")),
+        ("--data-from", "NODE", str, None,
+         "take the initial data from this host, and set other hosts' directories aside"),
     ))  # fmt: skip
 
 
 def _add_health(parser: Parser) -> None:
-    group = _add(parser, "its health", (
+    group = _add(parser, "health checks and rollouts", (
         ("--health", "CHECK", health, None,
-         ("""http://..., HOST:PORT, 'COMMAND' for a shell, or '["COMMAND", "WORD"]' without one: """
-         "restart the program if this fails three times")),
-        ("--health-interval", "T", seconds, None, "check it so often (default: 10s)"),
-        ("--health-timeout", "T", seconds, None, "a longer check has failed (default: 5s)"),
+         ("restart the program if this health check keeps failing: http://..., HOST:PORT, a "
+          """shell 'COMMAND', or '["COMMAND", "ARG"]' without a shell""")),
+        ("--health-interval", "T", seconds, None, "time between checks (default: 10s)"),
+        ("--health-timeout", "T", seconds, None, "timeout of each check (default: 5s)"),
         ("--health-failures", "N", count, None,
-         "restart it after so many failures in a row (default: 3)"),
+         "restart after N failed checks in a row (default: 3)"),
         ("--health-start-period", "T", time_or_zero, None,
-         ("until its first success, failures count only after this time (default: 1m, or "
-         "--healthy-within if that is longer)")),
+         ("startup grace period, in which failed checks are ignored until one succeeds (default: "
+          "1m, or --healthy-within if that is longer)")),
         ("--healthy-within", "T", seconds, None,
-         "a new version has failed if an instance is not healthy by then (default: 5m)"),
-        ("--target", "TARGET", str, [],
-         "an agent: report a problem if its calls miss '99%% in 100ms', or exceed '1%% errors'"),
+         ("rollout deadline: a new version fails if an instance is not healthy by then (default: "
+          "5m)")),
     ))  # fmt: skip
     group.add_argument(
         "--on-failure",
         choices=("pause", "rollback"),
         default="",
-        help="if a new version fails: pause its rollout, or return to the last good version "
+        help="if a new version fails, pause the rollout or roll back to the last good version "
         "(default: on_failure in [cluster])",
     )
 
 
-def _add_ports_and_volume(parser: Parser) -> None:
-    _add(parser, "how clients find it", (
-        ("--port", "NAME=PORT", port, [],
-         ("such as http=8080; for a container [ADDRESS:]HOST[:INSIDE][/udp], such as http=8080:80, "
-         "dns=127.0.0.1:53/udp or rtp=9000-9099/udp")),
-        ("--address", "A/P", str, "",
-         "an address with its prefix length that its host gets, such as 192.0.2.100/24"),
-        ("--where", "COMMAND", str, "",
-         "with --address alone: put it on the host on which this succeeds"),
-    ))  # fmt: skip
-    _add(parser, "its volume (a replica is no backup)", (
-        ("--data", "DIR", str, [],
-         "a directory that moves with it; repeat it for more: $MUSTER_DATA, $MUSTER_DATA_2 ..."),
-        ("--data-every", "T", seconds, None, "replicate a snapshot so often (default: 30s)"),
-        ("--data-replicas --data-copies", "N", count, None,
-            "keep replicas on so many other hosts (default: 1); 0: it stays where it is"),
-        ("--max-loss", "T", time_or_zero, None,
-         f"{MAX_LOSS} (default: 5m); 0: it never fails over by itself"),
-        ("--data-from", "NODE", str, None,
-         "at first, use this host's directory, and keep others aside"),
-    ))  # fmt: skip
-
-
-def _add_where_and_when(parser: Parser) -> None:
-    _add(parser, "where", (
-        ("--on", "NODE,...", names, [], "only on these nodes"),
-        ("--prefer", "NODE,...", names, [], "here if possible, in this order"),
-        ("-l --label", "K=V", pair, [], "only on nodes with this label"),
-        ("--needs-mount", "PATH", str, [], "only where this is mounted"),
-        ("--replicas", "N", instance_count, None, "N instances on different hosts"),
-        ("--everywhere", "", bool, False, "one instance on every host"),
-        ("--fence", "", bool, False,
-         "if its host stops responding, power it off ([fencing]) before it starts elsewhere"),
-        ("--balance", "", bool, False, "it may move to a host with less load, as agents may"),
-    ))  # fmt: skip
-    times = _add(parser, "when", (
-        ("--cron", "EXPR", str, "", "run at these times, such as '0 3 * * *'"),
-        ("--zone", "Z", str, "", "their time zone (default: ours)"),
-        ("--once", "", bool, False, "a job: run it to its end, once"),
-        ("--retry", "", bool, False, "retry a job if its host dies while it runs"),
-        ("--at-boot", "", bool, False, "a job: run it once on each host after each boot"),
-        ("--time-limit", "T", seconds, None, "a job: end it if it runs for longer, such as 2h"),
+def _add_jobs(parser: Parser) -> None:
+    group = _add(parser, "cron jobs and one-off jobs", (
+        ("--cron", "EXPR", str, "", "run on a cron schedule, such as '0 3 * * *'"),
+        ("--zone", "Z", str, "", "time zone of the schedule (default: this machine's)"),
+        ("--once", "", bool, False, "run a one-off job to completion"),
+        ("--at-boot", "", bool, False, "run the job once on each host after each boot"),
+        ("--retry", "", bool, False, "retry the job if its host dies during the run"),
+        ("--time-limit", "T", seconds, None, "job timeout: stop a run after this time, such as 2h"),
         ("--like-cron", "", bool, False,
-         "a job: give it cron's PATH and SHELL, and wait for its background processes"),
-        ("--random-delay", "T", seconds, None,
-         "a job: begin up to so much later, so that not all begin at once"),
+         "use cron's PATH and SHELL, and wait for the job's background processes"),
+        ("--random-delay", "T", seconds, None, "delay each run by a random time up to T (jitter)"),
     ))  # fmt: skip
-    times.add_argument(
+    group.add_argument(
         "--if-running",
         choices=("skip", "wait"),
         default="skip",
-        help="if the last run still goes on: leave the new one out (default), or start it then",
+        help="if runs would overlap, skip the new run (default), or wait for the previous one",
     )
-    times.add_argument(
-        "--when-alone",
-        choices=("stop", "keep"),
-        default="stop",
-        help="what a host does that loses the cluster: stop the program (default), or keep it "
-        "running, although another host may start it, too",
-    )
+
+
+def _add_alerts(parser: Parser) -> None:
+    _add(parser, "alerts", (
+        ("--email-to", "ADDRESS", mail_address, [],
+         ("e-mail failures and moves to this address instead of email_to in [alerts]; the mail "
+          "server is smtp in [alerts], by default the leader's host")),
+        ("--target", "TARGET", str, [],
+         ("service level objective (SLO) for an agent's calls, such as '99%% in 100ms' or '1%% "
+          "errors'; a missed target is reported as a problem")),
+    ))  # fmt: skip
+
+
+def _add_container(parser: Parser) -> None:
+    _add(parser, "containers (Podman)", (
+        ("--image", "IMAGE", str, "",
+         "run this container image; an optional COMMAND runs inside it"),
+        *CONTAINER_OPTIONS,
+    ))  # fmt: skip
+
+
+def _add_python(parser: Parser) -> None:
+    _add(parser, "Python agents, dependencies and process pools", (
+        ("--module", "M:CLASS", str, "", "run an agent by its module and class name"),
+        ("--keyed", "", bool, False,
+         "required if an agent class that is installed on the hosts has `keyed = True`"),
+        ("--start-within", "T", seconds, None,
+         "startup timeout for importing an agent and loading its resources (default: 10m)"),
+        ("--python", "PATH", str, "",
+         "Python interpreter for an agent; with --deps, a version such as 3.12"),
+        ("--deps", "", bool, False,
+         ("upload an agent, script or --project, and install its dependencies from a PEP 723 "
+          "header, uv.lock, pyproject.toml or requirements.txt")),
+        ("--project", "DIR", str, "", "with --deps: upload this directory, and run COMMAND in it"),
+        ("--pool", "DIR", str, "",
+         ("run a process pool for cluster.executor on each host, with this directory or Python "
+          "file")),
+        ("--processes", "N", positive, 0, "pool processes per host (default: one per core)"),
+    ))  # fmt: skip
 
 
 def _add(parser: Parser, title: str, options: tuple[Option, ...]) -> Any:

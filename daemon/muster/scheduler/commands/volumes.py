@@ -30,10 +30,10 @@ muster data import wiki wiki.tar   # after muster stop wiki: it starts with this
 def _arguments(parser: Parser) -> None:
     verbs = Verbs(parser, required=False)
     parser.usual_verb = "show"
-    show = verbs.add("show", "show the volume of a program on each host")
-    sync = verbs.add("sync", "wait until all that a program has written is safe on another host")
-    verify = verbs.add("verify", "compare a volume with its replicas now, and repair these")
-    use = verbs.add("use", "start a stopped program with the volume on one host")
+    show = verbs.add("show", "show the replication status of a program's volume")
+    sync = verbs.add("sync", "replicate a volume now, and wait until another host has it")
+    verify = verbs.add("verify", "verify (scrub) the replicas of a volume, and repair them")
+    use = verbs.add("use", "promote one host's replica, and start the stopped program with it")
     data_files.add_verbs(verbs)
     for verb in (show, sync, verify, use):
         verb.add_argument("name", metavar="NAME", help="a program")

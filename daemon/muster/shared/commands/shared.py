@@ -77,21 +77,21 @@ def arguments(parser: Parser) -> None:
     listing = verbs.add("ls", "list keys")
     listing.add_argument("prefix", nargs="?", default="", metavar="PREFIX")
     listing.add_argument("-q", "--quiet", action="store_true", help="show only the keys")
-    watching = add("watch", "show a key, and each change of it")
+    watching = add("watch", "show a key, and watch it for changes")
     watching.add_command(help="run this each time, instead of showing changes")
     watching.epilog = WATCH_HELP
     for name, place in (("add", "to"), ("remove", "from")):
         add(name, f"{name} elements {place} a set").add_argument(
             "elements", nargs="+", metavar="ELEMENT", help="- reads one from each line of the input"
         )
-    add("count", "add to a counter").add_argument(
+    add("count", "increment a counter").add_argument(
         "amount", nargs="?", type=int, default=1, metavar="AMOUNT", help="(default: 1)"
     )
     conflicts = verbs.add(
-        "conflicts", "show values that hosts wrote concurrently", old_name="rivals"
+        "conflicts", "list conflicts between concurrent writes", old_name="rivals"
     )
     conflicts.add_argument("key", nargs="?", default="", metavar="KEY")
-    keep = add("keep", "resolve a conflict with the value of one host", field=True)
+    keep = add("keep", "resolve a conflict by keeping one host's value", field=True)
     keep.add_argument("host", metavar="HOST")
 
 

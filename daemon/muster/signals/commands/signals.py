@@ -27,12 +27,12 @@ muster signals tail --json | jq -c '{type, subject}'
 
 def arguments(parser: Parser) -> None:
     verbs = Verbs(parser)
-    send = verbs.add("send", "send a signal to all members, and to the agents that want it")
+    send = verbs.add("send", "publish a signal to all hosts and to subscribed agents")
     send.add_argument("type", metavar="TYPE", help="such as backup.run.finished")
     send.add_argument(
         "data", nargs="*", default=[], metavar="KEY=VALUE", type=pair, help="what it says"
     )
-    tail = verbs.add("tail", "show signals until Ctrl-C")
+    tail = verbs.add("tail", "subscribe to signals, and print them until Ctrl-C")
     tail.add_argument(
         "pattern",
         nargs="?",

@@ -59,7 +59,7 @@ read the keys then, and watch on from there with --after.
 def arguments(parser: Parser) -> None:
     parser.epilog = "For data that a host must write also during a partition, use `muster shared`."
     verbs = Verbs(parser)
-    get = verbs.add("get", "write the value of a key to standard output, unchanged")
+    get = verbs.add("get", "print the raw value of a key")
     get.add_argument("key", metavar="KEY")
     _add_local(get)
     put = verbs.add("put", "set a key")
@@ -73,7 +73,7 @@ def arguments(parser: Parser) -> None:
         help="fail if the `muster lock` that runs this command has lost its lock",
     )
     cas = verbs.add(
-        "cas", "set a key only if it is still at this revision (0: only if it does not exist)"
+        "cas", "compare and swap: set a key only if it has this revision (0 for a new key)"
     )
     cas.add_argument("key", metavar="KEY")
     cas.add_argument("revision", metavar="REVISION", type=count)
@@ -98,7 +98,7 @@ def arguments(parser: Parser) -> None:
     listing.add_argument("-q", "--quiet", action="store_true", help="show only the keys")
     listing.add_argument("--limit", type=count, metavar="N", help="maximum number of keys (0: all)")
     _add_local(listing)
-    watching = verbs.add("watch", "show each change of the keys that begin with this")
+    watching = verbs.add("watch", "watch the keys with a prefix for changes")
     watching.add_argument("prefix", metavar="PREFIX")
     watching.add_argument(
         "--after", type=count, metavar="REVISION", help="begin after this revision (default: now)"

@@ -171,7 +171,7 @@ def _history_row(partition: Incident) -> list[str]:
 
 # --- muster partition resolve ---------------------------------------------------------------------
 
-RESOLVE_SUMMARY = "after an even partition, go on with one half of the voters (offline)"
+RESOLVE_SUMMARY = "force quorum on one half of an evenly split cluster (offline)"
 
 RESOLVE_EXAMPLES = """
 muster partition resolve --keep web1                  # of two hosts, web2 is off

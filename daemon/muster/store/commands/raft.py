@@ -30,12 +30,12 @@ muster raft recover --help # after a majority of the voters is lost for good
 
 def _raft_arguments(parser: Parser) -> None:
     verbs = Verbs(parser, required=False)
-    verbs.add("transfer", "hand leadership over to another voter")
+    verbs.add("transfer", "transfer leadership to another voter")
     voters = verbs.add("voters", "set the number of voters")
     voters.add_argument("size", metavar="N", type=int, choices=VOTER_NUMBERS, help="1, 3, 5 or 7")
-    add = verbs.add("add", "make a member a voter")
+    add = verbs.add("add", "promote a member to a voter")
     add.add_argument("node", metavar="NODE", help="name or id of the member")
-    remove = verbs.add("remove", "stop a member from voting")
+    remove = verbs.add("remove", "demote a voter to a non-voting member")
     remove.add_argument("node", metavar="NODE", help="name or id of the member")
     recovery.arguments(verbs.add("recover", recovery.SUMMARY, recovery.EXAMPLES))
 
@@ -60,7 +60,7 @@ muster bootstrap reset     # on each node that waits for a cluster that will nev
 
 
 def _bootstrap_arguments(parser: Parser) -> None:
-    Verbs(parser).add("reset", "withdraw this node's promise to help create a cluster")
+    Verbs(parser).add("reset", "withdraw this node from a cluster creation that is stuck")
 
 
 def _bootstrap(_args: argparse.Namespace, context: Context) -> int:

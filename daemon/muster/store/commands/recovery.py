@@ -31,14 +31,14 @@ if TYPE_CHECKING:
     from muster.store.disaster_recovery import StoredVoter
     from muster_protocol.store.raft.survivors import Survey, SurvivorRanking
 
-SUMMARY = "continue without a majority of the voters that is lost for good (offline)"
+SUMMARY = "recover quorum after the permanent loss of most voters (offline)"
 
 EXAMPLES = """
 muster raft recover --inspect --json > web1.json   # on each survivor, with its daemon stopped
 muster raft recover --inspect web1.json web2.json  # which one has most data, what may be lost
 muster raft recover web2.json                      # on the best one: show this, ask, recover
 muster raft recover --yes --as-of 7/1204 web2.json # the same in a script
-muster raft recover --rejoin CLUSTER               # on all other nodes, and on returning dead ones
+muster raft recover --rejoin CLUSTER               # on all other nodes, also if they return later
 """
 
 HELP = """

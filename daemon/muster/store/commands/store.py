@@ -103,7 +103,7 @@ STALE: Final = (
 
 def arguments(parser: Parser) -> None:
     verbs = Verbs(parser)
-    backup = verbs.add("backup", "write the store to a file, without shared data and volumes")
+    backup = verbs.add("backup", "back up the store to a file, without shared data and volumes")
     backup.add_argument("file", metavar="FILE")
     backup.add_argument("--force", action="store_true", help="replace the file if it exists")
     backup.add_argument(
@@ -111,12 +111,14 @@ def arguments(parser: Parser) -> None:
         action="store_true",
         help="read this node's own replica, which may be old, without asking the quorum",
     )
-    check = verbs.add("check", "check a backup, or the state directory of a stopped node (offline)")
+    check = verbs.add(
+        "check", "verify a backup, or the state directory of a stopped node (offline)"
+    )
     check.add_argument(
         "file", metavar="FILE", nargs="?", help="the backup (default: check the state directory)"
     )
     recovery.add_state_options(check)
-    restore = verbs.add("restore", "create a new cluster from a backup (offline)")
+    restore = verbs.add("restore", "restore a backup of the store as a new cluster (offline)")
     restore.epilog = RESTORE_HELP
     restore.add_argument("file", metavar="FILE")
     restore.add_argument("--yes", action="store_true", help="do not ask for confirmation")

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from muster.control.cli.catalog import COMMANDS, GROUPS
+from muster.control.cli.catalog import COMMANDS, EVERYDAY, GROUPS
 from muster.control.cli.main import NO_SIMULATOR
 from muster.control.cli.parser import Parser
 from muster.node.commands import dev
@@ -30,8 +30,30 @@ def test_the_help_of_every_command_leads_with_examples(word: str) -> None:
     assert "--json" in outcome.out
 
 
+@pytest.mark.parametrize("word", ["--help", "-h", "help"])
+def test_the_short_help_fits_a_terminal_and_leads_to_the_rest(word: str) -> None:
+    outcome = muster(word)
+    lines = outcome.out.splitlines()
+    assert outcome.code == 0
+    assert len(lines) <= 40
+    assert max(map(len, lines)) <= 80
+    assert [each for each in COMMANDS if f"\n  {each}  " in outcome.out] == list(EVERYDAY)
+    assert "muster --help-all" in outcome.out
+
+
+def test_the_help_of_run_has_a_usage_of_one_line() -> None:
+    assert "\nusage: muster run [OPTIONS] -- COMMAND\n\n" in muster("run", "--help").out
+
+
+def test_help_does_not_wrap_inside_a_path() -> None:
+    parser = Parser(prog="muster", summary="a summary")
+    parser.add_argument("--may", help="docs/operating/roles-and-tokens.md see " * 9)
+    parser.add_argument("--pool", help="docs/python/process-pools.md " * 9)
+    assert "-\n" not in parser.format_help()
+
+
 def test_the_overview_names_every_command_and_exit_code() -> None:
-    out = muster("--help").out
+    out = muster("--help-all").out
     for word in COMMANDS:
         assert f"\n  {word}" in out
     for code in range(11):
@@ -39,7 +61,7 @@ def test_the_overview_names_every_command_and_exit_code() -> None:
 
 
 def test_the_overview_lists_each_command_once_in_its_group() -> None:
-    paragraphs = [each.splitlines() for each in muster("--help").out.split("\n\n")]
+    paragraphs = [each.splitlines() for each in muster("--help-all").out.split("\n\n")]
     listed = {title: [row.split()[0] for row in rows] for title, *rows in paragraphs}
     for title, commands in GROUPS.items():
         assert listed[f"{title}:"] == list(commands)
@@ -101,7 +123,7 @@ def test_a_command_without_the_simulator_says_how_to_get_it(
 @pytest.mark.parametrize(
     ("command", "usual", "old"),
     [
-        ("", "components", "old name: agents"),
+        ("--help-all", "components", "old name: agents"),
         ("components", "muster components", "old name: agents"),
         ("shared", "shared conflicts", "rivals"),
         ("run", "--data-replicas", "--data-copies"),
@@ -129,6 +151,7 @@ def test_completion_knows_the_words(shell: str, tmp_path: Path) -> None:
         "status",
         "unpark",
         "--strict",
+        "--help-all",
         "--socket",
         "components",
         "conflicts",
