@@ -29,8 +29,10 @@ def sections(text: str, level: str) -> dict[str, str]:
 
 def test_the_pages_are_those_that_the_code_gives(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(ROOT / "packaging")
-    made = importlib.import_module("reference").pages()
-    assert sorted(made) == sorted(path.name for path in REFERENCE.iterdir())
+    reference = importlib.import_module("reference")
+    made = reference.pages()
+    generated = [path.name for path in REFERENCE.iterdir() if reference.NOTICE in page(path.name)]
+    assert sorted(made) == sorted(generated)
     assert [name for name in made if made[name] != page(name)] == [], "run `make docs`"
 
 
