@@ -32,7 +32,7 @@ def test_a_named_test_exists(named: str) -> None:
         case ["make", "sim", "ONLY", kind]:
             machines = runpy.run_path(str(ROOT / "scripts/sim.py"))["MACHINES"]
             assert kind in ["nodes", *(name for name, _, _ in machines)]
-        case ["make", "acceptance", "NAME", name]:
+        case ["make", "acceptance", "NAME", name, *full] if full in ([], ["FULL", "1"]):
             assert name in TESTS
         case ["make", "test-systemd", "ONLY", part]:
             assert part in PARTS

@@ -145,8 +145,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
     "Access": {
         "users, groups and tokens with grants": [protocol("access.table:ENTRIES_MAX"),
                                                  limits.VALUE_BYTES_MAX],
-        "grants of each": [protocol("access.rights:GRANTS_MAX")],
-        "pattern": [protocol("access.rights:PATTERN_CHARACTERS_MAX")],
+        "grants per user, group or token": [protocol("access.rights:GRANTS_MAX")],
+        "name pattern in a grant": [protocol("access.rights:PATTERN_CHARACTERS_MAX")],
         "lifetime of a token": [limits.TOKEN_LIFETIME_S, limits.TOKEN_LIFETIME_S_MAX],
         "a host without a quorum trusts a token for": [
             daemon("access.authenticator:UNCONFIRMED_AFTER_S")],
@@ -174,7 +174,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "renewal of a client's lease": [daemon("client.holding:RENEW_S")],
         "holder cannot renew": [leases.ASK_TO_STOP_S, leases.KILL_S],
         "`muster lock` is stopped": [leases.LEASE_S],
-        "lock of a silent holder is free": [leases.EXPIRY_TIMEOUT_S],
+        "release of an unresponsive holder's lock": [leases.EXPIRY_TIMEOUT_S],
         "background processes after the command ends": [
             daemon("store.commands.leased:STRAGGLERS_S")],
         "holders of a semaphore": [option("store.commands.locks:LOCK", "places"),
@@ -197,16 +197,16 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             daemon("scheduler.commands.declaring:UNIT_STOP_TIMEOUT_S")],
         "health check": [Health().every_s, Health().within_s, Health().failures],
         "`muster run` waits for a command to stay up": [protocol("programs.rollouts:UP_S")],
-        "a command waits for a leader, or for hosts that check or may be dead": [
-            daemon("scheduler.commands.waiting:LEADER_TIMEOUT_S"),
+        "a command waits for a leader": [daemon("scheduler.commands.waiting:LEADER_TIMEOUT_S")],
+        "a command waits for hosts that are checking a program or may be dead": [
             daemon("scheduler.commands.progress:ANSWER_TIMEOUT_S")],
         "a command waits for a start, a stop, or a copy that does not advance": [
             daemon("scheduler.commands.progress:WORK_TIMEOUT_S")],
         "grace period for the start": [protocol("programs.records:START_GRACE_S")],
         "restart backoff": [protocol("scheduler.instances:BACKOFF_S_MAX")],
-        "failures in a row": [protocol("scheduler.instances:FAILURES_PER_HOST"),
-                              protocol("scheduler.instances:FAILURES_MAX"),
-                              protocol("scheduler.instances:STABLE_S")],
+        "failures before moving": [protocol("scheduler.instances:FAILURES_PER_HOST")],
+        "failures before giving up": [protocol("scheduler.instances:FAILURES_MAX")],
+        "uptime that resets the failure count": [protocol("scheduler.instances:STABLE_S")],
         "rollout without a health check": [protocol("scheduler.rollout:MIN_HEALTHY_S"),
                                            protocol("scheduler.instances:STABLE_S")],
         "trial of a new version": [protocol("programs.rollouts:HEALTHY_TIMEOUT_S")],
@@ -216,7 +216,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             protocol("scheduler.trials:NO_KEEPER_TIMEOUT_S")],
         "declarations in the history": [protocol("programs.history:DECLARATIONS_MAX")],
         "unit that was stopped by hand": [daemon("worker.units:RESTART_GRACE_S")],
-        "member that restarts alone": [protocol("scheduler.instances:FAILURES_MAX")],
+        "group member that restarts alone": [protocol("scheduler.instances:FAILURES_MAX")],
         "an instance on trial waits for a host that its options allow": [
             protocol("scheduler.trials:MISPLACED_TIMEOUT_S")],
         "a program that is down waits for a second copy of its snapshot": [
@@ -228,7 +228,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "output kept on a host": [TWO_FILES, daemon("worker.logs:FILE_BYTES_MAX"),
                                   daemon("worker.logs:TOTAL_BYTES_MAX"),
                                   daemon("worker.logs:RETENTION_S")],
-        "job waits for a reader that is gone": [daemon("worker.job_output:READER_TIMEOUT_S")],
+        "job waits for a lost reader of its output": [
+            daemon("worker.job_output:READER_TIMEOUT_S")],
         "fencing command": [
             CONFIG.fencing.within_s, protocol("scheduler.fencing:RETRY_INTERVAL_S")],
         "TTL of DNS answers": [daemon("scheduler.names.server:TTL_S")],
@@ -248,7 +249,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
                                    100 * daemon("worker.snapshots:FROZEN_FRACTION_MAX")],
         "time between scrubs": [CONFIG.worker.scrub_every_s],
         "rate of a scrub": [CONFIG.worker.scrub_mb_per_s * 1e6],
-        "reading for the check of a move": [daemon("volumes.scrub:REUSE_THRESHOLD_S")],
+        "time to read a volume when verifying a move": [daemon("volumes.scrub:REUSE_THRESHOLD_S")],
         "replicas on other hosts": [DataRules().copies, field(DataRules, "copies").le],
         "changes that a failover may lose": [DataRules().max_loss_s],
         "wait for the last host after a power cut of all hosts": [
@@ -272,7 +273,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "processes of restarted agents with the same code": [
             daemon("worker.agent_processes:RESTARTED_MAX")],
         "parameters of a call, or its result": [limits.LARGE_CALL_BYTES_MAX - 4096],  # for names
-        "the same over HTTP or with `call_all`": [limits.CALL_BYTES_MAX],
+        "parameters or result over HTTP or with `call_all`": [limits.CALL_BYTES_MAX],
         "one item of a stream": [protocol("agents.streams:ITEM_BYTES_MAX")],
         "unread items of a stream": [
             protocol("agents.streams:BUFFER_ITEMS"), protocol("agents.streams:BUFFER_BYTES")],
@@ -340,10 +341,10 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
                                               protocol("agents.batches:RESULTS_BYTES")],
         "chunks that an executor has under way": [
             daemon("client.batches.backlog:JOBS_PER_PROCESS")],
-        "processes that die in one call": [daemon("client.batches.backlog:CRASHES_MAX")],
-        "hosts that die with one chunk": [daemon("agents.pool.queue:PoolQueue.tries")],
+        "process crashes during one call": [daemon("client.batches.backlog:CRASHES_MAX")],
+        "host failures during one chunk": [daemon("agents.pool.queue:PoolQueue.tries")],
         "lease of a chunk": [daemon("agents.pool.queue:PoolQueue.lease_s")],
-        "a client is silent": [protocol("agents.batches:ABANDONED_AFTER_S")],
+        "unresponsive client": [protocol("agents.batches:ABANDONED_AFTER_S")],
         "`--processes`": [daemon("scheduler.commands.pools:PROCESSES_MAX")],
     },
     "Shared data": {
