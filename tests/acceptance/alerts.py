@@ -9,7 +9,9 @@ by itself:
 - more than one message for one cause, or none,
 - what is still reported after the end of the fault.
 
-The exit code is 1 if it finds any of these. The daemons run with `fast_clock`.
+The exit code is 1 if it finds any of these, except for the known limits in
+docs/reference/alerts.md, which `Fault` marks and the output names. The daemons run with
+`fast_clock`.
 """
 
 from __future__ import annotations
@@ -48,6 +50,8 @@ host can run is reported after two."""
 OVER_S: Final = 200.0
 POLL_INTERVAL_S: Final = 3.0
 SITES_AT_ONCE: Final = 6
+READINGS_MAX: Final = 5
+BROKEN_LINK: Final = "do not reach each other directly"
 SWITCH: Final = "10.77.0.254"
 SHARED: Final = "free processor|CPU time|for memory|the memory of|free memory"
 """Problems that do not count: all hosts share this machine, and it is busy."""
@@ -125,6 +129,10 @@ class Site:
         nodes = [node for node in self.made.nodes if node.is_running]
         statuses = [ask(node, "status") for node in nodes]
         return all(one is not None and one.members_alive == len(nodes) for one in statuses)
+
+    def leads(self, number: int) -> bool:
+        status = ask(self.node(number), "status")
+        return status is not None and status.leader_name == f"n{number}"
 
     # --- faults -------------------------------------------------------------------------------
 
@@ -226,8 +234,11 @@ class Site:
 
 
 class Fault(NamedTuple):
-    """`says`: a pattern for what operators read of it. `is_mailed`: whether a mail can report
-    it."""
+    """`says`: a pattern for what operators read of it. `is_mailed`: whether a mail can report it.
+
+    Two fields mark known limits. `broken_link_in`: the views that may also report a broken link.
+    `may_lack_mail`: whether the site is in a state in which no mail is sent.
+    """
 
     site: str
     title: str
@@ -235,6 +246,8 @@ class Fault(NamedTuple):
     begin: Callable[[Site], object]
     end: Callable[[Site], object]
     is_mailed: bool = True
+    broken_link_in: tuple[str, ...] = ()
+    may_lack_mail: Callable[[Site], bool] = lambda _: False
 
 
 def program(name: str, title: str, *argv: str, site: str = "jobs", says: str = "") -> Fault:
@@ -251,7 +264,9 @@ SITES: Final[dict[str, tuple[int, int, str]]] = {
     "hang": (3, 3, ""),
     "identity": (6, 3, ""),
     "hosts": (5, 3, ""),
-    "network": (6, 3, ""),
+    "packets": (6, 3, ""),
+    "udp": (5, 3, ""),
+    "link": (4, 3, ""),
     "settings": (3, 3, ""),
     "quorum": (3, 3, ""),
     "fit": (3, 3, "123"),
@@ -259,7 +274,8 @@ SITES: Final[dict[str, tuple[int, int, str]]] = {
     "mail": (1, 1, "1"),
 }
 """The number of hosts, how many of them vote, and those with a worker. A site has at most eight
-faults, because the page shows no more."""
+faults, because the page shows no more. Each network fault has its own site, because muster merges
+the broken links of a host into one problem."""
 
 MINUTELY: Final = ("--cron", "* * * * *")
 USES_MEMORY: Final = "import time; kept = b'x' * 400 * 2**20; time.sleep(86400)"
@@ -285,15 +301,18 @@ FAULTS: Final[dict[str, Fault]] = {
     "clock-minute": Fault("hosts", "a clock is a minute off", r"clock.*\bn4\b",
                           lambda s: s.made.clocks["n4"].set(60),
                           lambda s: s.made.clocks["n4"].set(0)),
-    "packets": Fault("network", "20 % of the packets to a host are lost", r"\bn6\b",
-                     lambda s: s.network.lose_packets(6, percent=20), lambda s: s.network.hear(6)),
-    "udp": Fault("network", "a firewall drops the UDP packets to a host", r"\bn5\b",
-                 lambda s: s.network.drop_packets(5), lambda s: s.network.hear(5)),
-    "link": Fault("network", "two hosts do not reach each other", r"\bn[34]\b.*\bn[34]\b",
+    "packets": Fault("packets", "20 % of the packets to a host are lost", r"\bn6\b",
+                     lambda s: s.network.lose_packets(6, percent=20), lambda s: s.network.hear(6),
+                     broken_link_in=("alerts", "status", "doctor", "page", "mail")),
+    "udp": Fault("udp", "a firewall drops the UDP packets to a host", r"\bn5\b",
+                 lambda s: s.network.drop_packets(5), lambda s: s.network.hear(5),
+                 broken_link_in=("mail",)),
+    "link": Fault("link", "two hosts do not reach each other", r"\bn[34]\b.*\bn[34]\b",
                   lambda s: (s.network.deafen(3, 4), s.network.deafen(4, 3)),
                   lambda s: (s.network.hear(3), s.network.hear(4))),
     "copy": Fault("identity", "a second daemon has a copied state", "same id",
-                  lambda s: s.leave_and_copy(4, 3), lambda s: s.replace_state(4)),
+                  lambda s: s.leave_and_copy(4, 3), lambda s: s.replace_state(4),
+                  may_lack_mail=lambda s: s.leads(3)),
     "names": Fault("identity", "two hosts have the same name", "have the name",
                    lambda s: s.set(5, 'name = "n5"', 'name = "n2"'),
                    lambda s: s.set(5, 'name = "n2"', 'name = "n5"')),
@@ -361,19 +380,43 @@ Views = Mapping[str, Sequence[Row]]
 
 
 def views(site: Site) -> Views:
-    """The problems in each view on the first host."""
+    """The problems in each view on the first host. Reading them takes seconds, so it is repeated
+    if a problem has begun, ended or changed its severity meanwhile."""
+    for _ in range(READINGS_MAX - 1):
+        found = read_views(site)
+        if without_figures(found["alerts"]) == without_figures(lasting_alerts(site)):
+            return found
+    return read_views(site)
+
+
+def without_figures(rows: Sequence[Row]) -> list[Row]:
+    return sorted(Row(plain(row.text), row.severity) for row in rows)
+
+
+def lasting_alerts(site: Site) -> list[Row]:
+    return [
+        Row(row["text"], row["severity"])
+        for row in site.json("alerts")["alarms"]
+        if row["state"] == "lasts" and not re.search(SHARED, row["text"])
+    ]
+
+
+def mailed_rows(site: Site) -> list[Row]:
+    lines = [line for mail in site.mail.mails for line in mail.get_content().splitlines()]
+    return [Row(line, "") for line in lines if not line.startswith(" ")]
+
+
+def read_views(site: Site) -> Views:
+    alerts = lasting_alerts(site)
     status = site.json("status")
-    alerts = site.json("alerts")
     doctor = site.json("doctor", "--config", str(site.node(1).config_path))
-    mail = [line for one in site.mail.mails for line in one.get_content().splitlines()]
     rows = {
-        "alerts": [(row["text"], row["severity"]) for row in alerts["alarms"]
-                   if row["state"] == "lasts"],
+        "alerts": alerts,
         "status": [(row["what"], row["severity"]) for row in status["problems"]],
         "doctor": [(row["what"], SEVERITIES[row["verdict"]]) for row in doctor["findings"]
                    if row["verdict"] in SEVERITIES],
         "page": [(html.unescape(text), "") for text in re.findall(r"<li><b>(.*?)</b>", page(site))],
-        "mail": [(line, "") for line in mail if not line.startswith(" ")],
+        "mail": mailed_rows(site),
     }  # fmt: skip
     return {
         view: [Row(*row) for row in texts if not re.search(SHARED, row[0])]
@@ -396,6 +439,17 @@ def plain(text: str) -> str:
 def rows_of(fault: Fault, views: Views) -> Views:
     return {view: [row for row in rows if re.search(fault.says, row.text)]
             for view, rows in views.items() if view != "mail" or fault.is_mailed}  # fmt: skip
+
+
+def without_known_limits(fault: Fault, found: Views, *, may_lack_mail: bool = False) -> Views:
+    """The views of a fault, without the deviations that the manual states for it."""
+    return {
+        view: [
+            row for row in rows if not (view in fault.broken_link_in and BROKEN_LINK in row.text)
+        ]
+        for view, rows in found.items()
+        if rows or view != "mail" or not may_lack_mail
+    }
 
 
 def mistakes_in(found: Views, late: Views, earlier: Collection[str]) -> list[str]:
@@ -454,6 +508,8 @@ class Bench:
         self.starting = threading.Lock()
         self.is_over = threading.Event()
         self.wrong: dict[str, list[str]] = {}
+        self.limited: list[str] = []
+        """The faults that have shown a known limit."""
 
     def wait(self, timeout_s: float, condition: Callable[[], bool] = lambda: False) -> None:
         """Wait for this, but not longer. Errors: KeyboardInterrupt if the user ends the script."""
@@ -495,11 +551,13 @@ class Bench:
             alerts = ask(site.node(1), "alerts")
             known = "\n".join(row.text for row in alerts.alarms) if alerts else ""
             site.earlier.update(map(plain, known.splitlines()))
-            mailed = "\n".join(mail.get_content() for mail in site.mail.mails)
-            expected = (
-                (fault.says, mailed if fault.is_mailed else known) for fault in faults.values()
+            mailed = {"mail": [row for row in mailed_rows(site) if not re.search(SHARED, row.text)]}
+            return all(
+                without_known_limits(fault, rows_of(fault, mailed))["mail"]
+                if fault.is_mailed
+                else re.search(fault.says, known)
+                for fault in faults.values()
             )
-            return all(re.search(says, text) for says, text in expected)
 
         def are_over() -> bool:
             alerts = ask(site.node(1), "alerts")
@@ -515,6 +573,7 @@ class Bench:
             self.wait(ALERT_TIMEOUT_S, are_reported)
             self.wait(20.0)  # a second message for the same cause may follow
             during = views(site)
+            may_lack_mail = {key: fault.may_lack_mail(site) for key, fault in faults.items()}
         self.wait(OVER_S, are_over)
         self.wait(120.0)  # an end is sent within 90 s, and this machine is busy
         after = views(site)
@@ -522,12 +581,16 @@ class Bench:
         with self.starting:
             for key, fault in faults.items():
                 found = rows_of(fault, during)
-                mistakes = mistakes_in(found, rows_of(fault, after), site.earlier)
+                judged = without_known_limits(fault, found, may_lack_mail=may_lack_mail[key])
+                mistakes = mistakes_in(judged, rows_of(fault, after), site.earlier)
                 self.wrong[key] = [*dict.fromkeys(mistakes), *silent]
                 print(f"\n{fault.title} ({key})")
                 for view, rows in found.items():
                     for row in rows or [Row("-", "")]:
                         print(f"  {view:8}{row.severity:8}{row.text}")
+                if judged != found:
+                    self.limited.append(key)
+                    print("  expected deviation: see docs/reference/alerts.md#known-limits")
                 print(f"  => {'; '.join(self.wrong[key]) or 'all agree'}", flush=True)
             for row in {*during["alerts"], *during["mail"]}:
                 if not any(re.search(fault.says, row.text) for fault in faults.values()):
@@ -557,6 +620,8 @@ def main() -> int:
                 print(f"{site}: {type(error).__name__}: {error}", file=sys.stderr)
     good = sum(not wrong for wrong in bench.wrong.values())
     print(f"\n{good} of {len(names)} faults: all views agree, and one message tells of it")
+    if bench.limited:
+        print(f"apart from the known limits that showed for: {', '.join(bench.limited)}")
     return 0 if good == len(names) else 1
 
 

@@ -173,6 +173,44 @@ def test_alerts_fails_if_two_views_differ(
     assert exit_code(alerts, "--only dead", Bench=Bench, views=lambda _: next(seen)) == code
 
 
+FAILED = alerts.Row("n5 has failed", "")
+LINK = alerts.Row("n1 and n5 do not reach each other directly", "")
+
+
+@pytest.mark.parametrize(
+    ("fault", "status", "mail", "may_lack_mail", "passes"),
+    [
+        ("udp", [FAILED], [LINK, FAILED], False, True),
+        ("udp", [FAILED], [LINK], False, False),
+        ("udp", [FAILED], [FAILED, FAILED], False, False),
+        ("udp", [LINK, FAILED], [FAILED], False, False),
+        ("cut", [FAILED], [LINK, FAILED], False, False),
+        ("copy", [FAILED], [], True, True),
+        ("copy", [FAILED], [], False, False),
+        ("copy", [FAILED], [FAILED, FAILED], True, False),
+        ("copy", [], [], True, False),
+    ],
+)
+def test_alerts_accepts_only_the_known_limits(
+    fault: str, status: list[alerts.Row], mail: list[alerts.Row], may_lack_mail: bool, passes: bool
+) -> None:
+    found = {"alerts": [FAILED], "status": status, "mail": mail}
+    judged = alerts.without_known_limits(alerts.FAULTS[fault], found, may_lack_mail=may_lack_mail)
+    late = {"mail": [alerts.Row("n5 is back, after 2 min", "")]}
+    assert (alerts.mistakes_in(judged, late, ()) == []) == passes
+
+
+def test_alerts_reads_the_views_again_only_if_a_problem_has_changed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    worse = FAILED._replace(severity="error")
+    disagreeing = {"alerts": [worse], "status": []}
+    readings = iter([{"alerts": [FAILED], "status": [worse]}, disagreeing])
+    monkeypatch.setattr(alerts, "read_views", lambda _: next(readings))
+    monkeypatch.setattr(alerts, "lasting_alerts", lambda _: [worse])
+    assert alerts.views(None) == disagreeing
+
+
 @pytest.mark.parametrize(
     ("hosts", "answers", "is_content"),
     [({"n2"}, [1, 2], True), ({"n2", "n3"}, [1, 2], False), ({"n2"}, [2, 2], False)],
