@@ -13,7 +13,8 @@ both report it.
 The failure detector pings all members in turn. If this host's cable is bad, pings to all members
 are lost; if another host's cable is bad, only the pings to that host. So the median over all other
 members counts. Two members cannot find out whose cable is bad, so both report it. While no ping at
-all gets an answer, the host is isolated, which says nothing of its cable later.
+all gets an answer, the host is isolated, which says nothing of its cable later. An isolation begins
+and ends between two readings, so the losses of the readings before and after it do not count.
 """
 
 from __future__ import annotations
@@ -24,7 +25,6 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 import msgspec
-from msgspec.structs import replace
 
 if TYPE_CHECKING:
     from muster_protocol.membership.member import LinkView
@@ -67,18 +67,24 @@ much."""
 
 
 class _Pings(msgspec.Struct, frozen=True):
-    """The pings to one member. `sent` and `lost` are weighted."""
+    """The pings to one member. `sent` and `lost` are weighted. `newly_lost`: the part of `lost`
+    that the last reading added."""
 
     total: int = 0
     answered: int = 0
     sent: float = 0.0
     lost: float = 0.0
+    newly_lost: int = 0
 
     def later(self, total: int, answered: int) -> _Pings:
         """These pings, updated with the present counters."""
         sent = total - self.total
-        got = answered - self.answered
-        return _Pings(total, answered, self.sent * DECAY + sent, self.lost * DECAY + sent - got)
+        lost = sent - (answered - self.answered)
+        return _Pings(total, answered, self.sent * DECAY + sent, self.lost * DECAY + lost, lost)
+
+    def isolated(self, total: int, answered: int) -> _Pings:
+        """These pings with the present counters, but without the losses of an isolation."""
+        return _Pings(total, answered, self.sent, self.lost - self.newly_lost)
 
 
 class Losses:
@@ -86,6 +92,7 @@ class Losses:
 
     def __init__(self) -> None:
         self._pings: dict[NodeId, _Pings] = {}
+        self._was_heard = True
 
     def read(self, links: Sequence[LinkView]) -> dict[str, float]:
         """The vital sign `network.lost`, if there were enough pings."""
@@ -98,8 +105,9 @@ class Losses:
             previous = before.get(link.id)
             if previous is None or previous.total > link.pings:  # new, or it left and came back
                 previous = _Pings()
-            later = previous.later(link.pings, link.answers)
-            self._pings[link.id] = later if is_heard else replace(previous, total=link.pings)
+            update = previous.later if is_heard and self._was_heard else previous.isolated
+            self._pings[link.id] = update(link.pings, link.answers)
+        self._was_heard = is_heard
         fractions = [
             max(0.0, pings.lost / pings.sent) for pings in self._pings.values() if pings.sent
         ]

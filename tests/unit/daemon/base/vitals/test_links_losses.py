@@ -49,3 +49,12 @@ def test_a_host_that_was_cut_off_does_not_lose_packets_later() -> None:
         losses.read([link(member, 10 * number, 300) for member in (1, 2)])
     signs = losses.read([link(member, 910, 310) for member in (1, 2)])
     assert signs["network.lost"] == 0.0
+
+
+def test_an_isolation_that_begins_and_ends_between_readings_is_no_packet_loss() -> None:
+    losses = Losses()
+    losses.read([link(1, 100, 100)])
+    losses.read([link(1, 110, 101)])
+    assert losses.read([link(1, 120, 101)]) == {"network.lost": 0.0}
+    assert losses.read([link(1, 130, 102)]) == {"network.lost": 0.0}
+    assert losses.read([link(1, 140, 107)])["network.lost"] > 0.04
