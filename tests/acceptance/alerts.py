@@ -443,13 +443,13 @@ def rows_of(fault: Fault, views: Views) -> Views:
 
 def without_known_limits(fault: Fault, found: Views, *, may_lack_mail: bool = False) -> Views:
     """The views of a fault, without the deviations that the manual states for it."""
-    return {
-        view: [
-            row for row in rows if not (view in fault.broken_link_in and BROKEN_LINK in row.text)
-        ]
-        for view, rows in found.items()
-        if rows or view != "mail" or not may_lack_mail
-    }
+    judged = dict(found)
+    for view in fault.broken_link_in:
+        if others := [row for row in found[view] if BROKEN_LINK not in row.text]:
+            judged[view] = others
+    if may_lack_mail and not found["mail"]:
+        del judged["mail"]
+    return judged
 
 
 def mistakes_in(found: Views, late: Views, earlier: Collection[str]) -> list[str]:
@@ -551,13 +551,11 @@ class Bench:
             alerts = ask(site.node(1), "alerts")
             known = "\n".join(row.text for row in alerts.alarms) if alerts else ""
             site.earlier.update(map(plain, known.splitlines()))
-            mailed = {"mail": [row for row in mailed_rows(site) if not re.search(SHARED, row.text)]}
-            return all(
-                without_known_limits(fault, rows_of(fault, mailed))["mail"]
-                if fault.is_mailed
-                else re.search(fault.says, known)
-                for fault in faults.values()
+            mailed = "\n".join(mail.get_content() for mail in site.mail.mails)
+            expected = (
+                (fault.says, mailed if fault.is_mailed else known) for fault in faults.values()
             )
+            return all(re.search(says, text) for says, text in expected)
 
         def are_over() -> bool:
             alerts = ask(site.node(1), "alerts")

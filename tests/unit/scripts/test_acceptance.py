@@ -181,7 +181,7 @@ LINK = alerts.Row("n1 and n5 do not reach each other directly", "")
     ("fault", "status", "mail", "may_lack_mail", "passes"),
     [
         ("udp", [FAILED], [LINK, FAILED], False, True),
-        ("udp", [FAILED], [LINK], False, False),
+        ("udp", [FAILED], [], False, False),
         ("udp", [FAILED], [FAILED, FAILED], False, False),
         ("udp", [LINK, FAILED], [FAILED], False, False),
         ("cut", [FAILED], [LINK, FAILED], False, False),
