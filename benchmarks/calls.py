@@ -97,7 +97,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--cells", nargs="+", type=read_cell, default=CELLS)
     parser.add_argument("--agents", type=int, help="leave out cells with more")
-    add_options(parser, list(PEERS), rounds=5, seconds=1.0)
+    add_options(parser, list(PEERS), rounds=5, seconds=3.0)
     arguments = parse(parser)
     if arguments.agents is not None:
         arguments.cells = [each for each in arguments.cells if agents_in(each) <= arguments.agents]

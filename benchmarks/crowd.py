@@ -25,6 +25,7 @@ from muster.node.commands.local_cluster import LocalCluster, LocalNode, wait_for
 from muster_protocol.control.programs import InstanceRow
 from muster_protocol.errors import MusterError
 from support.counter_agent import counter
+from testkit.recording import Record, add_record_option, recording
 
 CLIENTS: Final = 8
 """They declare the agents at the same time."""
@@ -39,9 +40,10 @@ def main() -> int:
     parser.add_argument("--agents", type=int, default=900)
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--leader", action="store_true", help="kill the leader's host")
+    add_record_option(parser)
     arguments = parser.parse_args()
-    is_well = True
     with (
+        recording("crowd", arguments) as record,
         tempfile.TemporaryDirectory(prefix="muster-bench-") as name,
         LocalCluster(Path(name), 3, network="127.0.79") as cluster,
     ):
@@ -51,10 +53,11 @@ def main() -> int:
         began = time.monotonic()
         declare(cluster, arguments.agents)
         wait_until_all_run(cluster.nodes[0], arguments.agents)
+        record.add("start", took_s=time.monotonic() - began)
         print(f"{arguments.agents} agents run after {time.monotonic() - began:.0f} s", flush=True)
         for _ in range(arguments.runs):
-            is_well = once(cluster, arguments.agents, arguments.leader) and is_well
-    return 0 if is_well else 1
+            once(cluster, arguments.agents, arguments.leader, record)
+    return 1 if record.failures else 0
 
 
 def declare(cluster: LocalCluster, agents: int) -> None:
@@ -69,8 +72,8 @@ def declare(cluster: LocalCluster, agents: int) -> None:
         list(pool.map(put, range(CLIENTS)))
 
 
-def once(cluster: LocalCluster, agents: int, is_leader: bool) -> bool:
-    """Kill a host, and print a line. Returns whether the others went on."""
+def once(cluster: LocalCluster, agents: int, is_leader: bool, record: Record) -> None:
+    """Kill a host, and print a line. It is a failure if the other hosts were disturbed."""
     leader = cluster.wait_for_leader()
     instances = running(leader)
     held = collections.Counter(instance.node for instance in instances)
@@ -86,6 +89,9 @@ def once(cluster: LocalCluster, agents: int, is_leader: bool) -> bool:
     epochs = {instance.epoch for instance in running(others[0])}
     ended = [node.name for node in others if node.worker is None or node.worker.poll() is not None]
     stopped = len(before - epochs)
+    record.add("killed", recovery_s=took_s, moved=agents - len(before))
+    if ended or stopped:
+        record.failures.append(f"{len(ended)} other workers and {stopped} other agents stopped")
     print(
         f"{agents - len(before)} agents lost their host, and all run again after {took_s:.1f} s; "
         f"workers that ended: {', '.join(ended) or 'none'}; other agents that stopped: {stopped}",
@@ -94,7 +100,6 @@ def once(cluster: LocalCluster, agents: int, is_leader: bool) -> bool:
     for node in cluster.nodes:
         node.start_host()
     cluster.wait_for_leader()
-    return not ended and not stopped
 
 
 def wait_until_all_run(node: LocalNode, agents: int, *, but: str = "") -> None:

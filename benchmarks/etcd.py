@@ -1,6 +1,6 @@
-"""Durable writes, compared with etcd and the last release.
+"""Durable writes, compared with etcd.
 
-Run by `make bench NAME=etcd` (15 minutes; `--rounds 1 --seconds 1 --cells 256/3` gives a quick
+Run by `make bench NAME=etcd` (10 minutes; `--rounds 1 --seconds 1 --cells 256/3` gives a quick
 look). Each round founds a new cluster of three on each side, on the same disk and with TLS between
 the nodes. A cell is one kind of load. In each cell, one side after the other is under load while
 the others are idle. The side that begins rotates. The figures are medians over the rounds.
@@ -35,6 +35,7 @@ from support.turns import (
     print_ratios,
     three_nodes,
 )
+from testkit.recording import Record, add_record_option, recording
 
 SIDES: Final = ("muster", RELEASE, "etcd")
 WIRE: Final = {"muster": "muster", RELEASE: "muster", "etcd": "etcd"}
@@ -85,6 +86,8 @@ def main() -> int:
     default = [f"{clients}/3" for clients in CLIENTS] + [f"{n}/each" for n in CLIENTS if n > 3]
     parser.add_argument("--cells", nargs="+", default=default, metavar="CLIENTS/CONNECTIONS")
     parser.add_argument("--at", choices=("leader", "all"), default="leader", help="who is asked")
+    parser.add_argument("--release", action="store_true", help=f"take turns with {RELEASE}")
+    add_record_option(parser)
     arguments = parser.parse_args()
     if lacking := missing():
         print(f"bench etcd: {lacking}", file=sys.stderr)
@@ -92,16 +95,22 @@ def main() -> int:
     if strange := [text for text in arguments.cells if not re.fullmatch(r"\d+/(\d+|each)", text)]:
         parser.error(f"--cells {strange[0]}: CLIENTS/CONNECTIONS, such as 256/3 or 256/each")
     cells = [Cell.read(text, size) for size in arguments.values for text in arguments.cells]
-    runs: Runs = {cell: {side: [] for side in SIDES} for cell in cells}
+    sides = [side for side in SIDES if arguments.release or side != RELEASE]
+    runs: Runs = {cell: {side: [] for side in sides} for cell in cells}
     syncs: list[float] = []
     loads: list[float] = []
     try:
-        with compiled_release() as release:
+        with (
+            recording("etcd", arguments, round_s=arguments.seconds) as record,
+            compiled_release() if arguments.release else contextlib.nullcontext() as release,
+        ):
+            record.versions["etcd"] = version()
             for number in range(arguments.rounds):
                 loads.append(os.getloadavg()[0])
                 syncs += sync_times()
+                record.add("disk", sync_ms=1e3 * statistics.median(syncs[-SYNCS:]))
                 with all_clusters(release) as clusters:
-                    one_round(clusters, cells, arguments, number, runs)
+                    one_round(clusters, arguments, number, runs, record)
     except MusterError as error:
         print(f"bench etcd: {error}", file=sys.stderr)
         return 1
@@ -123,7 +132,7 @@ def sync_times() -> list[float]:
 
 
 @contextlib.contextmanager
-def all_clusters(release: Path) -> Iterator[dict[str, Any]]:
+def all_clusters(release: Path | None) -> Iterator[dict[str, Any]]:
     """A new cluster of each side, on the same disk. Errors: LocalError."""
     with (
         tempfile.TemporaryDirectory(prefix="muster-bench-") as directory,
@@ -133,22 +142,27 @@ def all_clusters(release: Path) -> Iterator[dict[str, Any]]:
         theirs.wait_for_leader()
         with (
             three_nodes(Path(directory, "muster"), "127.0.78") as ours,
-            three_nodes(Path(directory, RELEASE), "127.0.80", release) as earlier,
+            three_nodes(Path(directory, RELEASE), "127.0.80", release)
+            if release
+            else contextlib.nullcontext() as earlier,
         ):
             yield {"muster": ours, RELEASE: earlier, "etcd": theirs}
 
 
 def one_round(
     clusters: dict[str, Any],
-    cells: list[Cell],
     arguments: argparse.Namespace,
     number: int,
     runs: Runs,
+    record: Record,
 ) -> None:
-    for position, cell in enumerate(cells):
-        for side in in_turn(SIDES, position + number):
+    for position, cell in enumerate(runs):
+        for side in in_turn(list(runs[cell]), position + number):
             figures = measure(side, clusters[side], cell, arguments)
             runs[cell][side].append(figures)
+            record.add(f"{cell.value_bytes} B, {cell}", side, **figures)
+            if figures["has_errors"]:
+                record.failures.append(f"{side} refused writes in the cell {cell}")
             print(
                 f"round {number + 1}: {cell.value_bytes} B, {cell}, {side}: "
                 f"{figures['puts_per_s']:.0f} puts/s",
@@ -179,7 +193,7 @@ def measure(side: str, cluster: Any, cell: Cell, arguments: argparse.Namespace) 
     figures: dict[str, Any] = json.loads(ran.stdout)
     if errors := figures.pop("errors"):
         print(f"{side}, {cell}: errors: {errors}", file=sys.stderr)
-    return figures
+    return figures | {"has_errors": bool(errors)}
 
 
 def report(
@@ -206,7 +220,7 @@ def report(
     print(f"| {' | '.join(columns)} |")
     print("|" + "---|" * len(columns))
     for cell in cells:
-        for side in SIDES:
+        for side in runs[cell]:
             got = medians(runs[cell][side])
             print(
                 f"| {cell.value_bytes} B | {cell} | {side} | {got['puts_per_s']:.0f} "

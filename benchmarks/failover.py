@@ -22,6 +22,7 @@ from muster.node.commands.local_cluster import LocalCluster, wait_for
 from muster_protocol.errors import LocalError, MusterError
 from support.etcd_cluster import EtcdCluster, missing, version
 from support.put_wires import WIRES, Wire
+from testkit.recording import add_record_option, recording
 from testkit.settled import SETTLE_S, is_whole
 
 POLL_INTERVAL_S: Final = 0.010
@@ -123,17 +124,21 @@ def one_loss(side: str, cluster: Any) -> float:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--runs", type=int, default=30)
-    runs = parser.parse_args().runs
+    add_record_option(parser)
+    arguments = parser.parse_args()
+    runs = arguments.runs
     if lacking := missing():
         print(f"bench failover: {lacking}", file=sys.stderr)
         return 1
     times: dict[str, list[float]] = {"muster": [], "etcd": []}
     try:
         with (
+            recording("failover", arguments) as record,
             tempfile.TemporaryDirectory(prefix="muster-bench-") as directory,
             LocalCluster(Path(directory) / "muster", 3, network="127.0.78") as ours,
             EtcdCluster(Path(directory) / "etcd", network="127.0.79") as theirs,
         ):
+            record.versions["etcd"] = version()
             ours.start()
             theirs.start()
             ours.wait_for_leader()
@@ -143,6 +148,7 @@ def main() -> int:
             for number in range(runs):
                 for side, cluster in (("muster", ours), ("etcd", theirs)):
                     times[side].append(one_loss(side, cluster))
+                    record.add("killed", side, recovery_s=times[side][-1])
                     print(f"run {number + 1}: {side}: {times[side][-1]:.3f} s", file=sys.stderr)
     except MusterError as error:
         print(f"bench failover: {error}", file=sys.stderr)

@@ -27,8 +27,9 @@ from muster.node.commands.tour import state_of
 from muster_protocol.control.store import KvPutParams
 from muster_protocol.errors import MusterError
 from support.etcd_cluster import missing
-from support.serf_cluster import serf_cluster
+from support.serf_cluster import serf_cluster, serf_version
 from support.turns import RELEASE, Figures, compiled_release, medians, print_ratios, three_nodes
+from testkit.recording import add_record_option, recording
 from testkit.settled import is_whole, settled_cluster
 
 SETTLE_S = 10.0
@@ -57,13 +58,21 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--idle", type=float, default=60.0, help="seconds of idling in each round")
     parser.add_argument("--kills", type=int, default=20, help="of the leader; 0 leaves them out")
+    add_record_option(parser)
     arguments = parser.parse_args()
     if lacking := missing({"serf": "serf"}):
         print(f"bench idle: {lacking}", file=sys.stderr)
         return 1
     try:
-        with compiled_release() as release:
+        with (
+            recording("idle", arguments, round_s=arguments.idle) as record,
+            compiled_release() as release,
+        ):
             rounds = [one_round(release, arguments.idle) for _ in range(arguments.rounds)]
+            record.versions["serf"] = serf_version()
+            for each in rounds:
+                for side in ("muster", "serf"):
+                    record.add("idle", side, **each[side])
         report({side: [each[side] for each in rounds] for side in rounds[0]}, arguments)
         if arguments.kills:
             with settled_cluster(3, network="127.0.77", settle_s=SETTLE_S) as cluster:

@@ -100,7 +100,7 @@ JOBS: Final = Comparison(
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--cells", nargs="+", choices=list(CELLS), default=list(CELLS))
-    add_options(parser, list(PEERS), rounds=3, seconds=1.5)
+    add_options(parser, list(PEERS), rounds=5, seconds=3.0)
     return run(JOBS, parse(parser))
 
 

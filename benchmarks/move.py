@@ -2,7 +2,7 @@
 
 Run by `make bench NAME=move`. Three real daemons with their workers share this machine. The agent
 keeps 64 KiB of state, and gets 200 calls a second through all three nodes. It counts, so a lost or
-doubled call shows in the sum. It gives figures of docs/trust/benchmarks.md.
+doubled call shows in the sum.
 """
 
 from __future__ import annotations

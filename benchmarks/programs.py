@@ -23,7 +23,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
@@ -33,6 +33,7 @@ from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wai
 from muster_protocol.control.programs import Declared, DeclaredTask, InstanceRow, ProgramsResult
 from muster_protocol.errors import MusterError
 from testkit.namespaces import Lan, can_make_namespaces, cluster_on, lan
+from testkit.recording import Record, add_record_option, recording
 from testkit.settled import SETTLE_S, is_whole
 
 SIZE: Final = 3
@@ -202,11 +203,14 @@ def main() -> int:
     parser.add_argument("--faults", nargs="*", choices=FAULTS, default=list(FAULTS))
     parser.add_argument("--programs", type=int, default=200, help="0 leaves this part out")
     parser.add_argument("--idle", type=float, default=30.0, help="seconds of measuring their cost")
+    add_record_option(parser)
     arguments = parser.parse_args()
     if not arguments.programs and arguments.idle != parser.get_default("idle"):
         parser.error("--idle has no effect with --programs 0")
     if not arguments.runs and arguments.faults != parser.get_default("faults"):
         parser.error("--faults has no effect with --runs 0")
+    if arguments.record and not (arguments.runs and arguments.faults):
+        parser.error("--record needs at least one run of a fault")
     if not can_make_namespaces():
         print("bench programs: needs root, iproute2 and network namespaces", file=sys.stderr)
         return 2
@@ -214,8 +218,8 @@ def main() -> int:
     is_well = True
     try:
         if arguments.runs and arguments.faults:
-            with hosts() as bench:
-                is_well = faults(bench, arguments.faults, arguments.runs)
+            with recording("programs", arguments) as record, hosts() as bench:
+                is_well = faults(bench, arguments.faults, arguments.runs, record)
         if arguments.programs:
             with hosts() as bench:
                 many(bench.cluster, arguments.programs, arguments.idle)
@@ -265,27 +269,28 @@ def declare(node: LocalNode, name: str, *command: str) -> None:
 # --- faults -------------------------------------------------------------------------------------
 
 
-def faults(bench: Bench, names: list[str], runs: int) -> bool:
+def faults(bench: Bench, names: list[str], runs: int, record: Record) -> bool:
     """Print a row for each fault. Returns whether no instances ran at the same time, and nothing
     was left behind."""
     diary = Diary(bench.cluster.directory / "diary")
     declare(bench.cluster.nodes[0], NAME, sys.executable, "-IS", str(PROGRAM), str(diary.path))
     print("| fault | runs | runs again after, median | worst | copies at the same time "
           "| processes left behind |\n|---|---:|---:|---:|---:|---:|", flush=True)  # fmt: skip
-    is_well = True
     for name in names:
         fault = FAULTS[name]
         done = []
         for number in range(1, runs + 1):
             done.append(once(bench, fault, diary))
+            record.add(name, **asdict(done[-1]))
             print(f"{name} {number}: {done[-1]}", file=sys.stderr, flush=True)
         times = [run.recovery_s for run in done]
         overlaps = sum(run.overlaps for run in done)
         left = sum(run.left_behind for run in done)
         print(f"| {fault.title} | {runs} | {statistics.median(times):.1f} s | {max(times):.1f} s "
               f"| {overlaps} | {left} |", flush=True)  # fmt: skip
-        is_well = is_well and not overlaps and not left
-    return is_well
+        if overlaps or left:
+            record.failures.append(f"{fault.title}: {overlaps} overlaps, {left} processes left")
+    return not record.failures
 
 
 def once(bench: Bench, fault: Fault, diary: Diary) -> Run:

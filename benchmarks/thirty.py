@@ -23,12 +23,12 @@ import psutil
 
 import muster
 from muster.node.commands.local_cluster import wait_for
+from testkit.recording import Record, add_record_option, recording
 
 RECOVERY_TIMEOUT_S = 600.0
 CALL_TIMEOUT_S = 300.0
 """So that a slow recovery is measured, too."""
 SPLIT_S = 60.0
-QUIET_S = 30.0
 MARK = "86400"
 """The first argument of the programs' `sleep`. The second one is their number."""
 
@@ -51,11 +51,19 @@ class Counter(muster.Agent):
 
 
 class Cluster:
-    def __init__(self, directory: Path, size: int, programs: int) -> None:
+    def __init__(
+        self, directory: Path, size: int, programs: int, idle_s: float, record: Record
+    ) -> None:
+        self.idle_s = idle_s
+        self.record = record
         self.directory = directory
         self.names = [f"n{number}" for number in range(1, size + 1)]
         self.programs = programs
         self.counts: collections.Counter[str] = collections.Counter()
+
+    def report(self, event: str, **figures: float) -> None:
+        self.record.add(event, **figures)
+        print(event, *(f"{name}={value:.1f}" for name, value in figures.items()), flush=True)
 
     def command(self, *argv: str) -> None:
         socket = {"MUSTER_SOCKET": str(self.directory / self.names[-1] / "muster.sock")}
@@ -129,7 +137,7 @@ def cpu_s(processes: list[psutil.Process]) -> dict[int, float]:
 
 
 def settle(cluster: Cluster, event: str, since: float, then: Callable[[], None]) -> None:
-    """Wait for a sound cluster, and print one row. `then` follows once all runs again."""
+    """Wait for a sound cluster, and report its figures. `then` follows once all runs again."""
     wait_for(slowly(cluster.all_run_once), RECOVERY_TIMEOUT_S, "not each program has one process")
     running_s = time.monotonic() - since
     cluster.call_agents()
@@ -137,24 +145,27 @@ def settle(cluster: Cluster, event: str, since: float, then: Callable[[], None])
     then()
     wait_for(slowly(cluster.is_healthy), RECOVERY_TIMEOUT_S, "the cluster is not healthy")
     healthy_s = time.monotonic() - since
-    time.sleep(QUIET_S)  # hosts that have come back get shards and connections
+    cluster.report(event, recovery_s=running_s, answering_s=answering_s, healthy_s=healthy_s)
+    time.sleep(cluster.idle_s)  # hosts that have come back get shards and connections
     processes = cluster.processes()
     daemons = cluster.daemons()
     leader = cluster.leader()
     before = cpu_s(processes)
     opened = tcp()["PassiveOpens"]
-    time.sleep(QUIET_S)  # the measured interval
+    time.sleep(cluster.idle_s)  # the measured interval
     after = cpu_s(processes)
     counters = tcp()
-    percent = {pid: 100 * (after[pid] - before[pid]) / QUIET_S for pid in before}
+    percent = {pid: 100 * (after[pid] - before[pid]) / cluster.idle_s for pid in before}
     others = statistics.median(percent[each.pid] for each in daemons.values())
-    print(
-        f"| {event} | {running_s:.0f} s | {answering_s:.0f} s | {healthy_s:.0f} s "
-        f"| {counters['CurrEstab'] // 2} | {(counters['PassiveOpens'] - opened) / QUIET_S:.1f} "
-        f"| {percent[daemons[leader].pid]:.1f} %, {daemons[leader].memory_info().rss >> 20} MiB "
-        f"| {others:.1f} % | {sum(percent.values()):.0f} % |",
-        flush=True,
-    )
+    figures = {
+        "connections": counters["CurrEstab"] // 2,
+        "connects_per_s": (counters["PassiveOpens"] - opened) / cluster.idle_s,
+        "leader_cpu": percent[daemons[leader].pid],
+        "leader_mib": daemons[leader].memory_info().rss / 2**20,
+        "median_cpu": others,
+        "total_cpu": sum(percent.values()),
+    }
+    cluster.report(event, **figures)
     assert cluster.is_healthy(), "it has not stayed healthy"
     assert cluster.all_run_once(), "a program has not stayed"
 
@@ -181,23 +192,19 @@ def measure(cluster: Cluster) -> None:
     cluster.command("dev", "-n", str(len(cluster.names)), "--dir", str(directory), "--detach")
     try:
         print(f"`muster dev` took {time.monotonic() - began:.0f} s\n")
-        print(
-            "| after | programs run | agents answer | HEALTHY | connections | new ones a second "
-            "| leader | median daemon | all processes |\n|---|" + "--:|" * 8
-        )
         table = '[p{0}]\ncommand = ["sleep", "{1}", "{0}"]\n'.format
         (directory / "p.toml").write_text("".join(table(n, MARK) for n in range(cluster.programs)))
         (directory / "counter.py").write_text(COUNTER)
         began = time.monotonic()
         cluster.command("apply", str(directory / "p.toml"), "--yes", "--timeout", "300s")
         cluster.command("run", str(directory / "counter.py"), "--timeout", "300s")
-        settle(cluster, "`muster apply` and `run`", began, lambda: None)
+        settle(cluster, "deployed", began, lambda: None)
         split(cluster)
-        settle(cluster, "the end of a split", time.monotonic(), lambda: None)
+        settle(cluster, "healed", time.monotonic(), lambda: None)
         leader = cluster.leader()
         cluster.command("dev", "kill", leader)
         revive = ("dev", "revive", leader)
-        settle(cluster, "the leader's death", time.monotonic(), lambda: cluster.command(*revive))
+        settle(cluster, "killed", time.monotonic(), lambda: cluster.command(*revive))
     finally:
         cluster.command("dev", "stop")
 
@@ -206,14 +213,21 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--nodes", type=int, default=30)
     parser.add_argument("--programs", type=int, default=100)
+    parser.add_argument(
+        "--idle", type=float, default=30.0, help="seconds of rest, then of measuring"
+    )
     parser.add_argument("--dir", help="keep the nodes' files and logs here")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
+    add_record_option(parser)
     args = parser.parse_args()
     if not args.inside:
         return subprocess.call(["unshare", "--net", sys.executable, *sys.argv, "--inside"])
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    with tempfile.TemporaryDirectory(prefix="muster-") as temporary:
-        measure(Cluster(Path(args.dir or temporary), args.nodes, args.programs))
+    with (
+        recording("thirty", args, round_s=args.idle) as record,
+        tempfile.TemporaryDirectory(prefix="muster-") as temporary,
+    ):
+        measure(Cluster(Path(args.dir or temporary), args.nodes, args.programs, args.idle, record))
     return 0
 
 

@@ -38,6 +38,11 @@ def serf_cluster(directory: Path, network: str) -> Iterator[list[int]]:
         yield pids
 
 
+def serf_version() -> str:
+    output = subprocess.check_output(["serf", "version"], text=True)
+    return output.splitlines()[0].removeprefix("Serf v")
+
+
 def alive(host: str) -> int:
     """How many members this agent sees alive."""
     command = ["serf", "members", "-status=alive", f"-rpc-addr={host}:{RPC_PORT}"]

@@ -38,6 +38,7 @@ from databases.ledger import Ledger
 from muster.node.commands.local_cluster import LocalCluster, OutOfTime, wait_for
 from muster_protocol.control.programs import Declared, DeclaredRules, DeclaredTask
 from muster_protocol.errors import MusterError
+from testkit.recording import Record, add_record_option, recording
 from testkit.settled import is_whole
 
 SIZE: Final = 3
@@ -293,7 +294,9 @@ def judge(bench: Bench, ledger: Ledger, since: float, recovery_s: float) -> Resu
     return Result(recovery_s, len(missing), len(unexpected), lost_s, ledger.damage(), twice)
 
 
-def report(bench: Bench, faults: Sequence[str], runs: int | None, deadline: float) -> bool:
+def report(
+    bench: Bench, faults: Sequence[str], runs: int | None, deadline: float, record: Record
+) -> bool:
     """Hurt the hosts in a random order, and print a row for each fault and database, also after an
     error. Returns whether there was a run, and all was as announced."""
     order = [name for name in faults for _ in range(runs or FAULTS[name].runs)]
@@ -305,6 +308,15 @@ def report(bench: Bench, faults: Sequence[str], runs: int | None, deadline: floa
                 break
             for database, result in once(bench, FAULTS[name]).items():
                 done.setdefault((name, database), []).append(result)
+                record.add(
+                    name,
+                    database,
+                    recovery_s=result.again_s,
+                    missing=result.missing,
+                    lost_s=result.lost_s,
+                )
+                if not result.is_well:
+                    record.failures.append(f"{name}: {database}: {result}")
                 print(f"{number}: {name}: {database}: {result}", file=sys.stderr, flush=True)
     finally:
         print("| fault | database | runs | serves again after, median | worst | missing writes "
@@ -313,7 +325,7 @@ def report(bench: Bench, faults: Sequence[str], runs: int | None, deadline: floa
         for name, database in sorted(done, key=lambda key: (faults.index(key[0]), key[1])):
             cells = [FAULTS[name].title, database, *figures(done[name, database])]
             print(f"| {' | '.join(cells)} |", flush=True)
-    return bool(done) and all(row.is_well for rows in done.values() for row in rows)
+    return bool(done) and not record.failures
 
 
 def figures(rows: Sequence[Result]) -> list[str]:
@@ -342,6 +354,7 @@ def main() -> int:
     parser.add_argument("--within", type=float, default=90.0, help="minutes; no run begins later")
     parser.add_argument("--logs", type=Path, help="keep what the hosts logged in this directory")
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**6))
+    add_record_option(parser)
     args = parser.parse_args()
     faults = args.only.split(",")
     databases = args.database.split(",")
@@ -354,8 +367,10 @@ def main() -> int:
     print(f"seed {args.seed}", file=sys.stderr)
     deadline = time.monotonic() + 60 * args.within
     try:
-        with started(args, databases) as bench:
-            return 0 if report(bench, faults, args.runs, deadline) else 1
+        with recording("data", args) as record, started(args, databases) as bench:
+            initdb = subprocess.check_output(["initdb", "--version"], text=True)
+            record.versions["PostgreSQL"] = initdb.split()[2]
+            return 0 if report(bench, faults, args.runs, deadline, record) else 1
     except MusterError as error:
         print(f"data: {error}", file=sys.stderr)
         return 1

@@ -28,6 +28,7 @@ from support.comparison.servers import Programs, find, muster_cluster
 from support.comparison.sides import Driver, Side, started
 from support.drivers.serving import Turn
 from support.turns import RELEASE, compiled_release, in_turn
+from testkit.recording import Record, add_record_option, recording
 from testkit.releases import environment
 
 WARM_UP_S: Final = 0.3
@@ -59,9 +60,12 @@ def add_options(
         "--peers", nargs="+", choices=[*peers, "none"], default=peers, help="default: all"
     )
     parser.add_argument("--rounds", type=int, default=rounds, help=f"default: {rounds}")
-    parser.set_defaults(seconds=seconds or FIXED_WORK_TIMEOUT_S, is_timed=seconds is not None)
+    parser.set_defaults(
+        seconds=seconds or FIXED_WORK_TIMEOUT_S, is_timed=seconds is not None, record=None
+    )
     if seconds is not None:
         parser.add_argument("--seconds", type=float, help=f"of a turn; default: {seconds}")
+        add_record_option(parser)
     parser.add_argument("--release", action="store_true", help=f"take turns with {RELEASE}")
     parser.add_argument("--roles", action="store_true", help="show CPU time by kind of process")
     parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
@@ -86,7 +90,8 @@ def run(comparison: Comparison, arguments: argparse.Namespace) -> int:
         if arguments.inside is None:
             return _start_isolated(list(peers.values()))
         require_only_loopback()
-        _compare(comparison, peers, arguments)
+        with recording(comparison.name, arguments, round_s=arguments.seconds) as record:
+            _compare(comparison, peers, arguments, record)
     except MusterError as error:
         print(f"bench {comparison.name}: {error}", file=sys.stderr)
         return 1
@@ -107,7 +112,7 @@ def _start_isolated(peers: Sequence[Side]) -> int:
 
 
 def _compare(
-    comparison: Comparison, peers: Mapping[str, Side], arguments: argparse.Namespace
+    comparison: Comparison, peers: Mapping[str, Side], arguments: argparse.Namespace, record: Record
 ) -> None:
     load = os.getloadavg()[0]
     with contextlib.ExitStack() as stack:
@@ -123,7 +128,8 @@ def _compare(
             name: stack.enter_context(started(name, side, arguments.inside / name))
             for name, side in sides.items()
         }
-        results = _measure(drivers, arguments)
+        record.versions |= {name: driver.version for name, driver in drivers.items()}
+        results = _measure(drivers, arguments, record)
     length = f" of {arguments.seconds:g} s" if arguments.is_timed else ""
     print(
         f"Medians of {arguments.rounds} rounds{length}, and the range of their "
@@ -154,7 +160,9 @@ def _muster(comparison: Comparison, network: str, programs: Programs, release: P
     )
 
 
-def _measure(drivers: Mapping[str, Driver], arguments: argparse.Namespace) -> Results:
+def _measure(
+    drivers: Mapping[str, Driver], arguments: argparse.Namespace, record: Record
+) -> Results:
     print("warming up", file=sys.stderr)
     results = {
         cell: {
@@ -171,4 +179,12 @@ def _measure(drivers: Mapping[str, Driver], arguments: argparse.Namespace) -> Re
                 turn = drivers[name].measure(cell, arguments.seconds)
                 assert turn is not None
                 turns[name].append(turn)
+                record.add(
+                    cell,
+                    name,
+                    rate=turn.rate,
+                    latency_ms=turn.latency_ms,
+                    cpu_us=turn.cpu_us,
+                    took_s=turn.took_s,
+                )
     return results

@@ -22,7 +22,10 @@ CONSUMERS: Final = {"one": 1, "eight": 8, "put_all": 1, "latency": 1}
 THREADS: Final = 8
 JOBS_MIN: Final = 200
 JOBS_MAX: Final = 50_000
-"""The jobs of one turn. muster warns of 80,000 in a queue."""
+"""The jobs of one batch. muster warns of 80,000 in a queue."""
+
+MARGIN: Final = 1.1
+"""A batch is a little too large for its turn, so that most turns need only one."""
 
 CONSUMER_START_S: Final = 0.5
 """The time that each consumer gets to start, after the first one has run a job."""
@@ -132,7 +135,7 @@ class SingleJobs:
 
 class Batches:
     """As many jobs as fill a turn at the rate of the previous one. So fast and slow sides take
-    about the same time."""
+    about the same time. If the batch ends early, another one follows."""
 
     def __init__(self, queue: Queue, run_jobs: Callable[[int], None]) -> None:
         self._queue = queue
@@ -146,10 +149,15 @@ class Batches:
         self._queue.run_one()
 
     def run(self, seconds: float) -> Done:
-        count = min(max(JOBS_MIN, round(self._rate * seconds)), JOBS_MAX)
+        count = 0
+        took_s = 0.0
         began = time.perf_counter()
-        self._run_jobs(count)
-        self._rate = count / (time.perf_counter() - began)
+        while took_s <= seconds:
+            batch = min(max(JOBS_MIN, round(self._rate * (MARGIN * seconds - took_s))), JOBS_MAX)
+            self._run_jobs(batch)
+            count += batch
+            took_s = time.perf_counter() - began
+            self._rate = count / took_s
         return Done(count)
 
     def check(self, _done: Done, /) -> None:

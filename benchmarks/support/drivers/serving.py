@@ -52,6 +52,7 @@ class Turn(msgspec.Struct, frozen=True):
     latency_ms: float
     cpu_us_by_role: dict[str, float]
     p99_ms: float = 0.0
+    took_s: float = 0.0
 
     @property
     def cpu_us(self) -> float:
@@ -123,6 +124,7 @@ def measure(workload: Workload, seconds: float, pids: Sequence[int]) -> Turn:
     latencies_s = sorted(done.latencies_s or [0.0])
     return Turn(
         rate=done.count / took_s,
+        took_s=took_s,
         latency_ms=1e3 * statistics.median(latencies_s),
         p99_ms=1e3 * latencies_s[len(latencies_s) * 99 // 100],
         cpu_us_by_role={

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import os
 import sys
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -61,6 +62,15 @@ def test_the_ledger_takes_any_order_but_no_late_repetition(tmp_path):
     book.path.write_bytes(ledger.RECORD.pack(2))
     with pytest.raises(serving.WrongResult, match="job 2 has run twice"):
         book.verify_silence()
+
+
+def test_a_turn_of_jobs_lasts_its_time_even_if_a_batch_ends_early():
+    batches = []
+    workload = load("drivers.producers").Batches(SimpleNamespace(run_one=list), batches.append)
+    batches.clear()
+    began = time.perf_counter()
+    assert workload.run(0.01).count == sum(batches)
+    assert time.perf_counter() - began >= 0.01
 
 
 def test_a_headline_divides_the_turns_of_the_same_round():
