@@ -1,0 +1,280 @@
+"""Fill the published tables from benchmarks/results.json. `make docs` runs this.
+
+A page marks the place of each with `<!-- figures: NAME -->` and `<!-- end -->`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from statistics import median
+from typing import Final, NamedTuple
+
+from testkit.recording import RESULTS, Record, read
+
+Records = Mapping[str, Record]
+
+ROOT: Final = Path(__file__).resolve().parents[1]
+PAGES: Final = ("README.md", "docs/trust/benchmarks.md", "docs/trust/comparison.md")
+MARKED: Final = re.compile(r"(<!-- figures: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
+
+NAMES: Final = {"ray": "Ray", "celery": "Celery", "dramatiq": "Dramatiq", "postgres": "PostgreSQL"}
+TITLES: Final = {
+    "programs": {
+        "killed": "three hosts, a follower dies",
+        "leader": "three hosts, the leader dies",
+        "cut": "three hosts, a follower is isolated",
+        "drain": "three hosts, one is drained",
+    },
+    "thirty": {
+        "deployed": "the first deployment",
+        "healed": "the end of a partition",
+        "killed": "{nodes} hosts with {programs} programs, the leader dies",
+    },
+    "crowd": {"killed": "{agents} agents on three overloaded hosts, one host dies"},
+    "data": {"moves": "planned move, {mib} MiB of data", "killed": "power cut, {mib} MiB of data"},
+    "etcd": {"64 B, 1/3": "writes, one client", "64 B, 256/3": "writes, 256 clients"},
+    "calls": {
+        "call": "agent calls, one caller",
+        "read": "read-only agent calls, one caller",
+        "64/1000": "agent calls, 64 callers and 1,000 agents",
+        "512/1000": "agent calls, 512 callers and 1,000 agents",
+    },
+    "jobs": {
+        "latency": "jobs, one at a time",
+        "eight": "jobs, eight producers and eight consumers",
+        "put_all": "jobs, `put_all` and one consumer",
+    },
+    "arrays": {"echo/1": "round trips of a 1 MB array", "echo/50": "round trips of a 50 MB array"},
+}
+"""The cases of each benchmark. Any other recorded case is shown under its own name."""
+
+HEADLINES: Final = ("64 B, 1/3", "64 B, 256/3", "call", "512/1000", "eight")
+HOST_FAILURES: Final = ("killed", "leader", "cut")
+
+
+class Times(NamedTuple):
+    condition: str
+    seconds: Sequence[float]
+
+
+def number(value: float) -> str:
+    """A whole number from 100, one decimal from 1, and two significant digits below."""
+    if value >= 100:
+        return f"{value:,.0f}"
+    return f"{value:.1f}" if value >= 1 else f"{value:#.2g}"
+
+
+def counted(values: Sequence[float]) -> str:
+    return "1 run" if len(values) == 1 else f"{len(values)} runs"
+
+
+def ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
+    """The median and range of the ratios within each round. A failure can cut the last round."""
+    ratios = sorted(a / b for a, b in zip(ours, theirs, strict=False))
+    low, middle, high = (
+        f"{each:.2f}" if each >= 0.1 else number(each)
+        for each in (ratios[0], median(ratios), ratios[-1])
+    )
+    return f"{'about equal' if float(low) <= 1 <= float(high) else middle} ({low} to {high})"
+
+
+def table(head: str, rows: Iterable[Sequence[object]]) -> str:
+    lines = [[head], ["---"] * len(head.split("|")), *rows]
+    return "\n".join(f"| {' | '.join(map(str, line))} |" for line in lines)
+
+
+def title(records: Records, name: str, case: str) -> str:
+    return TITLES[name].get(case, case).format_map(records[name].options)
+
+
+def spread(seconds: Sequence[float]) -> list[object]:
+    return [len(seconds), f"{number(median(seconds))} s", f"{number(max(seconds))} s"]
+
+
+def recoveries(
+    records: Records, names: Sequence[str], cases: Sequence[str], side: str = "muster"
+) -> list[Times]:
+    return [
+        Times(title(records, name, case), records[name].samples[case][side]["recovery_s"])
+        for name in names
+        for case in cases
+        if case in records[name].samples
+    ]
+
+
+def restarts(records: Records) -> list[Times]:
+    """All recorded restarts after the failure of a host. The ordinary case is the first."""
+    return recoveries(records, ("programs", "thirty", "crowd"), HOST_FAILURES)
+
+
+def median_and_worst(kind: Sequence[Times]) -> list[str]:
+    """The median of the first condition, and the longest time of all conditions."""
+    worst = max(kind, key=lambda each: max(each.seconds))
+    return [
+        f"{number(pick(each.seconds))} s ({each.condition}; {counted(each.seconds)})"
+        for pick, each in ((median, kind[0]), (max, worst))
+    ]
+
+
+def outages(records: Records) -> str:
+    pauses = records["failover"].samples["killed"]["muster"]["recovery_s"]
+    postgres = recoveries(records, ["data"], [*HOST_FAILURES, "power"], "postgres")
+    kinds = {
+        "programs run again after a host fails": restarts(records),
+        "PostgreSQL on a volume serves again": postgres,
+        "writes resume after the leader's process is killed": [Times("three hosts", pauses)],
+    }
+    rows = ([what, *median_and_worst(kind)] for what, kind in kinds.items())
+    return table("time until | median | worst recorded", rows)
+
+
+def programs(records: Records) -> str:
+    found = restarts(records) + recoveries(records, ["programs"], ["drain"])
+    rows = ([each.condition, *spread(each.seconds)] for each in found)
+    return table("condition | runs | median | worst", rows)
+
+
+def leader(records: Records) -> str:
+    sides = records["failover"].samples["killed"]
+    rows = ([side, *spread(got["recovery_s"])] for side, got in sides.items())
+    return table("system | runs | median pause | worst", rows)
+
+
+def volumes(records: Records) -> str:
+    rows = (
+        [
+            f"{NAMES.get(side, side)}, {title(records, 'data', case)}",
+            *spread(got["recovery_s"]),
+            f"{median(got['missing']):g} ({max(got['missing']):g})",
+        ]
+        for case, sides in records["data"].samples.items()
+        for side, got in sides.items()
+    )
+    return table("event | runs | median outage | worst | lost writes, median (worst)", rows)
+
+
+def rates(records: Records, *names: str, only: Sequence[str] = ()) -> str:
+    rows = []
+    for name in names:
+        figure = "puts_per_s" if name == "etcd" else "rate"
+        for case, sides in records[name].samples.items():
+            if only and case not in only:
+                continue
+            for peer in sorted(sides.keys() - {"muster"}):
+                ours = sides["muster"][figure]
+                theirs = sides[peer][figure]
+                rows.append([
+                    title(records, name, case), number(median(ours)),
+                    f"{NAMES.get(peer, peer)}: {number(median(theirs))}", ratio(ours, theirs),
+                    f"{min(len(ours), len(theirs))} of {records[name].options['seconds']:g} s",
+                ])  # fmt: skip
+    return table("per second | muster | other system | muster ÷ other (range) | rounds", rows)
+
+
+def medians(first: str, rows: Mapping[str, Mapping[str, list[float]]], **columns: str) -> str:
+    """A table of medians. `columns`: the heading of each figure."""
+    lines = []
+    for name, got in rows.items():
+        cells = [number(median(got[each])) if each in got else "" for each in columns]
+        lines.append([name, max(map(len, got.values())), *cells])
+    return table(" | ".join([first, "runs", *columns.values()]), lines)
+
+
+def latencies(records: Records) -> str:
+    rows = {
+        f"{side}: {title(records, 'etcd', case)}": got
+        for case, sides in records["etcd"].samples.items()
+        for side, got in sorted(sides.items(), reverse=True)
+        if case != "disk"
+    }
+    sync_ms = number(median(records["etcd"].samples["disk"]["muster"]["sync_ms"]))
+    shown = medians("latency", rows, p50_ms="median, ms", p99_ms="99th percentile, ms")
+    return f"{shown}\n\nOne sync of the disk took {sync_ms} ms."
+
+
+def thirty(records: Records) -> str:
+    samples = records["thirty"].samples
+    return medians(
+        "event", {title(records, "thirty", case): samples[case]["muster"] for case in samples},
+        recovery_s="programs run, s", answering_s="agents answer, s", healthy_s="healthy, s",
+        connections="connections", leader_cpu="leader's CPU, %", total_cpu="total CPU, %",
+    )  # fmt: skip
+
+
+def idle(records: Records) -> str:
+    sides = records["idle"].samples["idle"]
+    return medians("idle daemon", sides, cpu="CPU, % of a core", rss_mib="memory, MiB")
+
+
+def command(name: str, record: Record) -> str:
+    words = []
+    for option, value in record.options.items():
+        if value is True:
+            words.append(f"--{option}")
+        elif value is not None and value is not False:
+            words += [f"--{option}", *map(str, value if isinstance(value, list) else [value])]
+    target = "acceptance FULL=1" if name == "data" else "bench"
+    return f'`make {target} NAME={name} ARGS="{" ".join(words)}"`'
+
+
+def commands(records: Records) -> str:
+    rows = (
+        [command(name, each), each.busy_cores, " ".join("; ".join(each.failures).split()) or "none"]
+        for name, each in records.items()
+    )
+    return table("command | busy cores before the start | failures", rows)
+
+
+def conditions(records: Records) -> str:
+    runs = records.values()
+    facts = {
+        "Machine": {each.machine for each in runs},
+        "Date": {each.date for each in runs},
+        "Versions, as the programs report them": {
+            f"{NAMES.get(name, name)} {version}"
+            for each in runs
+            for name, version in each.versions.items()
+        },
+        "Failed benchmarks": {name for name in records if records[name].failures} or {"none"},
+    }
+    return "\n".join(f"- {what}: {'; '.join(sorted(found))}." for what, found in facts.items())
+
+
+BLOCKS: Final[Mapping[str, Callable[[Records], str]]] = {
+    **{
+        each.__name__: each
+        for each in (
+            outages,
+            programs,
+            leader,
+            volumes,
+            latencies,
+            thirty,
+            idle,
+            commands,
+            conditions,
+        )
+    },
+    "writes": lambda records: rates(records, "etcd"),
+    "calls": lambda records: rates(records, "calls", "arrays"),
+    "jobs": lambda records: rates(records, "jobs"),
+    "python": lambda records: rates(records, "calls", "arrays", "jobs"),
+    "headlines": lambda records: rates(records, "etcd", "calls", "jobs", only=HEADLINES),
+}
+
+
+def filled(page: str, records: Records) -> str:
+    return MARKED.sub(lambda mark: f"{mark[1]}\n{BLOCKS[mark[2]](records)}\n\n{mark[3]}", page)
+
+
+def main() -> None:
+    records = read(RESULTS)
+    for page in PAGES:
+        path = ROOT / page
+        path.write_text(filled(path.read_text(encoding="utf-8"), records), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()
