@@ -1,4 +1,4 @@
-"""Choose and repeat tests, and set up Hypothesis.
+"""Choose tests, and set up Hypothesis.
 
 `make test` leaves out the tests that are marked `thorough`; `make test-all` and CI run them too.
 """
@@ -22,17 +22,10 @@ settings.load_profile("muster")
 QUICK = {"seed": 1, "operations": 2, "scenario": 1}
 """How many values of these parameters `make test` tries: each repeats a test on another run."""
 
-OUT_OF_TIME = [r"^OutOfTime", r"^TimeoutExpired", r"^Failed: Timeout"]
-"""How a test on real processes ends if the machine was too busy."""
-
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         has_processes = "integration" in item.keywords
-        if has_processes:
-            # Repeated once, and the summary names it as RERUN. All other failures count at once: a
-            # lost write, a second leader, a traceback, and whatever happens in a simulation.
-            item.add_marker(pytest.mark.flaky(reruns=1, only_rerun=OUT_OF_TIME))
         if (has_processes and "quick" not in item.keywords) or _is_another_seed(item):
             item.add_marker(pytest.mark.thorough)
 

@@ -278,13 +278,14 @@ def test_a_bundle_with_the_flight_record_can_be_replayed(
     path = tmp_path / "b.tar.gz"
     assert muster(node, "debug", "bundle", "--with-flight", "--output", str(path)).returncode == 0
     files = held(path)
-    (record,) = (data for name, data in files.items() if name.startswith("flight/"))
-    assert VALUE in record, "which is why it is asked for by itself"
+    # The recorder of a cluster that other tests have used may have begun its second file.
+    records = {Path(name).name: data for name, data in files.items() if name.startswith("flight/")}
+    assert any(VALUE in data for data in records.values()), "which is why it is asked for by itself"
     (secret,) = parse_secrets(shared_cluster.secret_file.read_text())
     assert not any(one in data for data in files.values() for one in spellings(secret))
-    copy = tmp_path / "flight-0.rec"
-    copy.write_bytes(record)
-    assert muster(node, "replay", str(copy)).returncode == 0
+    for name, data in records.items():
+        (tmp_path / name).write_bytes(data)
+    assert muster(node, "replay", str(tmp_path)).returncode == 0
 
 
 def test_a_bundle_of_a_daemon_that_is_gone_has_its_events(

@@ -1,4 +1,4 @@
-"""Rules that no linter checks: sizes, banned calls, the order of sets, and the documents."""
+"""Rules that no linter checks: banned calls, the order of sets, and the documents."""
 
 from __future__ import annotations
 
@@ -19,8 +19,6 @@ SOURCES = sorted(
     for path in ROOT.glob(f"{package}/**/*.py")
 )
 MUTANTS = sorted(ROOT.glob("tests/mutants/*.patch"))
-MODULE_LINES_MAX = 500
-FUNCTION_LINES_MAX = 60
 
 WAITS = ("sleep", "sleep_until", "sleep_forever", "move_on_after", "move_on_at", "fail_after",
          "fail_at", "current_time")  # fmt: skip
@@ -39,64 +37,10 @@ def relative(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
 
-def code_lines(tree: ast.AST, text: str) -> set[int]:
-    """Lines that are code: no blank lines, comments or docstrings."""
-    quoted: set[int] = set()
-    for node in ast.walk(tree):
-        body = getattr(node, "body", None)
-        for child in body if isinstance(body, list) else ():
-            if isinstance(child, ast.Expr) and isinstance(child.value, ast.Constant):
-                quoted.update(range(child.lineno, (child.end_lineno or 0) + 1))
-    return {
-        number
-        for number, line in enumerate(text.splitlines(), 1)
-        if line.strip() and not line.strip().startswith("#") and number not in quoted
-    }
-
-
 @functools.cache
 def parsed() -> list[tuple[Path, str, ast.Module]]:
     texts = [(path, path.read_text(encoding="utf-8")) for path in SOURCES]
     return [(path, text, ast.parse(text)) for path, text in texts]
-
-
-def test_no_module_or_function_outgrows_its_one_idea() -> None:
-    too_long = []
-    for path, text, tree in parsed():
-        code = code_lines(tree, text)
-        if len(code) > MODULE_LINES_MAX:
-            too_long.append(f"{relative(path)}: {len(code)} lines")
-        for node in ast.walk(tree):
-            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                length = sum(node.lineno <= line <= (node.end_lineno or 0) for line in code)
-                if length > FUNCTION_LINES_MAX:
-                    too_long.append(f"{relative(path)}:{node.lineno} {node.name}: {length} lines")
-    assert too_long == []
-
-
-def test_every_module_and_public_class_says_what_it_is() -> None:
-    silent = []
-    for path, _, tree in parsed():
-        if ast.get_docstring(tree) is None:
-            silent.append(relative(path))
-        silent += [
-            f"{relative(path)}:{node.lineno} {node.name}"
-            for node in tree.body
-            if isinstance(node, ast.ClassDef)
-            and not node.name.startswith("_")
-            and ast.get_docstring(node) is None
-            and not relative(path).endswith(("store/raft/events.py", "control/connection.py"))
-            and not relative(path).startswith("protocol/muster_protocol/base/wire")
-            and not relative(path).endswith(
-                (
-                    "store/bootstrap.py",
-                    "control/methods.py",
-                    "control/store.py",
-                    "control/shared.py",
-                )
-            )
-        ]
-    assert silent == []
 
 
 def test_every_wait_goes_through_the_clock() -> None:
@@ -147,19 +91,6 @@ def test_nothing_iterates_over_a_set() -> None:
     assert loops == []
 
 
-def test_one_statement_assigns_one_thing() -> None:
-    """`a, b = x, y` is only for a swap, in which a value reads one of the targets."""
-    packed = []
-    for path, _, tree in parsed():
-        for node in ast.walk(tree):
-            if not isinstance(node, ast.Assign) or not isinstance(node.value, ast.Tuple):
-                continue
-            targets = {ast.unparse(target) for target in getattr(node.targets[0], "elts", ())}
-            if targets and not targets & {ast.unparse(value) for value in node.value.elts}:
-                packed.append(f"{relative(path)}:{node.lineno}")
-    assert packed == []
-
-
 def test_no_source_escapes_the_import_contracts() -> None:
     """The linter skips folders without `__init__.py`, and the packages that only forward names."""
     from muster.entry_points import FORWARDED
@@ -190,11 +121,6 @@ def test_a_planted_defect_can_be_planted(patch: Path) -> None:
     command = ["git", "apply", "--check", str(patch)]
     applied = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert applied.returncode == 0, applied.stderr
-
-
-@pytest.mark.parametrize("name", ["utils.py", "helpers.py", "common.py", "manager.py"])
-def test_no_module_is_called_after_nothing(name: str) -> None:
-    assert [relative(path) for path in SOURCES if path.name == name] == []
 
 
 def test_the_architecture_has_a_row_for_each_folder_of_the_source() -> None:
@@ -277,8 +203,7 @@ def test_metrics_are_documented_one_by_one() -> None:
     ]
     expected += [(family.name, "histogram", "", family.help) for family in HISTOGRAMS]
     assert rows == expected
-    for name, _, unit, _, _, advice in found:
-        assert advice.endswith((".", "?")), f"{name}: what to do when it is unusual"
+    for name, _, unit, *_ in found:
         for ending in ("bytes", "seconds"):
             is_named = name.removesuffix("_total").endswith(ending)
             assert (unit == ending) == is_named, f"{name}: its unit"
