@@ -16,6 +16,7 @@ from it. That one has fewer bytes than the first, and gets nothing while the fir
 
 from __future__ import annotations
 
+from collections import deque
 from typing import Final
 
 import trio
@@ -67,7 +68,7 @@ class JobOutput:
         """When it last asked."""
         self._has_last = False
         """Whether it was given the end."""
-        self._errors: list[tuple[int, int]] = []
+        self._errors: deque[tuple[int, int]] = deque()
         """Where standard error begins and ends in the output."""
         self._bytes_max = BUFFER_BYTES_MAX
         self._has_ended = False
@@ -138,7 +139,8 @@ class JobOutput:
         if count > 0:
             del self._data[:count]
             self._at += count
-            self._errors = [each for each in self._errors if each[1] > self._at]
+            while self._errors and self._errors[0][1] <= self._at:
+                self._errors.popleft()
 
     def _wake(self) -> None:
         self._changed.set()
