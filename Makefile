@@ -32,6 +32,7 @@ accept = $(if $(unused),$(error $(unused) has no effect on `make $@`. Pass optio
 
 .PHONY: help install demo tour demo-sabotage test test-all test-rest test-durability test-lowest \
 	lint acceptance sim sim-mutants nemesis test-systemd bench rolling soak docs recording deb \
+	test-quick test-real-time test-virtual-time screenshot \
 	test-python release deviations twin lock clean
 
 help:
@@ -58,13 +59,25 @@ demo-sabotage: $(STAMP)
 
 ##@ Test
 
-test: $(STAMP) lint ## lint, then the tests that take minutes: WORKERS=2
-	@$(PYTEST) -m "not thorough" -n $(or $(WORKERS),2) --dist loadgroup
+test: $(STAMP) ## linters and the quick tests, in four minutes: WORKERS=2
+	@$(MAKE) --no-print-directory -j2 lint test-quick
+
+# The scheduling of `--dist loadgroup` takes quadratic time, which is too slow for so many tests.
+test-quick: $(STAMP)
+	@$(PYTEST) -m "not (slow or thorough)" -n $(or $(WORKERS),2) --dist loadfile
 
 test-all: test test-rest ## all tests, also with real processes and more seeds
 
+# Tests with real processes mostly wait. The simulations use the CPU time that they leave.
 test-rest: $(STAMP)
-	@$(PYTEST) -m thorough -n $(or $(WORKERS),2) --dist loadgroup
+	@$(MAKE) --no-print-directory -j2 test-real-time test-virtual-time
+
+test-real-time: $(STAMP)
+	@$(PYTEST) -m "(slow or thorough) and not virtual_time" -n $(or $(WORKERS),3) --dist loadgroup
+
+test-virtual-time: $(STAMP)
+	@$(TOOLS) nice $(BIN)/python -m pytest -m "(slow or thorough) and virtual_time" \
+		-n $(or $(WORKERS),2) --dist worksteal --timeout 1800
 
 test-durability: $(STAMP)
 	@$(PYTEST) -s tests/integration/test_durability.py tests/simulation/test_crash_states.py

@@ -1,11 +1,12 @@
 """Choose tests, and set up Hypothesis.
 
-`make test` leaves out the tests that are marked `thorough`; `make test-all` and CI run them too.
+`make test` leaves out the tests that are marked `slow` or `thorough`. `make test-rest` runs those.
 """
 
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import sys
 from collections.abc import Iterator
@@ -22,12 +23,20 @@ settings.load_profile("muster")
 QUICK = {"seed": 1, "operations": 2, "scenario": 1}
 """How many values of these parameters `make test` tries: each repeats a test on another run."""
 
+VIRTUAL_TIME = ("tests/simulation/", "tests/unit/protocol/", "tests/unit/simulator/")
+"""The tests in these folders only compute, so it does not matter how slowly they run."""
+
+YOUNG_OBJECTS = 20_000
+"""The number of new objects that starts a garbage collection. Python's default is 700."""
+
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         has_processes = "integration" in item.keywords
         if (has_processes and "quick" not in item.keywords) or _is_another_seed(item):
             item.add_marker(pytest.mark.thorough)
+        if not has_processes and item.nodeid.startswith(VIRTUAL_TIME):
+            item.add_marker(pytest.mark.virtual_time)
 
 
 def _is_another_seed(item: pytest.Item) -> bool:
@@ -40,11 +49,20 @@ def _is_another_seed(item: pytest.Item) -> bool:
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
     """Keep the tests as bytecode, although containers often set PYTHONDONTWRITEBYTECODE. pytest
-    takes longer to compile them than for all the rest of the collection."""
+    takes longer to compile them than for all the rest of the collection.
+
+    The collected tests and their imports live until the end, so the garbage collector skips them.
+    """
     before = sys.dont_write_bytecode
     sys.dont_write_bytecode = False
-    yield
-    sys.dont_write_bytecode = before
+    gc.disable()
+    try:
+        yield
+    finally:
+        sys.dont_write_bytecode = before
+        gc.freeze()
+        gc.set_threshold(YOUNG_OBJECTS)
+        gc.enable()
 
 
 @pytest.hookimpl(wrapper=True)

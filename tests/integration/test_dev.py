@@ -236,6 +236,7 @@ def test_in_the_background_of_a_terminal_there_is_no_live_view(
     assert b"\x1b[2K" not in shown
 
 
+@pytest.mark.quick
 def test_the_demo_shows_a_service_and_an_agent_on_other_hosts(network: str) -> None:
     command = [sys.executable, "-m", "muster.control.cli.main", "dev", "--demo"]
     done = subprocess.run([*command, "--network", network], capture_output=True, text=True)

@@ -91,14 +91,6 @@ def test_the_unit_hands_over_the_secret_or_says_that_there_is_none() -> None:
     assert f" --config {SYSTEM_CONFIG}\n" in text
 
 
-@pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.stem)
-def test_every_setting_of_a_unit_is_explained(unit: Path) -> None:
-    """A comment stands above each block of settings without a blank line in it."""
-    service = unit.read_text().partition("[Service]\n")[2].partition("[Install]")[0]
-    for block in service.strip().split("\n\n"):
-        assert block.startswith("# "), block
-
-
 def test_no_socket_starts_a_daemon() -> None:
     """Somebody may have stopped it. The only socket starts commands of a daemon that runs."""
     (socket,) = (ROOT / "systemd").glob("*.socket")

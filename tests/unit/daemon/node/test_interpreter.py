@@ -25,7 +25,6 @@ def as_before() -> Iterator[None]:
     sys.setswitchinterval(interval)
     gc.set_threshold(*thresholds)
     gc.enable()
-    gc.unfreeze()
 
 
 def is_looked_at(thing: object) -> bool:
