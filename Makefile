@@ -134,6 +134,9 @@ docs: $(STAMP) ## build the manual's site in build/site
 recording: $(STAMP)
 	@$(BIN)/python scripts/record_failover.py
 
+screenshot: $(STAMP)
+	@$(TOOLS) $(BIN)/python scripts/screenshot.py
+
 deb: $(STAMP) ## build a Debian package in dist/: REVISION=2
 	@$(BIN)/python packaging/deb.py $(call option,--revision,REVISION)
 

@@ -52,6 +52,7 @@ def test_no_package_of_a_release_can_hide_a_module(release):
     assert [str(each) for each in packages if (ROOT / each).with_suffix(".py").exists()] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("old", "new"), FORWARDED.items())
 def test_an_old_name_runs_the_present_module(old, new):
     """Both get arguments that they cannot use, and must end in the same way."""

@@ -25,6 +25,8 @@ from simulation.test_programs import Site
 from testkit.control import ask
 from testkit.node_cluster import NodeCluster, SimNode, node_cluster
 
+pytestmark = pytest.mark.slow
+
 CLUSTERS = sorted(Path(__file__).with_name("states").iterdir())
 WITH_USERS = [states for states in CLUSTERS if (states / "records.json").exists()]
 

@@ -338,6 +338,7 @@ def test_d31_a_tick_applies_all_that_is_committed(stock: Stock) -> None:
     assert len(leader.values) == 5_000
 
 
+@pytest.mark.slow
 @deviation(31, ours="applies a few hundred at a time")
 def test_d31_one_event_of_ours_applies_so_many_entries_and_no_more() -> None:
     """A thousand entries become committed at once."""

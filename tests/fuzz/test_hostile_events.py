@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -50,6 +51,7 @@ hostile = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(data=st.binary(max_size=200) | plain.map(encode))
 def test_any_payload_is_an_event_or_none(data: bytes) -> None:
@@ -60,6 +62,7 @@ def test_any_payload_is_an_event_or_none(data: bytes) -> None:
     assert event is None or event.number >= 1
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(first=hostile, second=hostile)
 def test_any_files_are_taken_up_and_written_on(first: bytes, second: bytes) -> None:

@@ -11,6 +11,7 @@ import random
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -117,6 +118,7 @@ def replaced(value: Any, path: list[int], new: Any) -> Any:
     return copy
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

@@ -179,6 +179,7 @@ def test_promtool_takes_the_alerts() -> None:
     promtool("check", "rules", str(ALERTS))
 
 
+@pytest.mark.slow
 def test_alerts_are_raised_when_they_should_and_only_then() -> None:
     promtool("test", "rules", "tests/operating/alerts_test.yml")
 

@@ -6,6 +6,7 @@ import contextlib
 import random
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -125,6 +126,7 @@ def test_message_survives_the_wire(message: Any) -> None:
     assert decode_message(encode(message)) == message
 
 
+@pytest.mark.slow
 @given(tables)
 def test_table_survives_the_wire(table: SyncTable) -> None:
     assert decode_sync_table(encode(table)) == table
@@ -160,6 +162,7 @@ packets = st.builds(
 events = st.one_of(packets, st.builds(SyncReceived, node_ids, tables), st.just(DeadlineReached()))
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(events, st.floats(0.0, 5.0)), max_size=30))
 def test_machine_keeps_its_promises_whatever_comes(steps: list[tuple[Any, float]]) -> None:
     """No event raises; packets fit; what is believed of anybody, and said of us, only grows."""
@@ -182,6 +185,7 @@ def test_machine_keeps_its_promises_whatever_comes(steps: list[tuple[Any, float]
         assert swim.deadline is not None
 
 
+@pytest.mark.slow
 @given(st.lists(updates, max_size=12), st.randoms(use_true_random=False))
 def test_machines_that_heard_the_same_agree_whatever_the_order(
     gossiped: list[Any], shuffled: random.Random

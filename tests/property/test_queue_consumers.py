@@ -330,6 +330,7 @@ class Consumers(RuleBasedStateMachine):
         assert all(row.state in ("done", "failed") for row in self.rows().values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed_", [1, pytest.param(2, marks=pytest.mark.thorough)])
 def test_each_attempt_ends_once_and_only_its_own_job(seed_: int) -> None:
     options = settings(max_examples=100, stateful_step_count=30, database=None)

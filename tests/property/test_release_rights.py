@@ -101,6 +101,7 @@ def systemd(tmp_path, monkeypatch):
     monkeypatch.setattr(users, "SYSTEMD", tmp_path)
 
 
+@pytest.mark.slow
 async def test_a_release_is_accepted_exactly_if_it_reaches_no_further_than_its_token():
     outcomes = []
     for seed in range(120):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -43,6 +44,7 @@ def test_the_router_finds_what_the_definition_finds(
     assert sorted(found) == sorted(expected)
 
 
+@pytest.mark.slow
 @given(routes, types)
 def test_matches_are_ordered_by_priority_then_specificity_then_age(
     added: list[tuple[str, int, int]], name: str
@@ -54,6 +56,7 @@ def test_matches_are_ordered_by_priority_then_specificity_then_age(
     assert keys == sorted(keys)
 
 
+@pytest.mark.slow
 @given(routes, routes, types)
 def test_removing_what_was_added_leaves_what_was_there(
     kept: list[tuple[str, int, int]], removed: list[tuple[str, int, int]], name: str

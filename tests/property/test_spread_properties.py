@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -21,6 +22,7 @@ placed = st.integers(1, 70).flatmap(
 )
 
 
+@pytest.mark.slow
 @given(placed, st.randoms(use_true_random=False))
 def test_only_the_surplus_moves_in_any_order(held: dict[str, set[str]], rng: random.Random) -> None:
     """The rest of the moves stays the same while others arrive, so nothing moves twice."""
@@ -39,6 +41,7 @@ def test_only_the_surplus_moves_in_any_order(held: dict[str, set[str]], rng: ran
     assert {len(own) for own in held.values()} <= {base, base + 1}
 
 
+@pytest.mark.slow
 @given(placed, st.sets(st.sampled_from(SLOTS)))
 def test_a_failed_shard_makes_no_other_one_move(held: dict[str, set[str]], free: set[str]) -> None:
     before = surplus(held)

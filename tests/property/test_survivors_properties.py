@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -103,6 +104,7 @@ def histories(draw: st.DrawFn) -> tuple[Model, list[int]]:
     return model, survivors
 
 
+@pytest.mark.slow
 @given(histories())
 @settings(max_examples=200, deadline=None)
 def test_no_other_survivor_has_something_acknowledged_that_the_best_has_not(
@@ -115,6 +117,7 @@ def test_no_other_survivor_has_something_acknowledged_that_the_best_has_not(
         assert all(entry in best for entry in held)
 
 
+@pytest.mark.slow
 @given(histories())
 @settings(max_examples=200, deadline=None)
 def test_nothing_acknowledged_is_missing_where_it_is_said_so(

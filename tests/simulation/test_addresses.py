@@ -21,6 +21,8 @@ from testkit.control import ask
 from testkit.flights import flights_of
 from testkit.node_cluster import NodeCluster, SimNode, node_cluster
 
+pytestmark = pytest.mark.slow
+
 ANYWHERE = {"node__bind": "0.0.0.0", "cluster__insecure": True}
 """Settings with which a node finds out its address by itself."""
 

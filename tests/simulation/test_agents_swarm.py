@@ -22,6 +22,7 @@ def test_a_run_with_instances_or_keys_holds(program: str) -> None:
     ).run()
 
 
+@pytest.mark.slow
 def test_a_step_goes_on_although_the_clock_was_set_back_while_its_save_waited() -> None:
     AgentsRun(generate_options(16_224_019)).run()
 

@@ -24,6 +24,8 @@ from muster_protocol.types import Severity
 from testkit.control import ask
 from testkit.node_cluster import NodeCluster, node_cluster
 
+pytestmark = pytest.mark.slow
+
 DELIVERY_S = 15.0
 """By then, an alert has arrived: an election, two polls, and the grouping delay."""
 

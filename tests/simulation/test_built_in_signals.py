@@ -29,6 +29,7 @@ def test_each_type_that_the_source_names_is_in_the_table() -> None:
     assert named - {*TABLE, *INTERNAL} == set()
 
 
+@pytest.mark.slow
 async def test_signals_of_a_failover_have_the_scope_and_data_of_the_table(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: object
 ) -> None:

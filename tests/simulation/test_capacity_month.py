@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from muster.health.monitor.capacity import CapacityProblems
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.programs.exchange import (
@@ -134,10 +136,12 @@ class Month:
         return worker
 
 
+@pytest.mark.slow
 def test_nobody_hears_of_a_cluster_with_enough_memory() -> None:
     assert Month(host_gib=5.0).changes() == []
 
 
+@pytest.mark.slow
 def test_a_cluster_with_too_little_memory_is_reported_once() -> None:
     changes = Month(host_gib=4.0).changes()
     assert changes[-1][1] == ["fit:n1", "fit:n2", "fit:n3"]

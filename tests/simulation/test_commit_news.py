@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from muster.store.feed import EMPTY_PAGE_INTERVAL_S
@@ -33,6 +34,7 @@ async def watch(sim):
         pass
 
 
+@pytest.mark.slow
 async def test_only_a_follower_with_a_watch_hears_of_each_commit_at_once(autojump_clock):
     async with node_cluster(3) as cluster:
         await cluster.start()

@@ -144,6 +144,7 @@ class Operator:
             assert not self.site.declared().works
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(9))
 def test_random_commands_report_what_runs_and_return_only_to_healthy_versions(monkeypatch, seed):
     operator = Operator(monkeypatch, seed)

@@ -77,6 +77,7 @@ async def test_who_has_no_socket_to_probe_back_from_goes_on_and_says_so(
         assert (await diagnosis(one))[two.name].back_stream == "fine"
 
 
+@pytest.mark.slow
 async def test_a_diagnosis_leaves_no_trace_in_the_membership(autojump_clock: object) -> None:
     async with node_cluster(3) as cluster:
         await founded(cluster)

@@ -10,6 +10,7 @@ from testkit.control import ask
 from testkit.node_cluster import node_cluster, registry_of
 
 
+@pytest.mark.slow
 async def test_a_voter_with_another_state_is_named(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -45,6 +46,7 @@ async def test_a_voter_with_another_state_is_named(
         )
 
 
+@pytest.mark.slow
 async def test_replicas_that_are_the_same_agree_after_a_restart_too(
     autojump_clock: object,
 ) -> None:

@@ -17,6 +17,8 @@ from simulation.test_programs import MOVED_S, Site, site
 from testkit.control import ask
 from testkit.node_cluster import SimNode
 
+pytestmark = pytest.mark.slow
+
 
 class Switch:
     """A power switch for all hosts. It takes `takes_s`, and ends with `code`."""

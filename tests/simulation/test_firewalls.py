@@ -10,6 +10,8 @@ from simulation.test_programs import holder_and_leader, site
 from testkit.control import ask
 from testkit.node_cluster import node_cluster
 
+pytestmark = pytest.mark.slow
+
 
 def lowest_id(cluster):
     """The node that dials all its Raft links itself. A firewall on its host breaks none."""

@@ -15,6 +15,8 @@ from muster_simulator.simulation import Simulation
 from muster_simulator.swarm import generate_plan
 from testkit.flights import flights_of
 
+pytestmark = pytest.mark.slow
+
 MACHINES = ("failure", "raft", "partition", "discovery", "signals")
 
 

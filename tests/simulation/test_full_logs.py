@@ -12,6 +12,8 @@ from muster_protocol.errors import DiskFull, Refused
 from muster_protocol.store.commands import Get, NotFound
 from testkit.node_cluster import NodeCluster, SimNode, node_cluster
 
+pytestmark = pytest.mark.slow
+
 POLICY = SnapshotPolicy(every_entries=100, keep_entries=20)
 CHANGES_MAX = 200
 SCALE = 16

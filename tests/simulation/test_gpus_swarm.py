@@ -93,6 +93,7 @@ class GpuCluster(ProgramCluster):
                 self.declare(name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(2, 14))]
 )

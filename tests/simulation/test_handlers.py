@@ -58,6 +58,7 @@ async def test_an_address_where_nobody_can_be_is_refused(
             await ask(cluster.nodes[0], "join", addresses=[address])
 
 
+@pytest.mark.slow
 async def test_more_candidates_than_expected_are_told_what_to_do(autojump_clock: object) -> None:
     """The same file on four hosts; they would wait for ever."""
     async with node_cluster(4, cluster__bootstrap_expect=3) as cluster:

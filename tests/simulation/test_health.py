@@ -21,6 +21,8 @@ from muster_protocol.health.sign_rules import ERROR, WARNING, ProblemRule
 from testkit.control import ask
 from testkit.node_cluster import SimNode, node_cluster
 
+pytestmark = pytest.mark.slow
+
 FULL: Final = ProblemRule(
     sign="memory", severity=ERROR, begins=0.98, ends=0.95, hold_s=0, rest_s=0, text="{node} is full"
 )

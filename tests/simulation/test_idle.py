@@ -10,6 +10,8 @@ import trio
 from muster.store.links import LINK_TIMEOUT_S
 from testkit.node_cluster import NodeCluster, SimNode, node_cluster
 
+pytestmark = pytest.mark.slow
+
 SETTLE_S = 20.3
 IDLE_S = 60.0
 

@@ -41,6 +41,7 @@ async def claimed(cluster: NodeCluster, node: SimNode, lease: str) -> int:
     return LockQueues(listed.entries).token(leases.claim_key("it", lease))
 
 
+@pytest.mark.slow
 async def test_a_lock_stays_with_its_holder_also_after_an_election(
     autojump_clock: object,
 ) -> None:
@@ -143,6 +144,7 @@ async def test_a_transaction_says_which_changes_it_has_made(autojump_clock: obje
         assert repeated.succeeded
 
 
+@pytest.mark.slow
 async def test_a_lock_goes_to_those_who_wait_in_the_order_of_asking(autojump_clock: object) -> None:
     tokens: list[int] = []
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import itertools
 
+import pytest
 import trio
 
 from muster.base.net import mesh
@@ -35,6 +36,7 @@ async def connected(cluster):
     await cluster.until(lambda: all(channels(sim) == [others] * 2 for sim in cluster.nodes), 60.0)
 
 
+@pytest.mark.slow
 async def test_slow_handshakes_finish_and_leave_one_stream_for_each_pair(
     monkeypatch, autojump_clock
 ):
@@ -62,6 +64,7 @@ async def test_slow_handshakes_finish_and_leave_one_stream_for_each_pair(
             ]
 
 
+@pytest.mark.slow
 async def test_failing_handshakes_back_off_and_are_a_problem(monkeypatch, autojump_clock):
     dial = PeerStreams.dial
     tried = collections.defaultdict(list)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dns.message
 import dns.rcode
+import pytest
 import trio
 
 from muster.scheduler.names.server import PACKET_BYTES_MAX, NameServer
@@ -11,6 +12,8 @@ from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S
 from muster_protocol.store.versions import NEWEST
 from simulation.test_programs import MOVED_S, holder_and_leader, site
 from testkit.node_cluster import SimNode, registry_of
+
+pytestmark = pytest.mark.slow
 
 
 async def look_up(sim: SimNode, name: str = "web") -> str:

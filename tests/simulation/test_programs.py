@@ -45,6 +45,8 @@ from testkit.control import ME, ask, audit_of
 from testkit.node_cluster import NodeCluster, SimNode, node_cluster, registry_of
 from testkit.program_cluster import ProgramsDaemon
 
+pytestmark = pytest.mark.slow
+
 WEB = {"name": "web", "program": {"task": {"command": ("x",)}}}
 MOVED_S = EXPIRY_TIMEOUT_S + 3.0
 """Until a program of a dead host runs elsewhere, if its leader survives."""

@@ -18,6 +18,8 @@ from testkit.control import ask
 from testkit.node_cluster import NodeCluster as Cluster
 from testkit.node_cluster import SimNode, node_cluster, registry_of
 
+pytestmark = pytest.mark.slow
+
 
 def voting(cluster: Cluster) -> list[str]:
     """Names of those who vote, as the leader's committed electorate has it."""

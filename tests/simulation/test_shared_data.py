@@ -64,6 +64,7 @@ async def test_thirty_hosts_have_a_change_at_once_and_send_little_when_idle(
     assert idle < 20.0
 
 
+@pytest.mark.slow
 async def test_a_host_behind_a_slow_line_gets_what_it_missed(autojump_clock: object) -> None:
     """With 1 Mbit/s, 1.5 MB take 12 s."""
     async with node_cluster(2) as cluster:

@@ -166,6 +166,7 @@ async def test_the_log_says_who_added_which_element(autojump_clock: object) -> N
         assert [each["key"] for each in trail] == ["bans 192.0.2.7"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut_s", [12.0, 17.0])
 async def test_hosts_are_equal_soon_after_a_short_cut(cut_s: float, autojump_clock: object) -> None:
     """TCP repeats what was lost after up to 17 s more, and may never notice such a cut."""

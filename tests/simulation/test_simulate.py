@@ -37,6 +37,7 @@ def holds(plan: SimulationPlan) -> SimulationReport:
     return report
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", EXPECTING, ids=lambda path: path.stem)
 def test_a_shipped_scenario_holds_what_it_expects(scenario: Path) -> None:
     report = holds(load_plan(str(scenario), seed="1"))
@@ -50,6 +51,7 @@ def test_a_dozen_scenarios_are_shipped() -> None:
     assert all(plan.faults for plan in plans)
 
 
+@pytest.mark.slow
 def test_a_random_plan_holds() -> None:
     holds(generate_plan("1", for_s=40.0))
 

@@ -73,6 +73,7 @@ async def output_of(sim: SimNode, command: str) -> list[str]:
     return [AGE.sub("…", line) for line in lines]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("title", stories())
 async def test_operators_are_told_what_is_cut_off_and_what_to_do(
     title: str, autojump_clock: object

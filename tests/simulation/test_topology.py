@@ -48,6 +48,7 @@ async def test_every_member_knows_how_far_the_others_are(autojump_clock: object)
             assert round_trip_ms == pytest.approx(expected_ms, abs=0.2), (source, target)
 
 
+@pytest.mark.slow
 async def test_members_that_lose_packets_in_one_direction_are_named(
     autojump_clock: object,
 ) -> None:

@@ -21,6 +21,7 @@ def run() -> SimulationReport:
     return Simulation(PLAN).run()
 
 
+@pytest.mark.slow
 def test_a_cluster_that_refuses_everything(monkeypatch: pytest.MonkeyPatch) -> None:
     async def refuse(*_: Any, **__: Any) -> None:
         raise Refused("not-quorate", "no")
@@ -42,6 +43,7 @@ def test_a_component_that_fails_and_is_restarted(monkeypatch: pytest.MonkeyPatch
     assert "planted" in report.what
 
 
+@pytest.mark.slow
 def test_a_history_that_nobody_could_check(monkeypatch: pytest.MonkeyPatch) -> None:
     given_up = HistoryResult(Verdict.UNKNOWN, why_unknown="the search was given up")
     monkeypatch.setattr(simulation_module, "check_history", lambda _: given_up)

@@ -19,6 +19,8 @@ from muster_protocol.errors import Refused
 from testkit.control import ask
 from testkit.node_cluster import NodeCluster, SimNode, node_cluster
 
+pytestmark = pytest.mark.slow
+
 COMMANDS = {name: ["may"] for name in ("restart", "drain", "stop")}
 
 

@@ -36,6 +36,8 @@ from muster_simulator.machines.disk import CAPACITY_BYTES
 from testkit.control import ask
 from testkit.node_cluster import NodeCluster, SimNode, node_cluster, registry_of
 
+pytestmark = pytest.mark.slow
+
 
 async def a_fourth_without_a_seat(cluster: NodeCluster) -> SimNode:
     """Start three founders of four, and then the fourth."""

@@ -126,12 +126,14 @@ def test_the_ports_are_the_defaults() -> None:
             assert (int(port), where) == (multicast.PORT, groups)
 
 
+@pytest.mark.slow
 def test_the_page_names_every_file_that_unpacks_or_starts_a_shell() -> None:
     found = (files_that(handles_archives) - PACK_ONLY) | files_that(starts_a_shell)
     assert found | {UNPICKLES} == files_in(section("Code, archives and shells"))
     assert files_that(unpacks).isdisjoint(PACK_ONLY)
 
 
+@pytest.mark.slow
 def test_nothing_evaluates_text() -> None:
     """PyYAML's loaders can make objects. The one module that imports it only takes its events."""
     reader = "scheduler/commands/compose/yaml_files.py"

@@ -61,6 +61,7 @@ def test_every_wait_goes_through_the_clock() -> None:
     assert beside == []
 
 
+@pytest.mark.slow
 def test_what_others_write_is_split_at_line_feeds_only() -> None:
     """A mount point, a process or a host may have U+2028 in its name."""
     for_people = ("/cli/", "/commands/", "base/logs.py", "health/problems.py", "worker/health.py")

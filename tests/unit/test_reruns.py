@@ -35,6 +35,7 @@ def test_simulated():
 """
 
 
+@pytest.mark.slow
 def test_a_rerun_needs_a_missed_deadline_and_an_overload(tmp_path):
     (tmp_path / "test_it.py").write_text(TESTS)
     done = subprocess.run(

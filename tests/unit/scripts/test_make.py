@@ -98,6 +98,7 @@ def commands(line: str) -> list[list[str]]:
     return [shlex.split(recipe.partition("bin/python ")[2]) for recipe in recipes if recipe]
 
 
+@pytest.mark.slow
 def test_each_benchmark_acceptance_test_and_old_target_parses_its_arguments() -> None:
     found = [argv for line in OLD_TARGETS for argv in commands(line)]
     assert len(found) == len(OLD_TARGETS) + 2, "bench-etcd and bench-queue have two"

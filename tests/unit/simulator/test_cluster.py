@@ -103,6 +103,7 @@ def test_a_bug_in_a_node_ends_the_run() -> None:
         play(scene)
 
 
+@pytest.mark.slow
 def test_of_a_large_cluster_as_many_found_it_as_may_vote() -> None:
     async def run() -> None:
         async with trio.open_nursery() as nursery:

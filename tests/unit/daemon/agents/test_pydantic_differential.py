@@ -188,6 +188,7 @@ def generated_models(leaves):
         yield from examples
 
 
+@pytest.mark.slow
 def test_a_model_arrives_as_in_a_validated_call_also_through_json():
     for model in generated_models(ANYWHERE + IN_MODELS):
         sent = values.as_sent(model)

@@ -75,6 +75,7 @@ def test_muster_dev_says_in_one_line_that_it_needs_linux():
     assert on_macos("dev") == (2, f"muster: muster dev {linux.NEEDS_LINUX}\n")
 
 
+@pytest.mark.slow
 def test_the_library_and_all_commands_load_without_linux():
     code = """
 import muster.testing

@@ -71,6 +71,7 @@ def test_a_host_without_a_value_asks_the_variable_once(
         wait_for(threads, 9)
 
 
+@pytest.mark.slow
 def test_nothing_follows_a_variable_that_nobody_has(daemon: FakeDaemon) -> None:
     daemon.answers("shared.read", Stream([item("16")]))
     before = {*threading.enumerate()}

@@ -606,6 +606,7 @@ async def test_a_loop_that_does_not_turn_ends_the_rounds(
     assert server.statistics.rounds == 0
 
 
+@pytest.mark.slow
 async def test_one_question_does_not_wait_for_a_thousand_of_others(
     tmp_path: Path, nursery: trio.Nursery
 ) -> None:

@@ -206,6 +206,7 @@ def test_a_queue_that_cannot_read_its_jobs_does_not_run(
     assert "this release cannot read the saved jobs" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("action", "params"), [("take", {}), ("result", {"id": "later"})])
 def test_callers_that_have_left_do_not_keep_their_calls_open(action: str, params: Any) -> None:
     """A retry would wait for such a call for ever, and enough of them would block the queue."""

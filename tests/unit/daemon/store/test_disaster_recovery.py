@@ -370,6 +370,7 @@ def test_every_crash_of_a_recovery_leaves_the_old_state_or_the_new_one(snapshot_
     print(f"\n{len(recorder.operations)} operations, {len(seen)} states, {sum(seen)} new")
 
 
+@pytest.mark.slow
 def test_a_crash_while_a_recovery_is_finished_loses_nothing_either() -> None:
     files = disk_with({}).mount()
     a_voter(files, snapshot_at=7)
@@ -389,6 +390,7 @@ def test_a_crash_while_a_recovery_is_finished_loses_nothing_either() -> None:
     assert states > 100
 
 
+@pytest.mark.slow
 def test_a_superblock_that_is_replaced_too_early_is_found() -> None:
     """The control: what is staged is not synced first."""
     files = disk_with({}).mount()

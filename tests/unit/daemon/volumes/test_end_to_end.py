@@ -39,6 +39,7 @@ def started(
         yield process, ours
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_a_replica_is_complete_whenever_its_receiver_dies(tmp_path: Path, seed: int) -> None:
     random = Random(seed)

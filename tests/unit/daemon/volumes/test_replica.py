@@ -36,6 +36,7 @@ def killed(work: Callable[[], None], after_s: float) -> None:
     assert status in (0, signal.SIGKILL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100))
 def test_a_killed_receiver_has_the_old_or_the_new_snapshot(tmp_path: Path, seed: int) -> None:
     """Also if it is killed again while it recovers. A snapshot has two scans, as a real one."""

@@ -546,6 +546,7 @@ def test_a_hard_link_between_two_directories_becomes_two_files_on_both_hosts(tmp
     assert not differences(tree(*there), tree(*here))
 
 
+@pytest.mark.slow
 def test_odd_files_stop_no_snapshot(here, there, connection):
     os.setxattr(here / "table", b"user.\xff", b"x")
     subprocess.run(["mkdir", "-p", here / "/".join("d" * 1100)], check=True)

@@ -113,6 +113,7 @@ def test_an_address_is_held_until_it_is_dropped(host: Host, moving: str) -> None
     assert host.has("fd00:77::1/64")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moving", MOVING)
 def test_an_address_goes_by_itself_in_time(host: Host, moving: str) -> None:
     addresses = Addresses()

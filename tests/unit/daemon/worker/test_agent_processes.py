@@ -218,6 +218,7 @@ async def test_a_shard_that_ends_its_process_stops_no_other_one_any_more(
     assert log.lines.count(b"the last process has ended in it") == 1, "the other one begins anew"
 
 
+@pytest.mark.slow
 async def test_an_older_muster_of_an_agent_is_named_as_the_reason(
     agents: AgentProcesses, run: Callable[[str], RunInstance]
 ) -> None:

@@ -27,6 +27,8 @@ from muster.worker.usage import Meter
 from muster_protocol.programs.exchange import RunInstance
 from muster_protocol.programs.records import Task
 
+pytestmark = pytest.mark.slow
+
 ROOT: Final = Path(__file__).resolve().parents[4]
 DB: Final = "db.service"
 LASTS: Final = ["sleep", "60"]

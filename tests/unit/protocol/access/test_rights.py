@@ -25,6 +25,7 @@ def matches(pattern, name):
     return re.fullmatch(expression, name) is not None
 
 
+@pytest.mark.slow
 @settings(derandomize=True, max_examples=200)
 @given(st.lists(PATTERNS, max_size=4), TEXTS, PATTERNS)
 def test_ranges_list_each_covered_name_once_and_in_order(patterns, prefix, other):

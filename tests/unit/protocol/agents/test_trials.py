@@ -71,6 +71,7 @@ CAME = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(CAME, st.data())
 def test_both_sides_of_a_split_learn_the_same_from_each_other(
     results: list[Came], data: st.DataObject

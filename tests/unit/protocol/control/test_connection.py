@@ -258,6 +258,7 @@ PLAIN = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(values=st.lists(PLAIN, max_size=4))
 def test_any_values_give_messages_or_a_remote_error(values: list[Any]) -> None:
     data = b"".join(raw(value) for value in values)

@@ -148,6 +148,7 @@ def test_operators_get_alerts(title: str) -> None:
     stories.check(STORIES, title, Leaders)
 
 
+@pytest.mark.slow
 def test_a_flood_of_problems_is_one_readable_message() -> None:
     policy = AlertPolicy("muster", {}, now=0.0)
     policy.handle(AlertSettings(("email",)), now=0.0)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from muster_protocol.health.alert_policy import ProblemBegan, ProblemEnded
 from muster_protocol.health.cluster_health import (
     IDENTITY,
@@ -63,12 +65,14 @@ class Cluster:
             ]
 
 
+@pytest.mark.slow
 def test_ten_quiet_hours_pass_without_a_problem() -> None:
     cluster = Cluster()
     cluster.run(10 * HOUR_S)
     assert cluster.events == []
 
 
+@pytest.mark.slow
 def test_all_know_of_a_leak_until_it_ends() -> None:
     cluster = Cluster()
     cluster.run(HOUR_S, 0.5)

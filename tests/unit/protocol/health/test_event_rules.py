@@ -69,6 +69,7 @@ def words_of_the_code() -> set[str]:
     }
 
 
+@pytest.mark.slow
 def test_every_notice_of_the_code_is_an_event_or_says_why_it_is_none() -> None:
     found = dict(notices_of_the_code())
     assert len(found) > 40, "the search finds what it should"
@@ -78,6 +79,7 @@ def test_every_notice_of_the_code_is_an_event_or_says_why_it_is_none() -> None:
     assert not NOTICES.keys() & IGNORED.keys()
 
 
+@pytest.mark.slow
 def test_no_rule_waits_for_a_notice_that_nobody_makes() -> None:
     made = {*dict(notices_of_the_code()), *words_of_the_code()}
     assert {name for name in [*NOTICES, *IGNORED] if name not in made} == set()

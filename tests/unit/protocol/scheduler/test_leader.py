@@ -61,6 +61,8 @@ from muster_protocol.store.registry import Registry
 from muster_protocol.types import NodeId
 from testkit import stories
 
+pytestmark = pytest.mark.slow
+
 STORIES = Path(__file__).with_name("leader.txt")
 LOOK_S = 0.25
 PLACE = Decoder(Place)

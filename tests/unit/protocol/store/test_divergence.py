@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -47,6 +48,7 @@ def test_the_fingerprint_is_that_of_the_state_however_it_came_about(given: list[
     assert again.digest() == registry.digest()
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(commands, st.booleans()), max_size=40))
 def test_the_fingerprint_does_not_depend_on_when_it_was_computed(
     given: list[tuple[Command, bool]],

@@ -58,6 +58,7 @@ def put(request: int, value: bytes) -> Command:
     return Command("0" * 32, request, 0, 0.0, Put("k", value))
 
 
+@pytest.mark.slow
 @given(commands)
 def test_the_registry_does_what_the_model_says(log: list[Command]) -> None:
     registry = Registry()

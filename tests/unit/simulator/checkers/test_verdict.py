@@ -42,6 +42,7 @@ def history_of(seed: int) -> list[Op]:
     return bent(rng, history) if seed % 2 else history
 
 
+@pytest.mark.slow
 def test_the_verdict_is_that_of_who_tries_every_order() -> None:
     """Nothing is left open: the budget is not reached."""
     counts = {Verdict.LINEARIZABLE: 0, Verdict.NOT_LINEARIZABLE: 0}
@@ -54,6 +55,7 @@ def test_the_verdict_is_that_of_who_tries_every_order() -> None:
     assert min(counts.values()) > HISTORIES / 10
 
 
+@pytest.mark.slow
 def test_makers_that_were_found_make_the_history_right_without_any_unknown_outcome() -> None:
     """The certificate: had they been answered, the replay would find nothing missing or wrong."""
     seen = 0

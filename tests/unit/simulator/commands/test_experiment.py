@@ -22,6 +22,7 @@ def test_without_a_name_all_are_listed() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_an_experiment_gives_its_question_its_setup_and_a_table(tmp_path: Path) -> None:
     outcome = muster(*SMALL, "--plot", str(tmp_path / "it.svg"))
     lines = outcome.out.splitlines()
@@ -32,6 +33,7 @@ def test_an_experiment_gives_its_question_its_setup_and_a_table(tmp_path: Path) 
     assert "<svg" in (tmp_path / "it.svg").read_text()
 
 
+@pytest.mark.slow
 def test_json_is_the_same_each_time() -> None:
     runs = [muster(*SMALL, "--json") for _ in range(2)]
     assert runs[0].stdout == runs[1].stdout

@@ -23,6 +23,7 @@ def scenario(tmp_path: Path, text: str = QUIET) -> str:
     return str(path)
 
 
+@pytest.mark.slow
 def test_a_run_is_reported_as_it_goes(tmp_path: Path) -> None:
     outcome = muster("simulate", scenario(tmp_path), "--seed", "3")
     lines = outcome.out.splitlines()
@@ -32,6 +33,7 @@ def test_a_run_is_reported_as_it_goes(tmp_path: Path) -> None:
     assert "ok: all checks passed" in lines
 
 
+@pytest.mark.slow
 def test_json_holds_nothing_of_paths_or_real_time(tmp_path: Path) -> None:
     runs = [muster("simulate", scenario(tmp_path), "--json") for _ in range(2)]
     assert runs[0].stdout == runs[1].stdout
@@ -41,6 +43,7 @@ def test_json_holds_nothing_of_paths_or_real_time(tmp_path: Path) -> None:
     assert report["history"] == "linearizable"
 
 
+@pytest.mark.slow
 def test_several_seeds_give_a_line_each(tmp_path: Path) -> None:
     outcome = muster("simulate", scenario(tmp_path), "--runs", "2", "--seed", "5", "--json")
     assert [json.loads(line)["seed"] for line in outcome.out.splitlines()] == ["5", "6"]
@@ -55,6 +58,7 @@ def test_what_does_not_recover_fails_and_says_how_to_repeat_it(tmp_path: Path) -
     assert f"to repeat this run: muster simulate {path} --seed 2" in outcome.stderr
 
 
+@pytest.mark.slow
 def test_events_and_history_are_written_where_asked(tmp_path: Path) -> None:
     events = tmp_path / "events"
     history = tmp_path / "history.jsonl"

@@ -13,6 +13,7 @@ STALLS = SicknessSetup(
 )
 
 
+@pytest.mark.slow
 def test_a_setup_has_one_outcome() -> None:
     assert measure(STALLS) == measure(STALLS)
     assert measure(STALLS) != measure(dataclasses.replace(STALLS, seed=2))

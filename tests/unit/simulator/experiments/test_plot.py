@@ -26,6 +26,7 @@ PANELS = [
 ]
 
 
+@pytest.mark.slow
 def test_the_same_panels_make_the_same_file_with_all_words_in_it(tmp_path: Path) -> None:
     files = [tmp_path / "one.svg", tmp_path / "two.svg"]
     for file in files:

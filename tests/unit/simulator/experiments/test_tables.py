@@ -93,6 +93,7 @@ def test_rapid_measures_agreement_and_what_is_agreed_upon() -> None:
     assert max(outcome.most) == 1
 
 
+@pytest.mark.slow
 def test_outcomes_stand_in_the_order_of_their_setups_whoever_measured_them() -> None:
     experiment = starved.EXPERIMENT
     setups = experiment.setups(Options(members=(5,), seeds=1))[:4]

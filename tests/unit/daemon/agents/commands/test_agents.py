@@ -62,6 +62,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 # --- new ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--keyed",)])
 def test_new_writes_an_agent_whose_test_passes(here: Path, options: tuple[str, ...]) -> None:
     assert "next: muster run word_count.py" in muster("new", "word_count", *options).out

@@ -158,6 +158,7 @@ async def test_a_sleeping_agent_wakes_for_what_it_has_planned(dies, autojump_clo
         assert (woken, cluster.state("cart", "anna").items) == (["anna"] * 2, ["tea"])
 
 
+@pytest.mark.slow
 async def test_what_was_due_while_no_host_ran_it_is_done_at_once(autojump_clock):
     async with Cluster(Cart) as cluster:
         for number in range(100):

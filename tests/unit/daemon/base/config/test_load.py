@@ -428,6 +428,7 @@ ODD_VALUES = (
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "key", [item.key for item in load_config(host=ConfigHost({}, 0, "a")).items]
 )

@@ -176,6 +176,7 @@ assert collections() > before + 10 and gc.get_threshold() == usual
     assert (ended.returncode, ended.stderr) == (0, b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "exit_code"), [("SIGINT", 0), ("SIGTERM", 0), ("SIGHUP", 2)])
 def test_a_signal_while_the_daemon_is_loaded_acts_as_on_one_that_runs(
     name: str, exit_code: int

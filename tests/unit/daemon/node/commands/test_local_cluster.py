@@ -39,6 +39,7 @@ def test_the_first_nodes_found_the_cluster_and_the_others_join(tmp_path: Path) -
     assert founders == [f"bootstrap_expect = {count}" for count in (2, 2, 0)]
 
 
+@pytest.mark.slow
 def test_a_daemon_that_gives_up_is_named_with_its_reason(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, 1, settings={"node": {"port": 1, "bind": "127.0.0.300"}}) as one:
         one.start()

@@ -51,6 +51,7 @@ def test_two_secrets_are_two_secrets(tmp_path: Path) -> None:
     assert muster("keys", "generate", "-").out != muster("keys", "generate", "-").out
 
 
+@pytest.mark.slow
 def test_of_two_operators_at_once_none_undoes_what_the_other_did(tmp_path: Path) -> None:
     path = tmp_path / "secret"
     muster("keys", "generate", str(path))

@@ -118,6 +118,7 @@ def test_run_says_that_a_volume_stays_on_its_host(at: Muster, options: str, is_t
     assert (expected in at("run", *words.split()).stderr) is is_told
 
 
+@pytest.mark.slow
 def test_run_waits_until_a_host_has_the_image(at: Muster, cluster: ProgramsDaemon) -> None:
     has_it_at = str(cluster.cluster.heap.now + 60)
     outcome = at("run", "--name", "web", "--", "pulled", has_it_at)
@@ -360,6 +361,7 @@ def test_an_existing_unit_needs_no_name(at: Muster, daemon: FakeDaemon) -> None:
     assert expected in at("rm", "postgresql@15-main").out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [0, 3])
 def test_a_job_shows_its_output_and_ends_with_its_exit_code(at: Muster, code: int) -> None:
     outcome = at("run", "--name", "job", "--once", "--", "exit", str(code), "60")
@@ -422,6 +424,7 @@ def test_a_job_says_that_it_ignores_a_pipe(at: Muster) -> None:
         assert "got nothing of what is piped" in at("start", "job", stdin=pipe).stderr
 
 
+@pytest.mark.slow
 def test_a_second_start_says_that_the_job_runs_already(at: Muster, cluster: ProgramsDaemon) -> None:
     assert at("run", "-d", "--name", "job", "--once", "--", "exit", "0", "60").code == 0
     cluster.run(5.0)
@@ -617,6 +620,7 @@ def test_an_ordinary_stop_is_no_failure(at: Muster) -> None:
     assert "ended on h" in at("ps").out
 
 
+@pytest.mark.slow
 def test_a_job_that_is_started_again_shows_its_output(at: Muster) -> None:
     job = ("run", "--name", "job", "--once", "--", "exit", "3", "60")
     assert at(*job).code == 3
@@ -706,6 +710,7 @@ def test_a_drain_names_the_programs_without_capacity_first(
     assert (outcome.code, len(daemon.params("hosts.drain"))) == (code, 1 - code)
 
 
+@pytest.mark.slow
 def test_a_drain_waits_for_a_job(at: Muster, cluster: ProgramsDaemon) -> None:
     at("run", "--name", "job", "--once", "-d", "--on", "h1", "--", "exit", "0", "100")
     cluster.run(5.0)

@@ -627,6 +627,7 @@ async def test_rollback_leads_to_a_version_that_has_run(daemon: ProgramsDaemon) 
     assert DECODERS[PROGRAMS].decode(undo.entry.value).task.agent.module == "good"
 
 
+@pytest.mark.slow
 async def test_a_class_with_keys_is_one_program_for_users(daemon: ProgramsDaemon) -> None:
     def states(*keys: str) -> list[str]:
         for key in keys:

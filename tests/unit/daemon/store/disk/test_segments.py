@@ -98,6 +98,7 @@ def test_a_closing_mark_makes_a_flipped_bit_of_the_last_batch_damage() -> None:
         assert read(bytes(data)) == (len(DATA), MARK_BYTES)
 
 
+@pytest.mark.slow
 def test_a_file_that_ends_early_loses_its_last_batch_at_most() -> None:
     for size in range(len(DATA)):
         sound, torn = read(DATA[:size])

@@ -163,6 +163,7 @@ def apply(step: object, held: Configuration) -> Configuration:
     return at_index(wanted, held.index + 1)
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(
     voters=st.integers(1, 7),
