@@ -119,6 +119,25 @@ nav:
       - Events: docs/reference/events.md
       - Metrics: docs/reference/metrics.md
       - Exit codes: docs/reference/exit-codes.md
+      - Glossary: docs/reference/glossary.md
+      - Programs:
+          - Program details: docs/reference/program-details.md
+          - Container details: docs/reference/container-details.md
+          - Volume details: docs/reference/volume-details.md
+      - Python:
+          - Agent details: docs/reference/agent-details.md
+          - Argument types: docs/reference/argument-types.md
+          - Dependency details: docs/reference/dependency-details.md
+          - Queue details: docs/reference/queue-details.md
+          - Pool details: docs/reference/pool-details.md
+          - Client details: docs/reference/client-details.md
+      - Operations:
+          - Cluster details: docs/reference/cluster-details.md
+          - Access details: docs/reference/access-details.md
+          - Alert details: docs/reference/alert-details.md
+          - Diagnostics: docs/reference/diagnostics.md
+          - Backup details: docs/reference/backup-details.md
+          - systemd units: docs/reference/systemd-units.md
   - Why trust it:
       - Guarantees: docs/trust/guarantees.md
       - Consistency: docs/trust/consistency.md

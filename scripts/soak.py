@@ -5,8 +5,7 @@
 Once a minute, one node restarts, and commands such as `muster status` run at every node. The script
 then prints the memory, descriptors, threads and disk space of the two nodes that stay up. At the
 end, it prints how these changed in the second half. By then, everything that has a limit is full.
-The exit code is 1 if a request failed, a write was lost, or descriptors or threads grew. The
-figures are in docs/trust/benchmarks.md.
+The exit code is 1 if a request failed, a write was lost, or descriptors or threads grew.
 """
 
 from __future__ import annotations

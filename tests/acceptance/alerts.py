@@ -10,7 +10,7 @@ by itself:
 - what is still reported after the end of the fault.
 
 The exit code is 1 if it finds any of these, except for the known limits in
-docs/reference/alerts.md, which `Fault` marks and the output names. The daemons run with
+docs/reference/alert-details.md, which `Fault` marks and the output names. The daemons run with
 `fast_clock`.
 """
 
@@ -588,7 +588,7 @@ class Bench:
                         print(f"  {view:8}{row.severity:8}{row.text}")
                 if judged != found:
                     self.limited.append(key)
-                    print("  expected deviation: see docs/reference/alerts.md#known-limits")
+                    print("  expected deviation: see docs/reference/alert-details.md#known-limits")
                 print(f"  => {'; '.join(self.wrong[key]) or 'all agree'}", flush=True)
             for row in {*during["alerts"], *during["mail"]}:
                 if not any(re.search(fault.says, row.text) for fault in faults.values()):

@@ -10,8 +10,7 @@ network namespaces:
 4. The network heals. The time counts until all hosts have the same.
 
 `testkit.shared_ledger` has all writes, and checks the result. The exit code is 1 if something is
-missing or back. The same cluster gives the figures of docs/trust/benchmarks.md: traffic, time and
-memory.
+missing or back. The test also prints the traffic, times and memory.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ FIRST = DOCS / "../start/first-cluster.md"
 HOSTS = ["web1", "web2", "web3", "web4"]
 TOGETHER = [
     ["../start/first-cluster", "hosts", "monitoring"],
-    ["backup", "../reference/backups", "recovery", "cluster-secret", "upgrade", "discovery"],
+    ["backup", "../reference/backup-details", "recovery", "cluster-secret", "upgrade", "discovery"],
 ]
 """Pages that run one after the other on the same hosts. Each finds a cluster of web1, web2 and web3
 that works. Only the last may leave another one."""

@@ -137,7 +137,7 @@ late, as when a snapshot delays the event loop."""
 
 START_MAX_S: Final = 1_800.0
 """How long a start is extended: about a hundred times the start with the largest tested store
-(docs/trust/benchmarks.md), on a disk of the same speed."""
+(`make bench NAME=snapshot`), on a disk of the same speed."""
 
 STOP_MAX_S: Final = 300.0
 """How long a stop is extended. It usually takes four seconds, but may wait for a snapshot that is
