@@ -21,7 +21,7 @@ from muster.node.commands.local_cluster import wait_for
 from muster.volumes.messages import MESSAGE_BYTES_MAX, REPORTS, Begin, Report, TakeSnapshot
 from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
 
-pytestmark = [pytest.mark.integration, pytest.mark.quick, pytest.mark.root]
+pytestmark = [pytest.mark.integration, pytest.mark.root]
 
 TERM = 7
 

@@ -15,6 +15,8 @@ from muster_protocol.programs.images import HostImage
 from muster_simulator.machines.rollouts_swarm import BEHAVIOURS, WORKING
 from testkit.deployments import HOSTS, Deployments, Release
 
+pytestmark = pytest.mark.slow
+
 ROLLBACK = ("--on-failure", "rollback")
 DATA = ("--data", "/srv/web")
 VOLUME = (*ROLLBACK, *DATA)
@@ -144,7 +146,6 @@ class Operator:
             assert not self.site.declared().works
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(9))
 def test_random_commands_report_what_runs_and_return_only_to_healthy_versions(monkeypatch, seed):
     operator = Operator(monkeypatch, seed)

@@ -11,6 +11,8 @@ from muster_simulator.machines.disk import CAPACITY_BYTES
 from testkit.control import ask
 from testkit.node_cluster import NodeCluster, SimNode, node_cluster
 
+pytestmark = pytest.mark.slow
+
 
 def fill(*nodes: SimNode, use_reserve: bool = True) -> None:
     """With or without the space that they have reserved for this."""
@@ -40,7 +42,6 @@ async def founded(cluster: NodeCluster) -> tuple[SimNode, list[SimNode]]:
     return leader, [sim for sim in cluster.nodes if sim is not leader]
 
 
-@pytest.mark.slow
 async def test_one_full_disk_is_reported_and_missed_by_nobody(autojump_clock: object) -> None:
     async with node_cluster(3) as cluster:
         leader, (follower, _) = await founded(cluster)
@@ -99,7 +100,6 @@ async def test_a_lone_voter_without_space_still_answers_reads(autojump_clock: ob
         await cluster.put(leader, "k", b"1")
 
 
-@pytest.mark.slow
 async def test_what_was_asked_before_the_disks_were_known_to_be_full_is_not_lost(
     autojump_clock: object,
 ) -> None:
@@ -136,7 +136,6 @@ async def test_full_disks_still_elect_a_leader_and_answer_reads(autojump_clock: 
             await cluster.put(others[1], "k", b"1")
 
 
-@pytest.mark.slow
 async def test_who_loses_its_seat_on_a_full_disk_stays_a_member(autojump_clock: object) -> None:
     async with node_cluster(4, founders=3) as cluster:
         leader, others = await founded(cluster)

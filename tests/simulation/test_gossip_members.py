@@ -17,6 +17,8 @@ from muster_protocol.membership.events import (
 from muster_protocol.types import Address, Severity
 from muster_simulator.machines.gossip import GossipMembers, SimMember
 
+pytestmark = pytest.mark.slow
+
 SERF_FAILED_S = 5.8
 """What serf takes at three nodes from SIGKILL until all others say so."""
 
@@ -64,7 +66,6 @@ def test_join_converges_when_all_start_at_once_and_packets_are_lost(seed: int) -
     assert failures_of_the_living(cluster) == []
 
 
-@pytest.mark.slow
 def test_join_of_one_into_a_hundred_is_seen_by_all_within_a_second() -> None:
     cluster = a_cluster(100)
     cluster.run(8.0)
@@ -127,7 +128,6 @@ def test_power_cut_of_two_in_three_is_detected_by_the_third_without_waiting_for_
     assert cluster.now < 12.0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_power_cut_among_fifty_is_seen_by_all_at_about_the_same_time(seed: int) -> None:
     cluster = a_cluster(50, seed=seed)
@@ -185,12 +185,10 @@ def runs_that_a_slow_reader_spoils(config: MembershipConfig) -> int:
     return spoilt
 
 
-@pytest.mark.slow
 def test_slow_reader_causes_no_false_failure_under_lifeguard() -> None:
     assert runs_that_a_slow_reader_spoils(MembershipConfig.lan()) == 0
 
 
-@pytest.mark.slow
 def test_slow_reader_causes_false_failures_without_lifeguard() -> None:
     """The same seeds, so that the test above cannot pass for want of faults."""
     assert runs_that_a_slow_reader_spoils(MembershipConfig.lan().without_lifeguard()) >= 3
@@ -412,7 +410,6 @@ def test_same_name_of_two_ids_is_reported_by_everybody_once() -> None:
 # --- cost --------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("count", [3, 50])
 def test_idle_cluster_costs_two_packets_a_second_and_node(count: int) -> None:
     cluster = a_cluster(count)
@@ -424,7 +421,6 @@ def test_idle_cluster_costs_two_packets_a_second_and_node(count: int) -> None:
     assert sum(node.bytes for node in cluster.members) / count / 60.0 < 270
 
 
-@pytest.mark.slow
 def test_packets_never_pass_their_size_however_much_there_is_to_gossip() -> None:
     """The harness asserts each packet; here they are as full as can be."""
     tags = {f"tag-{number}": "v" * 50 for number in range(7)}

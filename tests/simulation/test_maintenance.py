@@ -18,6 +18,8 @@ from muster_protocol.store.versions import NEWEST
 from testkit.control import ME, ask, store_requests_of
 from testkit.node_cluster import NodeCluster, SimNode, node_cluster, registry_of
 
+pytestmark = pytest.mark.slow
+
 STALE = BackupParams(stale=True)
 
 
@@ -106,7 +108,6 @@ async def test_the_version_survives_restarts_and_reaches_who_joins(
         assert (await ask(late, "kv.delete-prefix", prefix="a/")).keys == 1
 
 
-@pytest.mark.slow
 async def test_a_version_that_is_held_back_is_raised_by_command(autojump_clock: object) -> None:
     async with node_cluster(3, cluster__auto_upgrade=False) as cluster:
         await cluster.start()
@@ -169,7 +170,6 @@ async def test_of_all_that_ask_at_once_one_may_stop(autojump_clock: object) -> N
         assert (await will_stop(second))[0], "the first one was away, and is back"
 
 
-@pytest.mark.slow
 async def test_a_later_leader_knows_who_is_about_to_stop(autojump_clock: object) -> None:
     """Of five, two may be away: the one who led, and who was told yes and takes its time."""
     async with node_cluster(5) as cluster:
@@ -216,7 +216,6 @@ async def test_what_a_minority_has_is_reported_to_be_as_old_as_it_is(
         assert stale.age_s == pytest.approx(60.0, abs=3.0)
 
 
-@pytest.mark.slow
 async def test_who_starts_alone_gives_all_that_its_log_holds(autojump_clock: object) -> None:
     """What of it is committed, nobody says; but it may be all that is left."""
     async with node_cluster(3) as cluster:

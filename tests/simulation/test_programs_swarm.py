@@ -29,12 +29,13 @@ from muster_simulator.machines.programs_swarm import (
 )
 from muster_simulator.machines.worker_hosts import HostProcess
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_random_run_holds() -> None:
     ProgramsRun(generate_options(1)).run()
 
 
-@pytest.mark.slow
 def test_jobs_run_as_often_as_they_should_whatever_happens() -> None:
     for seed in range(1, 4):
         ProgramsRun(replace_options(generate_options(seed), programs=JOBS)).run()
@@ -46,7 +47,6 @@ def test_a_missed_run_of_which_nobody_hears_is_a_violation(monkeypatch: pytest.M
         ProgramsRun(generate_options(9)).run()
 
 
-@pytest.mark.slow
 def test_schedules_go_on_after_clocks_were_ahead() -> None:
     options = replace_options(
         generate_options(1),
@@ -76,7 +76,6 @@ def test_a_run_holds_while_the_leader_evens_out_the_load(monkeypatch: pytest.Mon
     assert moves, "the run shows nothing"
 
 
-@pytest.mark.slow
 def test_unresponsive_hosts_are_fenced_before_their_programs_start_elsewhere(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -123,7 +122,6 @@ def test_a_leader_that_evaluates_changes_decides_like_one_that_evaluates_all(
     ProgramsRun(generate_options(seed)).run()
 
 
-@pytest.mark.slow
 def test_the_shards_of_a_class_with_keys_are_spread_evenly_after_all_faults(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -151,7 +149,6 @@ def test_generated_runs_differ_and_are_the_seeds_own() -> None:
     assert {name for each in options for name in each.programs} == set(PROGRAMS)
 
 
-@pytest.mark.slow
 def test_a_run_of_one_seed_is_the_same_again() -> None:
     runs = [ProgramsRun(generate_options(3)) for _ in range(2)]
     for run in runs:

@@ -24,6 +24,8 @@ from muster.node.service_manager import (
 from muster.runtime.host import HostState
 from testkit.node_cluster import SimNode, node_cluster
 
+pytestmark = pytest.mark.slow
+
 AGENTS = sum(getattr(AgentsSection(), setting) for setting, _ in component_modules())
 """How many a node runs."""
 
@@ -103,7 +105,6 @@ class Reported:
         nursery.start_soon(self.reporter.run, self.control)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3])
 async def test_a_quiet_cluster_feeds_every_watchdog(size: int, autojump_clock: object) -> None:
     """In each role: the leader, the followers, and a member without a seat."""
@@ -119,7 +120,6 @@ async def test_a_quiet_cluster_feeds_every_watchdog(size: int, autojump_clock: o
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("profile", ["lan", "wan"])
 async def test_a_node_alone_feeds_its_watchdog(profile: str, autojump_clock: object) -> None:
     """Its gossip has nobody to probe, and was told to stand still."""
@@ -137,7 +137,6 @@ async def test_a_node_alone_feeds_its_watchdog(profile: str, autojump_clock: obj
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.slow
 async def test_a_witness_and_those_it_votes_with_feed_their_watchdogs(
     autojump_clock: object,
 ) -> None:
@@ -230,7 +229,6 @@ async def test_a_parked_component_starves_no_watchdog_and_shows_in_the_status(
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.slow
 async def test_the_status_names_the_leader_and_is_sent_when_it_changes(
     autojump_clock: object,
 ) -> None:
@@ -267,7 +265,6 @@ async def test_a_status_that_was_not_heard_is_sent_again(autojump_clock: object)
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.slow
 async def test_ready_is_sent_only_when_the_journal_is_read(autojump_clock: object) -> None:
     async with node_cluster(1) as cluster, trio.open_nursery() as nursery:
         await cluster.start()
@@ -354,7 +351,6 @@ async def test_a_stop_is_reported_whoever_asked_for_it_and_extended(
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("phase", "end_s"), [("start", START_MAX_S), ("stop", STOP_MAX_S)])
 async def test_neither_a_start_nor_a_stop_is_extended_for_ever(
     phase: str, end_s: float, autojump_clock: object

@@ -18,6 +18,8 @@ from testkit.control import ask
 from testkit.node_cluster import NodeCluster as Cluster
 from testkit.node_cluster import SimNode, node_cluster, registry_of
 
+pytestmark = pytest.mark.slow
+
 
 def electorate(cluster: Cluster) -> tuple[list[str], str]:
     """Names of the voters, and of the witness among them, as the leader has it."""
@@ -97,7 +99,6 @@ async def test_who_lacks_what_the_witness_was_asked_for_does_not_lead(
         assert await cluster.get(other, "k") == b"on one disk"
 
 
-@pytest.mark.slow
 async def test_a_witness_has_no_data_and_says_so(autojump_clock: object) -> None:
     async with two_and_a_witness() as cluster:
         leader, other = leader_and_other(cluster)
@@ -128,7 +129,6 @@ async def test_while_both_nodes_answer_the_witness_writes_nothing(autojump_clock
         assert cluster.nodes[2].components.consistency.promises == promises
 
 
-@pytest.mark.slow
 async def test_under_load_too_it_is_called_only_until_the_other_node_is_back(
     autojump_clock: object,
 ) -> None:
@@ -155,7 +155,6 @@ async def test_under_load_too_it_is_called_only_until_the_other_node_is_back(
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.slow
 async def test_a_third_node_takes_the_place_of_the_witness(autojump_clock: object) -> None:
     async with node_cluster(4, founders=2, has_witness=True) as cluster:
         one, two, three, four = cluster.nodes
@@ -183,7 +182,6 @@ async def test_an_operator_can_take_the_witness_its_seat_and_give_it_back(
         await cluster.put(other, "k", b"v")
 
 
-@pytest.mark.slow
 async def test_a_witness_that_is_offered_a_seat_while_it_starts_keeps_its_promises(
     autojump_clock: object,
 ) -> None:
@@ -212,7 +210,6 @@ async def test_a_witness_that_is_offered_a_seat_while_it_starts_keeps_its_promis
         assert after.mark >= before.mark
 
 
-@pytest.mark.slow
 async def test_a_witness_that_lost_its_promises_does_not_count(autojump_clock: object) -> None:
     """It would vote for a node whose log ends before what it was asked for."""
     async with two_and_a_witness() as cluster:
@@ -260,7 +257,6 @@ async def test_a_member_that_reaches_nobody_says_so_and_founds_nothing(
         await cluster.until(lambda: witness.running.verdict().may_act)
 
 
-@pytest.mark.slow
 async def test_a_witness_that_runs_twice_says_nothing_more(autojump_clock: object) -> None:
     async with two_and_a_witness() as cluster:
         leader, other = leader_and_other(cluster)

@@ -49,6 +49,8 @@ from muster_simulator.network import PORT_FIRST
 from muster_simulator.simulation import Simulation, SimulationPlan
 from testkit.looking import seen
 
+pytestmark = pytest.mark.slow
+
 Scene = Callable[[SimCluster, Injector], Awaitable[None]]
 
 
@@ -104,7 +106,6 @@ def cuts(cluster: SimCluster) -> list[str]:
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "cut"),
     [
@@ -130,7 +131,6 @@ def test_paths_are_cut_and_intact_again(fault: AnyFault, cut: list[str]) -> None
     play(scene)
 
 
-@pytest.mark.slow
 def test_a_loose_contact_comes_and_goes() -> None:
     async def scene(cluster: SimCluster, injector: Injector) -> None:
         await injector.begin(Flap(node="n1", period_s=1.0))
@@ -165,7 +165,6 @@ def test_a_node_that_there_is_not_is_an_error_with_the_names_that_there_are() ->
     play(scene)
 
 
-@pytest.mark.slow
 def test_disks_and_networks_are_as_before_after_the_heal() -> None:
     async def scene(cluster: SimCluster, injector: Injector) -> None:
         link = cluster.fabric.paths.link
@@ -238,7 +237,6 @@ def test_a_node_that_is_still_starting_can_be_stopped() -> None:
     play(scene)
 
 
-@pytest.mark.slow
 def test_a_node_without_free_space_waits_for_it_says_so_and_takes_part_again() -> None:
     async def scene(cluster: SimCluster, injector: Injector) -> None:
         leader = cluster.leader()
@@ -279,7 +277,6 @@ def test_a_node_whose_disk_fails_once_ends_with_one_reason_and_comes_back(
     play(scene)
 
 
-@pytest.mark.slow
 def test_a_node_that_cannot_read_its_journal_does_not_start() -> None:
     async def scene(cluster: SimCluster, injector: Injector) -> None:
         undo, _ = await injector.begin(DiskError(node="n2", action="read"))
@@ -383,7 +380,6 @@ async def rot_often(cluster: SimCluster, injector: Injector) -> None:
         await cluster.until(cluster.leader)
 
 
-@pytest.mark.slow
 def test_a_voter_that_cuts_off_what_rotted_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     def takes_damage_for_torn(data: bytes, **options: Any) -> SegmentRead:
         try:
@@ -414,7 +410,6 @@ def test_a_start_into_bit_rot_that_is_called_off_leaves_an_intact_disk() -> None
     play(scene)
 
 
-@pytest.mark.slow
 def test_a_clock_that_drifts_gains_steadily_and_keeps_what_it_gained() -> None:
     async def scene(cluster: SimCluster, injector: Injector) -> None:
         right, wrong = (sim.host.clock for sim in cluster.nodes[:2])
@@ -500,7 +495,6 @@ def test_a_bad_path_is_as_all_others_after_the_heal() -> None:
     play(scene)
 
 
-@pytest.mark.slow
 def test_clocks_that_go_at_different_rates_do_no_harm() -> None:
     report = Simulation(SimulationPlan(seed="rates", for_s=20.0, clock_ppm=5_000.0)).run()
     assert (report.verdict, report.what) == ("ok", "")
@@ -524,7 +518,6 @@ def test_a_leader_whose_disk_hangs_steps_down() -> None:
     play(scene)
 
 
-@pytest.mark.slow
 def test_a_node_outlives_a_flight_recorder_whose_disk_fails() -> None:
     async def scene(cluster: SimCluster, injector: Injector) -> None:
         (sim, *_) = cluster.nodes

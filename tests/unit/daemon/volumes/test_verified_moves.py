@@ -19,6 +19,8 @@ from muster_protocol.errors import LocalError
 from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
 from testkit.volumes import Connection, differences, move_at_random, never_frozen, prepare, tree
 
+pytestmark = pytest.mark.slow
+
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="owners of files change")
 SEALED = VolumeVersion(1, LIVE)
 
@@ -546,7 +548,6 @@ def test_a_hard_link_between_two_directories_becomes_two_files_on_both_hosts(tmp
     assert not differences(tree(*there), tree(*here))
 
 
-@pytest.mark.slow
 def test_odd_files_stop_no_snapshot(here, there, connection):
     os.setxattr(here / "table", b"user.\xff", b"x")
     subprocess.run(["mkdir", "-p", here / "/".join("d" * 1100)], check=True)

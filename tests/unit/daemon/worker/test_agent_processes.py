@@ -30,6 +30,8 @@ from muster_protocol.programs.loading import BLOCKED, is_contended, is_loading
 from muster_protocol.programs.records import AgentCode, Task
 from muster_protocol.worker.messages import WorkerHello
 
+pytestmark = pytest.mark.slow
+
 ME = pwd.getpwuid(os.geteuid()).pw_name
 
 NONSENSE = r"""
@@ -218,7 +220,6 @@ async def test_a_shard_that_ends_its_process_stops_no_other_one_any_more(
     assert log.lines.count(b"the last process has ended in it") == 1, "the other one begins anew"
 
 
-@pytest.mark.slow
 async def test_an_older_muster_of_an_agent_is_named_as_the_reason(
     agents: AgentProcesses, run: Callable[[str], RunInstance]
 ) -> None:

@@ -30,6 +30,8 @@ from muster_protocol.programs.loading import BUILD_FAILED, is_building
 from muster_protocol.programs.records import Dependencies, Task
 from testkit.wheels import only_wheels, write_empty_runtime, write_wheel
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def order(tmp_path, monkeypatch):
@@ -134,7 +136,6 @@ def test_a_node_of_muster_dev_builds_from_its_developers_wheels(order, tmp_path,
     assert list(tmp_path.glob("packages/venv/**/colour.py"))
 
 
-@pytest.mark.slow
 def test_a_host_needs_the_patch_release_that_a_script_requires(order, tmp_path):
     def build_for(patch):
         script = tmp_path / "main.py"

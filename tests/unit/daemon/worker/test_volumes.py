@@ -38,6 +38,8 @@ from muster_protocol.worker.messages import DATA_STREAMS, DataStream
 from testkit import peer_nodes
 from testkit.peer_nodes import until
 
+pytestmark = pytest.mark.slow
+
 A = NodeId("a" * 32)
 B = NodeId("b" * 32)
 STAND_IN = Path(peer_nodes.__file__).parent / "stand_ins/data_process.py"

@@ -36,6 +36,8 @@ from muster_protocol.programs.records import AgentCode
 from testkit.commandline import muster
 from testkit.wheels import only_wheels, sha256, write_empty_runtime, write_index, write_wheel
 
+pytestmark = pytest.mark.slow
+
 HEADER = '# /// script\n# dependencies = ["colour==1", "musterd"]\n# ///\n'
 AGENT = "import muster\nclass Paint(muster.Agent): ...\n"
 PROJECT = '[project]\nname = "app"\nversion = "1"\ndependencies = ["colour", "musterd"]\n'
@@ -301,7 +303,6 @@ def requirements(environ):
     return files(declare(environ, command="app")["lock"])["requirements.txt"].decode()
 
 
-@pytest.mark.slow
 def test_an_outdated_lock_is_named_and_followed_but_not_written(environ, app):
     (app / "pyproject.toml").write_text(PROJECT)
     uv_lock(environ, app, "--upgrade-package=colour==1")
@@ -350,7 +351,6 @@ def test_the_index_of_a_requirements_file_wins_over_pips(app, tmp_path, option, 
     assert pins(declare(environ, command="app")) == ["billing==1"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
 @pytest.mark.parametrize("line", ["-f w\nMy.Lib[x] == 1", "./w/my_lib-1-py3-none-any.whl"])
 def test_the_hashes_of_a_requirements_file_hold(environ, app, line, encoding):
@@ -366,7 +366,6 @@ def test_the_hashes_of_a_requirements_file_hold(environ, app, line, encoding):
         declare(environ, command="app")
 
 
-@pytest.mark.slow
 def test_a_url_keeps_the_hash_of_uvs_lock_and_may_have_no_password(environ, app, tmp_path):
     environ = {**environ, "UV_NO_CACHE": "1", "UV_OFFLINE": "0"}
     wheel = write_wheel(tmp_path, "billing", "1")

@@ -13,6 +13,8 @@ import pytest
 
 from muster_protocol.store.leases import KILL_S
 
+pytestmark = pytest.mark.slow
+
 HOLDER = f"""
 import signal
 import sys
