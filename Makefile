@@ -63,8 +63,10 @@ test: $(STAMP) ## linters and the quick tests, in four minutes: WORKERS=3
 	@$(MAKE) --no-print-directory -j2 lint test-quick
 
 # The scheduling of `--dist loadgroup` takes quadratic time, which is too slow for so many tests.
+# Reordering would put the failover last, and leave the other workers idle meanwhile.
 test-quick: $(STAMP)
-	@$(PYTEST) -m "not (slow or thorough)" -n $(or $(WORKERS),3) --dist loadfile
+	@$(PYTEST) -m "not (slow or thorough)" -n $(or $(WORKERS),3) --dist loadfile \
+		--no-loadscope-reorder
 
 test-all: test test-rest ## all tests, also with real processes and more seeds
 
