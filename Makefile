@@ -68,7 +68,8 @@ test-quick: $(STAMP)
 	@$(PYTEST) -m "not (slow or thorough)" -n $(or $(WORKERS),3) --dist loadfile \
 		--no-loadscope-reorder
 
-test-all: test test-rest ## all tests, also with real processes and more seeds
+test-all: test ## all tests, also with real processes and more seeds
+	@$(MAKE) --no-print-directory test-rest
 
 # Tests with real processes mostly wait. The simulations use the CPU time that they leave.
 test-rest: $(STAMP)

@@ -204,7 +204,8 @@ def _install_files(root: Path) -> None:
     (root / "etc/muster").mkdir(parents=True)
     for source, target in INSTALLED.items():
         _write(root / target, (ROOT / source).read_bytes(), mode=(ROOT / source).stat().st_mode)
-    for source_path in sorted([*ROOT.glob("docs/**/*.md"), *ROOT.glob("docs/images/*")]):
+    manual = [path for path in ROOT.glob("docs/**/*") if path.suffix in (".md", ".svg", ".png")]
+    for source_path in sorted(manual):
         name = source_path.relative_to(ROOT).as_posix()
         _write(root / "usr/share/doc/muster" / name, source_path.read_bytes())
     changelog = (ROOT / "CHANGELOG.md").read_bytes()

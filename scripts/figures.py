@@ -273,7 +273,14 @@ def main() -> None:
     records = read(RESULTS)
     for page in PAGES:
         path = ROOT / page
-        path.write_text(filled(path.read_text(encoding="utf-8"), records), encoding="utf-8")
+        try:
+            text = filled(path.read_text(encoding="utf-8"), records)
+        except KeyError as missing:
+            failed = ", ".join(name for name in records if records[name].failures) or "none"
+            raise SystemExit(
+                f"{page} needs {missing}, which is not recorded (failed benchmarks: {failed})"
+            ) from None
+        path.write_text(text, encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ settings.register_profile("muster", deadline=None, suppress_health_check=[Health
 settings.load_profile("muster")
 
 QUICK = {"seed": 1, "operations": 2, "scenario": 1}
-"""How many values of these parameters `make test` tries: each repeats a test on another run."""
+"""How many cases `make test` runs of a test that has one of these parameters."""
 
 VIRTUAL_TIME = ("tests/simulation/", "tests/unit/protocol/", "tests/unit/simulator/")
 """The tests in these folders only compute, so it does not matter how slowly they run."""

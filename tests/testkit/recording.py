@@ -1,7 +1,7 @@
 """The option `--record`: save a benchmark's samples and conditions in benchmarks/results.json.
 
 A new record replaces the previous one of the same benchmark. A run that fails is saved too, with
-its error. `scripts/figures.py` generates the published tables from the file.
+its error, unless you interrupt it. `scripts/figures.py` generates the published tables.
 """
 
 from __future__ import annotations
@@ -103,7 +103,9 @@ def recording(
         record.failures.append(f"{type(error).__name__}: {error}")
         raise
     finally:
-        path.write_bytes(msgspec.json.format(msgspec.json.encode(records | {name: record})) + b"\n")
+        if not isinstance(sys.exception(), KeyboardInterrupt):
+            encoded = msgspec.json.encode(records | {name: record})
+            path.write_bytes(msgspec.json.format(encoded) + b"\n")
 
 
 def _machine() -> str:

@@ -54,5 +54,5 @@ def pytest_runtest_makereport(
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     for report in terminalreporter.stats.get("rerun", ()):
-        reason = dict(report.sections)["missed deadline"]
+        reason = dict(report.sections).get("missed deadline", "its worker crashed")
         terminalreporter.write_line(f"RERUN {report.nodeid}: {reason}")

@@ -32,6 +32,12 @@ def test_a_failure_is_saved_and_raised(arguments):
     assert read(arguments.record)["etcd"].failures == ["TimeoutError: no leader"]
 
 
+def test_an_interrupted_run_is_not_saved(arguments):
+    with pytest.raises(KeyboardInterrupt), recording("etcd", arguments):
+        raise KeyboardInterrupt
+    assert not arguments.record.exists()
+
+
 @pytest.mark.parametrize(("round_s", "percent", "why"), [(2.9, 0, "3 s"), (3, 15, "quiet")])
 def test_only_recording_needs_long_rounds_and_quiet(arguments, monkeypatch, round_s, percent, why):
     monkeypatch.setattr(psutil, "cpu_percent", lambda *_, **__: [percent, percent])
