@@ -19,7 +19,7 @@ from muster.node.commands.local_cluster import LocalCluster, LocalNode, wait_for
 from testkit.api_shop import new_token, start_shop
 from testkit.daemons import IN_TIME_S, muster
 
-pytestmark = [pytest.mark.integration, pytest.mark.thorough]
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("http-api")]
 
 
 class Answer(NamedTuple):

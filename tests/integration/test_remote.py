@@ -20,7 +20,7 @@ from integration.conftest import fresh_network
 from muster.node.commands.local_cluster import LocalCluster, wait_for
 from testkit import commandline, daemons
 
-pytestmark = [pytest.mark.integration, pytest.mark.thorough]
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("remote")]
 
 SSHD = "/usr/sbin/sshd"
 SSH_PORT = 7422

@@ -25,6 +25,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.root]
 
 TERM = 7
 
+# It keeps 5,000 rows. Without a bound, each check would give it more time to grow than the last.
 SQLITE = """
 import os, random, sqlite3, sys
 ledger = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)
@@ -35,6 +36,7 @@ for n in range(1, 10**9):
     database.execute("insert into t values (?, ?)", (n, random.randbytes(2000)))
     if n > 500:
         database.execute("update t set x = ? where n = ?", (random.randbytes(2000), n - 500))
+    database.execute("delete from t where n = ?", (n - 5000,))
     os.pwrite(ledger, b"%d\\n" % n, 0)
 """
 
@@ -104,7 +106,7 @@ def newest(replica: Path, way: str) -> int:
     with contextlib.closing(sqlite3.connect(replica / "data")) as database:
         assert database.execute("pragma integrity_check").fetchall() == [("ok",)]
         count, last = database.execute("select count(*), max(n) from t").fetchone()
-        assert count == last
+        assert count in (min(last, 5000), min(last, 5001))  # the delete follows the insert
         return last
 
 
