@@ -62,5 +62,5 @@ def test_the_state_and_a_stream_may_have_an_alias():
     ],
 )
 def test_a_type_that_cannot_be_used_is_refused_with_its_place(annotation, reason):
-    with pytest.raises(UsageError, match=f"Shop.add: .*{reason}"):
+    with pytest.raises(UsageError, match=f"Shop.add(, parameter item)?: .*{reason}"):
         shop(f"    @muster.action\n    def add(self, item: {annotation}): ...")
