@@ -368,8 +368,9 @@ def main() -> int:
     deadline = time.monotonic() + 60 * args.within
     try:
         with recording("data", args) as record, started(args, databases) as bench:
-            initdb = subprocess.check_output(["initdb", "--version"], text=True)
-            record.versions["PostgreSQL"] = initdb.split()[2]
+            if args.record:
+                initdb = subprocess.check_output(["initdb", "--version"], text=True)
+                record.versions["PostgreSQL"] = initdb.split()[2]
             return 0 if report(bench, faults, args.runs, deadline, record) else 1
     except MusterError as error:
         print(f"data: {error}", file=sys.stderr)
