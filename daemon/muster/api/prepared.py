@@ -13,7 +13,6 @@ import os
 import pwd
 import socket
 import ssl
-import tempfile
 import time
 from ipaddress import ip_address
 from pathlib import Path
@@ -21,6 +20,7 @@ from typing import Final
 
 import msgspec
 
+from muster.base.atomic_files import replacing
 from muster.base.config.paths import tokens_socket
 from muster.base.config.schema import ApiSection, Config, LogSection
 from muster.base.hosts import own_hosts
@@ -88,9 +88,12 @@ def prepare(config: Config, directory: Path, *, user: str, logger: Logger) -> Pr
         if not directory.exists():
             directory.mkdir(parents=True)
             directory.chmod(0o755)  # whatever the umask is
-        _replace(directory / AUTHORITY_FILE, issued.authority.encode(), mode=0o644)
+        with replacing(directory / AUTHORITY_FILE, mode=0o644) as file:
+            file.write(issued.authority.encode())
         mode = 0o600 if group is None else 0o640
-        _replace(directory / PREPARED_FILE, msgspec.json.encode(prepared), mode=mode, group=group)
+        owner = None if group is None else (-1, group)
+        with replacing(directory / PREPARED_FILE, mode=mode, owner=owner) as file:
+            file.write(msgspec.json.encode(prepared))
     except OSError as error:
         why = f"cannot write to {directory}: {error.strerror}"
         is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
@@ -183,19 +186,3 @@ def _names(config: Config) -> list[str]:
         addresses = [own.host for family in ("IPv4", "IPv6") for own in own_hosts(family)]
     names = [*config.api.names, config.node.name, socket.gethostname(), "localhost", *addresses]
     return list(dict.fromkeys(names))[:NAMES_MAX]
-
-
-def _replace(path: Path, data: bytes, *, mode: int, group: int | None = None) -> None:
-    """A crash leaves the old or the new file. Errors: OSError."""
-    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
-    try:
-        with os.fdopen(descriptor, "wb") as file:
-            if group is not None:
-                os.fchown(descriptor, -1, group)
-            os.fchmod(descriptor, mode)
-            file.write(data)
-            file.flush()
-            os.fsync(descriptor)
-        Path(temporary).replace(path)
-    finally:
-        Path(temporary).unlink(missing_ok=True)

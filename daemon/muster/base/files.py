@@ -20,6 +20,7 @@ from typing import Final, NoReturn, Protocol
 
 import msgspec
 
+from muster.base.atomic_files import sync_directory
 from muster_protocol.errors import ConfigError, DiskFull, LocalError, StorageError
 
 LOCK_NAME: Final = "lock"
@@ -124,15 +125,6 @@ class SyncedAppend(msgspec.Struct, frozen=True):
         if isinstance(error, DiskFull):
             self.cut_back()
         raise error
-
-
-def sync_directory(path: str | Path) -> None:
-    """Make the names in this directory survive a power failure. Blocks. Errors: OSError."""
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
 
 
 def write_atomically(files: Files, name: str, data: bytes) -> None:
@@ -323,11 +315,7 @@ class DiskFiles:
 
     def sync_directory(self) -> None:
         with _as_storage_error(self.directory, "sync"):
-            fd = os.open(self.directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-            try:
-                os.fsync(fd)
-            finally:
-                os.close(fd)
+            sync_directory(self.directory)
 
     def reserve(self, name: str, size_bytes: int) -> None:
         path = self.directory / name

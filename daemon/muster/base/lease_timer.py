@@ -9,12 +9,12 @@ the clock also runs while the host is suspended. It does not end process 1 of a 
 from __future__ import annotations
 
 import ctypes
-import os
 import signal
 import time
-from typing import Any, Final
+from typing import Final
 
-_LIBC: Final = ctypes.CDLL(None, use_errno=True)
+from muster.base import libc
+
 _SIGEV_SIGNAL: Final = 0
 _TIMER_ABSTIME: Final = 1
 
@@ -49,16 +49,10 @@ class LeaseTimer:
         """Errors: OSError."""
         event = _Event(signal=signal.SIGKILL, notify=_SIGEV_SIGNAL)
         self._timer = ctypes.c_void_p()
-        _call("timer_create", time.CLOCK_BOOTTIME, ctypes.byref(event), ctypes.byref(self._timer))
+        libc.timer_create(time.CLOCK_BOOTTIME, ctypes.byref(event), ctypes.byref(self._timer))
 
     def set(self, at: float | None) -> None:
         """Kill this process when CLOCK_BOOTTIME reaches `at`; None: never."""
         nanoseconds = 0 if at is None else max(1, int(at * 1e9))
         setting = _Setting(first=_Time(*divmod(nanoseconds, 10**9)))
-        _call("timer_settime", self._timer, _TIMER_ABSTIME, ctypes.byref(setting), None)
-
-
-def _call(name: str, *arguments: Any) -> None:
-    if getattr(_LIBC, name)(*arguments):
-        number = ctypes.get_errno()
-        raise OSError(number, f"{name}: {os.strerror(number)}")
+        libc.timer_settime(self._timer, _TIMER_ABSTIME, ctypes.byref(setting), None)

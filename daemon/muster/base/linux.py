@@ -35,7 +35,9 @@ def memfd_create(name: str) -> int:
     """A descriptor of a new file in memory. Children do not inherit it. Errors: OSError."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
-    return _call_libc("memfd_create", name.encode(), _MFD_CLOEXEC)
+    from muster.base import libc
+
+    return libc.memfd_create(name.encode(), _MFD_CLOEXEC)
 
 
 def pidfd_open(pid: int) -> int:
@@ -43,17 +45,8 @@ def pidfd_open(pid: int) -> int:
     Linux 5.3."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
-    return _call_libc("syscall", _SYS_PIDFD_OPEN, pid, 0)
+    if not is_linux():
+        raise OSError(errno.ENOSYS, "this system has no pidfd_open")
+    from muster.base import libc
 
-
-def _call_libc(name: str, *arguments: int | bytes) -> int:
-    import ctypes  # costs a command some milliseconds
-
-    function = getattr(ctypes.CDLL(None, use_errno=True), name, None) if is_linux() else None
-    if function is None:
-        raise OSError(errno.ENOSYS, f"this system has no {name}")
-    result: int = function(*arguments)
-    if result < 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
-    return result
+    return libc.syscall(_SYS_PIDFD_OPEN, pid, 0)

@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import signal
 import sys
 from collections.abc import Sequence
 from typing import Final
 
-from muster.base import subreaper
+from muster.base import libc, subreaper
 
 ENV: Final = "/usr/bin/env"
 """Finds the command in PATH, and says why it cannot start."""
-
-_PRCTL: Final = ctypes.CDLL(None).prctl
-_PR_SET_PDEATHSIG: Final = 1
-_PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 def under_subreaper(argv: Sequence[str], *, report: int, lock: int) -> tuple[str, ...]:
@@ -28,7 +23,7 @@ def under_subreaper(argv: Sequence[str], *, report: int, lock: int) -> tuple[str
 
 def become_subreaper(parent: int) -> None:
     """Prepare a child process, in which the subreaper then starts. `parent`: this process."""
-    _PRCTL(_PR_SET_CHILD_SUBREAPER, 1)
-    _PRCTL(_PR_SET_PDEATHSIG, signal.SIGCONT)  # after the user, because that would clear it
+    libc.prctl(libc.PR_SET_CHILD_SUBREAPER, 1)
+    libc.prctl(libc.PR_SET_PDEATHSIG, signal.SIGCONT)  # after the user, because that would clear it
     if os.getppid() != parent:
         os._exit(1)  # the parent died before the kernel could promise the signal

@@ -36,7 +36,7 @@ import msgspec
 import xxhash
 from msgspec.structs import replace
 
-from muster.base.files import sync_directory
+from muster.base.atomic_files import replacing, sync_directory
 from muster.base.mounts import mounts
 from muster.volumes.files import VANISHED, space_of, walk
 from muster.volumes.links import outside
@@ -178,15 +178,8 @@ class VolumeMetadata:
 
     def _store(self, name: str, suffix: str, value: VolumeState | Seal) -> None:
         temporary = self.path / f"{name}.{suffix}"
-        try:
-            with temporary.open("wb") as file:
-                file.write(msgspec.json.encode(value))
-                file.flush()
-                os.fsync(file.fileno())
-            temporary.replace(self.path / name)
-        finally:
-            temporary.unlink(missing_ok=True)
-        sync_directory(self.path)
+        with replacing(self.path / name, temporary=temporary) as file:
+            file.write(msgspec.json.encode(value))
 
     def seal(self) -> Seal | None:
         """The seal, if it belongs to the present version."""

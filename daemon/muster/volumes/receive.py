@@ -19,7 +19,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from muster.base.files import NO_SPACE, sync_directory
+from muster.base.atomic_files import sync_directory
+from muster.base.files import NO_SPACE
 from muster.volumes import channel as wire
 from muster.volumes.channel import Channel, End, Record, Refused
 from muster.volumes.files import Volume, acl_value

@@ -31,7 +31,8 @@ from typing import IO, Final
 import msgspec
 import xxhash
 
-from muster.base.files import sync_directory
+from muster.base import libc
+from muster.base.atomic_files import sync_directory
 from muster.volumes import channel
 from muster.volumes.channel import Data, End, PathMetadata, Record
 from muster.volumes.files import (
@@ -61,7 +62,6 @@ _RECORD: Final[Decoder[Record]] = Decoder(Record)
 _HEAD: Final = struct.Struct("<IQ")
 """Before each record: its length, and its xxh3_64."""
 
-_LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _FOLDER: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 _FILE: Final = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
 _CANNOT_STORE: Final = (errno.ENOTSUP, errno.E2BIG, errno.ENOSPC, errno.ERANGE)
@@ -196,9 +196,7 @@ def write(
 
 def _sync(folders: Iterable[int]) -> None:
     for folder in folders:
-        if _LIBC.syncfs(folder) < 0:  # faster than one call for each file
-            number = ctypes.get_errno()
-            raise OSError(number, os.strerror(number))
+        libc.syncfs(folder)  # faster than one call for each file
 
 
 @contextlib.contextmanager
@@ -245,8 +243,12 @@ def _write_file(folder: int, name: bytes, records: Iterable[Record]) -> None:
 def _punch_hole(file: IO[bytes], offset: int) -> bool:
     """Free one block. False if this file system cannot."""
     file.flush()
-    place = ctypes.c_int64(offset), ctypes.c_int64(channel.BLOCK)
-    return not _LIBC.fallocate64(file.fileno(), _PUNCH_HOLE, *place)
+    extent = ctypes.c_int64(offset), ctypes.c_int64(channel.BLOCK)
+    try:
+        libc.fallocate64(file.fileno(), _PUNCH_HOLE, *extent)
+    except OSError:
+        return False
+    return True
 
 
 def _change_name(tops: Mapping[bytes, int], folder: int, name: bytes, record: Record) -> None:

@@ -14,12 +14,12 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Final
 
+from muster.base import libc
 from muster.worker.host_command import Account
 from muster.worker.instances import CannotStart
 from muster.worker.leftovers import unmount_all
 from muster_protocol.programs.records import ConfigFile
 
-_LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _MNT_DETACH: Final = 2
 
 
@@ -96,10 +96,13 @@ def _write(directory: Path, path: str, file: ConfigFile) -> None:
 def _tmpfs(directory: Path) -> Iterator[None]:
     """Errors: CannotStart."""
     flags = ctypes.c_ulong(os.ST_NOSUID | os.ST_NODEV)  # mount(2) has the same numbers
-    if _LIBC.mount(b"tmpfs", bytes(directory), b"tmpfs", flags, b"mode=700"):
+    try:
+        libc.mount(b"tmpfs", bytes(directory), b"tmpfs", flags, b"mode=700")
+    except OSError as error:
         why = f"{directory.parent} has noexec, and the worker cannot mount a tmpfs there"
-        raise CannotStart(f"a file is executable, but {why}: {os.strerror(ctypes.get_errno())}")
+        raise CannotStart(f"a file is executable, but {why}: {error.strerror}") from error
     try:
         yield
     finally:
-        _LIBC.umount2(bytes(directory), _MNT_DETACH)
+        with contextlib.suppress(OSError):  # somebody has unmounted it already
+            libc.umount2(bytes(directory), _MNT_DETACH)

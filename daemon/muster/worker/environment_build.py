@@ -7,7 +7,6 @@ After a failure, the last line is the reason. What is complete already needs no 
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import fcntl
 import hashlib
@@ -25,6 +24,7 @@ from typing import Final
 import msgspec
 
 import muster_protocol
+from muster.base import libc
 from muster.base.uv import OWN_PYTHON, UvFailed, run_uv
 from muster.worker.environment_files import COMPLETE, FILES, VENV
 from muster.worker.environment_packages import Installer, local_packages
@@ -224,8 +224,7 @@ def _mark_complete(directory: Path) -> None:
 def _sync(directory: Path) -> None:
     descriptor = os.open(directory, os.O_RDONLY)
     try:
-        if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(directory))
+        libc.syncfs(descriptor)
     finally:
         os.close(descriptor)
 

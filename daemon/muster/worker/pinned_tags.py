@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 import trio
 
+from muster.base.atomic_files import replacing
 from muster.base.logs import Logger
 from muster_protocol.programs.images import ImageLookup
 
@@ -31,7 +32,7 @@ class PinnedTags:
     """The entries, and the file in which they outlast a reboot."""
 
     def __init__(self, path: Path, logger: Logger) -> None:
-        self._path = trio.Path(path)
+        self._path = path
         self._logger = logger
         self._saving = trio.Lock()
         try:
@@ -64,8 +65,10 @@ class PinnedTags:
         async with self._saving:
             newest = list(self._entries.values())[-ENTRIES_MAX:]
             try:
-                partial = self._path.with_suffix(".new")  # a full disk leaves the old entries
-                await partial.write_bytes(msgspec.json.encode(newest))
-                await partial.replace(self._path)
+                await trio.to_thread.run_sync(self._write, msgspec.json.encode(newest))
             except OSError as error:
                 self._logger.warning("tags.unwritten", why=str(error))
+
+    def _write(self, data: bytes) -> None:
+        with replacing(self._path, temporary=self._path.with_suffix(".new"), sync=False) as file:
+            file.write(data)

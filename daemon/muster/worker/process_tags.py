@@ -12,7 +12,6 @@ sessions, which a new login replaces.
 
 from __future__ import annotations
 
-import ctypes
 import os
 import subprocess
 from collections.abc import Callable, Sequence
@@ -20,6 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from muster.base import libc
 from muster.base.world import Clock
 from muster.worker.leftovers import processes_by_tag
 
@@ -27,7 +27,6 @@ SCAN_BACKOFF_FACTOR: Final = 10
 """After a scan of all processes, this many times as long passes before the next one, so that a
 thousand instances may end together."""
 
-_LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _CLONE_NEWTIME: Final = 0x80
 _T = TypeVar("_T")
 
@@ -87,7 +86,7 @@ class ProcessTag:
         return _in_thread(self._new, start) if self._tags.are_possible else start()
 
     def _new(self, start: Callable[[], subprocess.Popen[bytes]]) -> subprocess.Popen[bytes]:
-        _unshare()
+        libc.unshare(_CLONE_NEWTIME)
         self._namespace = os.open("/proc/thread-self/ns/time_for_children", os.O_RDONLY)
         self._text = f"time:[{os.fstat(self._namespace).st_ino}]"
         self._file.write_text(self._text)
@@ -110,7 +109,7 @@ class ProcessTag:
 
 def _are_possible() -> bool:
     try:
-        _in_thread(_unshare)
+        _in_thread(libc.unshare, _CLONE_NEWTIME)
     except OSError:
         return False
     return True
@@ -121,8 +120,3 @@ def _in_thread(work: Callable[..., _T], *arguments: Any) -> _T:
     starts, and cannot go back to the one before."""
     with ThreadPoolExecutor(1) as pool:
         return pool.submit(work, *arguments).result()
-
-
-def _unshare() -> None:
-    if _LIBC.unshare(_CLONE_NEWTIME):
-        raise OSError(ctypes.get_errno(), "cannot make a time namespace")

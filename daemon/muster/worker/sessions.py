@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+from muster.base.atomic_files import replacing
 from muster.base.config import paths
 from muster.base.world import Clock
 from muster_protocol.errors import LocalError
@@ -59,8 +60,8 @@ class SessionFile:
         """Store the sessions. Call this before the leader learns of them. Errors: OSError."""
         if sessions != self._written:
             new = self._path.with_suffix(".new")
-            new.write_text("\n".join(sessions) + "\n")
-            new.replace(self._path)
+            with replacing(self._path, temporary=new, sync=False) as file:
+                file.write(("\n".join(sessions) + "\n").encode())
             self._written = sessions
 
     def close(self) -> None:

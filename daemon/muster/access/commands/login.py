@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from muster.base.atomic_files import replacing
 from muster.control.cli import render
 from muster.control.cli.context import Command, Exit
 from muster_protocol.errors import LocalError, UsageError
@@ -64,7 +66,9 @@ def _login(args: argparse.Namespace, context: Context) -> int:
     context.socket = text
     context.token = token
     who = context.ask("whoami")
-    _write_private(path, msgspec.json.encode(login))
+    Path(path).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with replacing(Path(path)) as file:
+        file.write(msgspec.json.encode(login))
     line = f"logged in at {who.node} as the {who.kind} {who.name}: {', '.join(who.grants)}"
     context.show(who, lambda _: [line])
     for name in ("MUSTER_SOCKET", "MUSTER_ADDRESS"):
@@ -97,24 +101,6 @@ def _read_token(context: Context) -> str:
         where = "on standard input, in MUSTER_TOKEN or in MUSTER_TOKEN_FILE"
         raise UsageError(f"https:// needs a token from `muster token create`: give it {where}")
     return text.strip()
-
-
-def _write_private(path: str, data: bytes) -> None:
-    """Replace a file at once, by one that only its owner may read."""
-    import tempfile
-
-    directory = os.path.dirname(path)
-    os.makedirs(directory, mode=0o700, exist_ok=True)
-    descriptor, temporary = tempfile.mkstemp(dir=directory)
-    try:
-        with open(descriptor, "wb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(descriptor)
-        os.replace(temporary, path)
-    except BaseException:
-        os.unlink(temporary)
-        raise
 
 
 # --- muster logout --------------------------------------------------------------------------------

@@ -26,7 +26,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from muster.base.files import sync_directory
+from muster.base.atomic_files import sync_directory
 from muster.store.commands.contents import Contents
 from muster_protocol.errors import LocalError, StorageCorrupt
 from muster_protocol.programs.records import ProgramName

@@ -10,10 +10,11 @@ import fcntl
 import os
 import stat
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from shlex import quote
 from typing import Final
 
-from muster.base.files import sync_directory
+from muster.base.atomic_files import replacing, sync_directory
 from muster_protocol.base.crypto.keyring import parse_secrets
 from muster_protocol.errors import IdentityError
 from muster_protocol.text import NotUtf8, decode_text
@@ -58,9 +59,8 @@ def read_secret_file(path: str, *, environ: Mapping[str, str], uid: int) -> tupl
         raise IdentityError(f"secret file {path}: {error}") from error
 
 
-def write_secret_file(path: str, text: str, *, owner: tuple[int, int] | None = None) -> None:
-    """Create the file with mode 0600. It never replaces a file. `owner`: the file's user and group,
-    if they are not those of this process.
+def write_secret_file(path: str, text: str) -> None:
+    """Create the file with mode 0600. It never replaces a file.
 
     Errors: IdentityError. A file that could not be written completely is removed again.
     """
@@ -75,8 +75,6 @@ def write_secret_file(path: str, text: str, *, owner: tuple[int, int] | None = N
     try:
         with open(descriptor, "w") as handle:
             os.fchmod(descriptor, MODE)  # whatever the umask was
-            if owner is not None:
-                os.fchown(descriptor, *owner)
             handle.write(text)
             handle.flush()
             os.fsync(descriptor)
@@ -113,15 +111,11 @@ def replace_secret_file(path: str, text: str) -> None:
     Errors: IdentityError; the file is then unchanged.
     """
     path = os.path.realpath(path)  # if the name is a link, replace its target
-    temporary = f"{path}.{os.urandom(4).hex()}.tmp"
     try:
-        owner = os.stat(path)
-        write_secret_file(temporary, text, owner=(owner.st_uid, owner.st_gid))
-        os.replace(temporary, path)
-        sync_directory(os.path.dirname(path))  # a crash must not bring the old file back
+        old = os.stat(path)
+        with replacing(Path(path), mode=MODE, owner=(old.st_uid, old.st_gid)) as file:
+            file.write(text.encode())
     except OSError as error:
-        with contextlib.suppress(OSError):
-            os.unlink(temporary)
         raise IdentityError(f"secret file {path}: {os.strerror(error.errno or 0)}") from error
 
 

@@ -8,7 +8,6 @@ processes that were started here are ever signalled, by their pid.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import pwd
 import shutil
@@ -23,6 +22,7 @@ from typing import Any, Final, TypeVar
 
 import psutil
 
+from muster.base import libc
 from muster.base.config.schema import API_PORT
 from muster.base.config.secret_file import write_secret_file
 from muster.base.config.text_files import parse_toml
@@ -54,8 +54,6 @@ WORKER: Final = "muster.worker"
 API: Final = "muster.api"
 HTTP_PORT: Final = 7412
 
-_LIBC: Final = ctypes.CDLL(None)
-_PR_SET_PDEATHSIG: Final = 1
 
 Settings = Mapping[str, Mapping[str, Any]]
 """Settings by section and key, as in a configuration file."""
@@ -76,7 +74,7 @@ def _has_ended(process: psutil.Process) -> bool:
 def die_with_parent() -> None:
     """Ask the kernel to kill this process when its parent ends. Runs in the child before it becomes
     the daemon."""
-    _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    libc.prctl(libc.PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 def _favour(pid: int) -> None:

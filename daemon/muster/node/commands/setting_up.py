@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
+from muster.base.atomic_files import replacing
 from muster.base.config.load import DEFAULT, FILE_BYTES_MAX, ConfigHost, Loaded, load_config
 from muster.base.config.paths import SYSTEM_CONFIG
 from muster.base.config.schema import NODE_PORT
@@ -186,18 +187,16 @@ class NewNode:
         one. Errors: LocalError, OSError; then nothing has changed."""
         text = with_settings(self._text, self._settings)
         file = self.config.resolve()  # if the name is a link, replace its target
-        temporary = file.with_name(f"{file.name}.tmp")
         file.parent.mkdir(parents=True, exist_ok=True)
         with contextlib.ExitStack() as undo:
             comment = "muster cluster secret: the same on every host"
             write_secret_file(str(self.secret), format_secrets(secrets, comment=comment))
             undo.callback(self.secret.unlink)
-            undo.callback(temporary.unlink, missing_ok=True)
-            temporary.write_bytes(text.encode())
-            temporary.chmod(file.stat().st_mode if file.exists() else 0o644)
-            if creates_cluster:
-                _create_cluster(self.state)
-            temporary.replace(file)
+            with replacing(file, mode=file.stat().st_mode if file.exists() else 0o644) as new:
+                new.write(text.encode())
+                new.flush()  # a full disk must fail before there is a cluster
+                if creates_cluster:
+                    _create_cluster(self.state)
             undo.pop_all()
 
     def stop(self) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 import shutil
 import subprocess
@@ -11,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Final
 
-from muster.base.files import sync_directory
+from muster.base import atomic_files
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.volumes.archives import PIECE_BYTES
 
@@ -40,20 +39,8 @@ def replacing(file: Path) -> Iterator[IO[bytes]]:
     path = Path(os.path.realpath(file))  # if the name is a link, replace its target
     if path.is_dir():
         raise LocalError(f"{file} is a directory: name a file in it")
-    temporary = path.with_name(f".{path.name[:50]}.{os.urandom(4).hex()}.tmp")
-    try:
-        with open(temporary, "xb", opener=functools.partial(os.open, mode=0o600)) as output:
-            yield output
-            output.flush()
-            os.fsync(output.fileno())
-        temporary.replace(path)
-        sync_directory(path.parent)
-    except OSError as error:
-        if error.errno is None:
-            raise
-        raise OSError(error.errno, error.strerror, str(file)) from error
-    finally:
-        temporary.unlink(missing_ok=True)
+    with atomic_files.replacing(path) as output:
+        yield output
 
 
 @contextlib.contextmanager

@@ -19,7 +19,7 @@ from typing import Annotated, BinaryIO, Final
 
 import msgspec
 
-from muster.base.files import sync_directory
+from muster.base.atomic_files import replacing
 from muster.base.records import encode_record, valid_records
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.errors import LocalError, RemoteError, StorageCorrupt
@@ -85,20 +85,8 @@ def write_backup(
         raise LocalError(f"{path} is not a regular file: muster does not replace it")
     if path.exists() and not replace:
         raise LocalError(f"{path} exists: use --force to replace it")
-    # No process id in the name: containers repeat it, and a killed process leaves its file.
-    temporary = path.with_name(f".{path.name}.{os.urandom(4).hex()}.tmp")
-    with open(temporary, "xb", opener=_open_private) as file:
-        try:
-            digest = _write_records(file, header, slices)
-            temporary.replace(path)
-            sync_directory(path.parent)
-        except OSError as error:
-            temporary.unlink(missing_ok=True)
-            raise OSError(error.errno, error.strerror, str(path)) from error
-        except BaseException:
-            temporary.unlink(missing_ok=True)
-            raise
-    return digest
+    with replacing(path) as file:
+        return _write_records(file, header, slices)
 
 
 def _write_records(file: BinaryIO, header: BackupFileHeader, slices: Iterable[bytes]) -> str:
@@ -110,8 +98,6 @@ def _write_records(file: BinaryIO, header: BackupFileHeader, slices: Iterable[by
         file.write(encode_record(SLICE, part))
         count += 1
     file.write(encode_record(END, encode(BackupFileEnd(count, digest.digest()))))
-    file.flush()
-    os.fsync(file.fileno())
     return digest.hexdigest()
 
 
@@ -150,7 +136,3 @@ def read_backup(path: Path) -> Backup:
     if len(slices) != end.slices or digest.digest() != end.sha256:
         raise StorageCorrupt(f"{path}: damaged, the checksum does not match: use another backup")
     return Backup(header, slices, digest.hexdigest(), len(data))
-
-
-def _open_private(path: str, flags: int) -> int:
-    return os.open(path, flags, 0o600)

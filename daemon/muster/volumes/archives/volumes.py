@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
-from muster.base.files import sync_directory
+from muster.base.atomic_files import sync_directory
 from muster.volumes import replica
 from muster.volumes.archives.unpack import unpack
 from muster.volumes.channel import Directory, File, Record, Symlink
