@@ -33,7 +33,7 @@ from acceptance.fast_clock import fast_clock
 from muster.node.commands.local_cluster import LocalNode, ask, die_with_parent, wait_for
 from muster_protocol.control.alerts import AlertsResult, ProblemRow
 from muster_protocol.errors import MusterError
-from muster_protocol.health.signs import format_duration
+from muster_protocol.units import format_duration
 from nemesis.hosts import BALLAST, Hosts, Shape, hosts
 from testkit.control_groups import delegated
 from testkit.settled import is_whole

@@ -82,7 +82,7 @@ async def test_failing_handshakes_back_off_and_are_a_problem(monkeypatch, autoju
         await trio.sleep(150.0)
         for times in tried.values():
             pauses = [round(b - a) for a, b in itertools.pairwise(times)][4:]
-            assert mesh.BACKOFF_MAX_S / 2 <= min(pauses) < max(pauses) <= mesh.BACKOFF_MAX_S + 2
+            assert mesh.BACKOFF.max_s / 2 <= min(pauses) < max(pauses) <= mesh.BACKOFF.max_s + 2
         status = await ask(cluster.nodes[0], "status")
         assert status.word == "DEGRADED"
         assert "signals and shared data do not pass between n1 and n2" in status.problems[0].what

@@ -25,6 +25,7 @@ from muster.client.portable import NO_SIGPIPE, READABLE, WRITABLE, new_poll
 from muster.client.settings import target_of
 from muster.client.target import Target
 from muster_protocol.agents.link import CALL_S
+from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.control.connection import (
     ClientSession,
     End,
@@ -141,7 +142,7 @@ class BaseClient:
                 raise calls.not_begun(params.name, limit_s)
             jittered_s = wait_s * os.urandom(1)[0] / 255
             self._pause(min(left_s, jittered_s))
-            wait_s = min(2 * wait_s, calls.DEFERRED_S)
+            wait_s = ExponentialBackoff(calls.RETRY_MIN_S, calls.DEFERRED_S).after(wait_s)
 
     def _request(self, method: str, params: Params, timeout_s: float) -> Any:
         try:

@@ -44,6 +44,7 @@ from muster.client.errors import (
     Unreachable,
     error_of,
 )
+from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.base.wire.framing import encode, encoded, frame
 from muster_protocol.control.connection import (
     FORGOTTEN,
@@ -356,7 +357,7 @@ class Call:
     def next_wait_s(self) -> float:
         """The backoff before the next attempt."""
         wait_s = self._wait_s
-        self._wait_s = min(2 * self._wait_s, RETRY_MAX_S)
+        self._wait_s = ExponentialBackoff(RETRY_MIN_S, RETRY_MAX_S).after(wait_s)
         return wait_s
 
     def out_of_time(self, timeout_s: float) -> MusterError:

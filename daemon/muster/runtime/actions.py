@@ -45,6 +45,7 @@ from muster.runtime.slots import Slots, SlotTable
 from muster.runtime.tracing import TRACE
 from muster_protocol.agents import values
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE, AsyncCalls
+from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import Effect, Notify
 from muster_protocol.errors import (
@@ -135,10 +136,7 @@ class Backoff:
 
     def longest_s(self, attempt: int) -> float:
         """The delay in seconds after that attempt, without jitter."""
-        try:
-            return min(self.max_s, self.first_s * self.factor**attempt)
-        except OverflowError:
-            return self.max_s
+        return ExponentialBackoff(self.first_s, self.max_s, self.factor).delay_s(attempt)
 
 
 class NoParams(msgspec.Struct, frozen=True):

@@ -40,10 +40,10 @@ from muster_protocol.agents.queue import ENDED_MAX, TEXT_MAX, JobQueue, QueuePol
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import Effect, Notify
 from muster_protocol.errors import Refused, RemoteError, UsageError
-from muster_protocol.health.problems import format_duration
 from muster_protocol.health.signs import nearly_full
 from muster_protocol.programs.agent_names import check_key
 from muster_protocol.types import Severity
+from muster_protocol.units import rounded_duration
 
 JOBS_MAX: Final = 100_000
 """Jobs of one queue. So many small ones take 40 MB in the process of the queue and in each daemon,
@@ -349,10 +349,10 @@ class Queue(Agent):
         at = self.surroundings.clock.now() + self._clock_offset
         if self.warn_waiting_s and (kinds := self._jobs.kinds_due(at - self.warn_waiting_s)):
             job = f"a job of the kind {kinds[-1]!r}" if kinds[-1] else "a job"
-            age = format_duration(self.warn_waiting_s)
+            age = rounded_duration(self.warn_waiting_s)
             yield f"{job} has waited for over {age}: start a consumer, or raise warn_waiting_s"
         if self.warn_running_s and self._jobs.running_since <= at - self.warn_running_s:
-            age = format_duration(self.warn_running_s)
+            age = rounded_duration(self.warn_running_s)
             yield f"a job has run for over {age}: restart its consumer, or raise warn_running_s"
 
     def handle(self, event: Any, *, now: float) -> tuple[Effect, ...]:

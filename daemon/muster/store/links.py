@@ -30,6 +30,7 @@ import msgspec
 import trio
 
 from muster.base.polling import next_poll
+from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.base.wire.raft import Configuration, RaftFrame, decode_frame
@@ -53,8 +54,7 @@ LINK_TIMEOUT_S: Final = 3.0
 """At least two keep-alives fit into this. It is longer than any tolerable stall of the other side's
 event loop, and shorter than two failovers."""
 
-REDIAL_MIN_S: Final = 0.1
-REDIAL_MAX_S: Final = 1.0
+REDIAL: Final = ExponentialBackoff(first_s=0.1, max_s=1.0)
 """A refused connection on a LAN costs nothing; a restarted voter should be back within a second."""
 
 INBOUND_TIMEOUT_S: Final = 3.0
@@ -220,7 +220,7 @@ class VoterLinks:
 
     async def _keep_dialling(self, peer: NodeId, scope: trio.CancelScope) -> None:
         with scope:
-            backoff_s = REDIAL_MIN_S
+            backoff_s = REDIAL.first_s
             while True:
                 if peer < self._me and peer != self._configuration().witness:  # the peer dials
                     await self._wait_for_inbound(peer)
@@ -231,11 +231,11 @@ class VoterLinks:
                     return
                 address = self._ports.address_of(peer)
                 if address is not None and await self._dial_once(peer, address):
-                    backoff_s = REDIAL_MIN_S
+                    backoff_s = REDIAL.first_s
                 self._redial[peer] = trio.Event()
                 with self._clock.move_on_after(backoff_s * self._rng.uniform(0.7, 1.3)):
                     await self._redial[peer].wait()
-                backoff_s = min(2 * backoff_s, REDIAL_MAX_S)
+                backoff_s = REDIAL.after(backoff_s)
 
     async def _wait_for_inbound(self, peer: NodeId) -> None:
         """Wait until there has been no link to `peer` for `INBOUND_TIMEOUT_S`."""

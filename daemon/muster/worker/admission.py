@@ -17,7 +17,6 @@ from muster.base.mounts import mounts
 from muster.base.subreaper_start import ENV
 from muster.base.world import Clock, Offload
 from muster.worker.addresses import Addresses
-from muster.worker.cgroups import mib
 from muster.worker.health import RunCommand, try_once
 from muster.worker.host_command import Commands
 from muster.worker.instances import CannotStart
@@ -28,6 +27,7 @@ from muster_protocol.programs.exchange import CheckProgram, Fit
 from muster_protocol.programs.images import is_unresolved
 from muster_protocol.programs.loading import STILL_HANGS
 from muster_protocol.programs.records import Task
+from muster_protocol.units import mib
 
 CHECK_TIMEOUT_S: Final = 5.0
 """How long a check may take. On a network disk that hangs, it would take longer, and so would a

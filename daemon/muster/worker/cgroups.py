@@ -20,6 +20,7 @@ from typing import Final
 
 from muster.base.world import Clock
 from muster.worker.process_tags import ProcessTag, ProcessTags
+from muster_protocol.units import mib
 
 MOUNTS: Final = ("/sys/fs/cgroup", "/sys/fs/cgroup/unified")
 """Where version 2 is mounted: alone, or beside version 1."""
@@ -30,11 +31,6 @@ EMPTY_POLL_INTERVAL_S: Final = 0.02
 CPU_PERIOD_US: Final = 100_000
 CPU_QUOTA_US_MIN: Final = 1_000
 """The kernel refuses less."""
-
-
-def mib(size: int) -> str:
-    """A size as text."""
-    return f"{size / 2**20:.0f} MiB"
 
 
 class Cgroup:

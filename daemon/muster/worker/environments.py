@@ -28,6 +28,7 @@ from muster.entry_points import ENVIRONMENT_BUILD
 from muster.worker import environment_files
 from muster.worker.environment_build import BuildOrder
 from muster.worker.instances import CannotStart
+from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.loading import BUILD_FAILED, building
 from muster_protocol.programs.records import Task
@@ -49,9 +50,8 @@ BUILD_TIMEOUT_S: Final = 3_600.0
 BUILDS_MAX: Final = 8
 """At a time. `muster apply` may declare hundreds of programs."""
 
-RETRY_INTERVAL_S: Final = 15.0
-RETRY_INTERVAL_S_MAX: Final = 300.0
-"""The backoff after a failure doubles up to this. A build may compile for minutes, then fail."""
+BACKOFF: Final = ExponentialBackoff(first_s=15.0, max_s=300.0)
+"""The backoff after a failure. A build may compile for minutes, then fail."""
 
 ABANDONED_AFTER_S: Final = 60.0
 """Without a check for so long, a build is cancelled. It outlasts elections and lost sessions."""
@@ -84,7 +84,7 @@ class _Build(msgspec.Struct, kw_only=True):
     requests: set[tuple[str, int]]
     why_not: str = ""
     step: str = ""
-    backoff_s: float = RETRY_INTERVAL_S
+    backoff_s: float = BACKOFF.first_s
     retry_at: float = 0.0
     checked: float = 0.0
     is_done: trio.Event = msgspec.field(default_factory=trio.Event)
@@ -183,7 +183,7 @@ class Environments:
                 return last
             if is_repeat:
                 build.why_not = last.why_not
-                build.backoff_s = min(2 * last.backoff_s, RETRY_INTERVAL_S_MAX)
+                build.backoff_s = BACKOFF.after(last.backoff_s)
         self._builds[paths] = build
         self._nursery.start_soon(self._run_build, build, paths, name, task)
         return build

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from muster.base.logs import Logger
 from muster.base.world import Clock
 from muster.worker.instances import STOPPED_EARLY, CannotStart, OrderedInstance
+from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.programs.exchange import Gpu
 from muster_protocol.programs.records import GPUS_MAX, Task
 from muster_protocol.scheduler.gpus import why_too_few
@@ -36,8 +37,7 @@ QUERY: Final = ("--query-gpu=uuid,name,memory.total", "--format=csv,noheader,nou
 QUERY_TIMEOUT_S: Final = 20.0
 """Without persistence mode, the driver initializes each GPU for the query, which takes seconds."""
 
-RETRY_INTERVAL_S: Final = 5.0
-RETRY_INTERVAL_S_MAX: Final = 60.0
+BACKOFF: Final = ExponentialBackoff(first_s=5.0, max_s=60.0)
 """The backoff after a failed query. At a boot, the driver may be ready later than the worker."""
 
 ROW: Final = re.compile(r"^(GPU-[0-9A-Fa-f-]+), *(.*), *([^,\n]*?) *$", re.MULTILINE)
@@ -84,10 +84,10 @@ class Gpus:
 
     async def retry(self, on_change: Callable[[], object]) -> None:
         """Repeat the query whenever the last one has failed, until cancelled."""
-        backoff_s = RETRY_INTERVAL_S
+        backoff_s = BACKOFF.first_s
         while True:
             await self._clock.sleep(backoff_s)
-            backoff_s = min(2 * backoff_s, RETRY_INTERVAL_S_MAX)
+            backoff_s = BACKOFF.after(backoff_s)
             if self._failure:
                 before = self.devices
                 await self._refresh()

@@ -28,6 +28,7 @@ from muster.base.world import Clock
 from muster.volumes.freeze import thaw
 from muster.worker.instances import ExitStatus, OrderedInstance, RunningInstance
 from muster.worker.parents import Parent
+from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.programs.exchange import MEMBER_RESTARTS, HealthChecked, Killed, RunInstance
 from muster_protocol.programs.records import InstanceEnd, Place, Program, Task
 from muster_protocol.scheduler.instances import BACKOFF_S_MAX, FAILURES_MAX, STABLE_S, freed
@@ -259,7 +260,7 @@ class Group:
 
     async def _restart(self, member: Member, status: ExitStatus, failures: int) -> bool:
         """Wait for the backoff, and prepare the next start. Returns False if the group stops."""
-        backoff_s = min(BACKOFF_S_MAX, 2.0 ** (failures - 1))
+        backoff_s = ExponentialBackoff(1.0, BACKOFF_S_MAX).delay_s(failures - 1)
         self._note(f"{member.name}: {_ending(status)}; it starts again in {backoff_s:.0f} s")
         self._set_problem(member, f"{MEMBER_RESTARTS} {_ending(status)}")
         with self._clock.move_on_after(backoff_s):

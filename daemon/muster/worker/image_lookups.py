@@ -22,6 +22,7 @@ from muster.base.world import Clock
 from muster.worker.instances import NOT_STARTED, CannotStart, not_allowed
 from muster.worker.pinned_tags import PinnedTags
 from muster.worker.podman import Podman
+from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.programs.exchange import ImagesKnown
 from muster_protocol.programs.images import HostImage, ImageLookup, is_pullable_tag, reference
 
@@ -114,7 +115,7 @@ class ImageLookups:
             if answer is not None and answer.error:
                 await self._clock.sleep(retry_s)
                 if lookup.source == "digest":  # nobody waits, and registries limit requests
-                    retry_s = min(2 * retry_s, PINNED_INTERVAL_S)
+                    retry_s = ExponentialBackoff(RETRY_INTERVAL_S, PINNED_INTERVAL_S).after(retry_s)
             elif lookup.request:
                 return
             else:

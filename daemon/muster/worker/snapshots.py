@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from muster.base.process_tree import Source
 from muster.base.world import Clock
 from muster.volumes.messages import MESSAGE_BYTES_MAX, REPORTS, Begin, Report, TakeSnapshot
+from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.programs.exchange import (
     EXPIRY_TIMEOUT_S,
     LEASE_S,
@@ -38,12 +39,9 @@ COMMAND: Final = (sys.executable, "-Im", "muster.volumes")
 FROZEN_FRACTION_MAX: Final = 0.02
 """The fraction of the time for which snapshots may freeze a program."""
 
-RETRY_INTERVAL_S: Final = 2.0
-"""The backoff after a connection was lost or refused. It doubles each time, up to the interval
-between two snapshots: each attempt may start a process on both hosts."""
-
-RETRY_INTERVAL_S_MAX: Final = 10.0
-"""The longest backoff. An administrator who has fixed the cause waits for it."""
+BACKOFF: Final = ExponentialBackoff(first_s=2.0, max_s=10.0)
+"""The backoff after a connection was lost or refused. Each attempt may start a process on both
+hosts, but an administrator who has fixed the cause waits for the next one."""
 
 START_POLL_INTERVAL_S: Final = 0.2
 """How often to check whether the processes of an instance are there."""
@@ -184,18 +182,18 @@ class Replicator:
         self._has_ended = True
         for node in self._order.to:
             while not await self._send(node) or self._replicas[node].why_not:
-                await self._clock.sleep(RETRY_INTERVAL_S_MAX)
+                await self._clock.sleep(BACKOFF.max_s)
 
     async def _serve(self, node: NodeId) -> None:
         """After the end, a final snapshot that does not arrive is sent once more."""
-        backoff_s = RETRY_INTERVAL_S
+        backoff_s = BACKOFF.first_s
         is_last = False
         with self._tasks[node]:
             while not await self._send(node) and not is_last:
                 is_last = self._has_ended
-                with self._clock.move_on_after(RETRY_INTERVAL_S if is_last else backoff_s):
+                with self._clock.move_on_after(BACKOFF.first_s if is_last else backoff_s):
                     await self._changed.wait()
-                backoff_s = min(2 * backoff_s, self._order.every_s, RETRY_INTERVAL_S_MAX)
+                backoff_s = min(BACKOFF.after(backoff_s), self._order.every_s)
         del self._tasks[node]
         self._wake()  # the node may be wanted again
 

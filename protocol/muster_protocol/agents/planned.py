@@ -33,6 +33,7 @@ from msgspec.structs import asdict, replace
 
 from muster_protocol.agents import values
 from muster_protocol.agents.state import CLOCK_CHANGE_S, NEVER, SavedState, SavedTimer
+from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.base.wire.framing import encode
 
 TRIED: Final = "muster.tried"
@@ -127,7 +128,7 @@ class PlannedAction(msgspec.Struct, frozen=True):
         """It has failed, and is retried after a backoff. `backoff_s`: that of a step."""
         if backoff_s is None or why == ENDED:
             first_s = CRASHED_BACKOFF_S if why == ENDED else BACKOFF_FIRST_S
-            backoff_s = min(BACKOFF_MAX_S, first_s * 2.0 ** min(self.failures, 30))
+            backoff_s = ExponentialBackoff(first_s, BACKOFF_MAX_S).delay_s(self.failures)
         return replace(
             self,
             failures=self.failures + 1,

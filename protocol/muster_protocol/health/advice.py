@@ -25,7 +25,8 @@ import msgspec
 from muster_protocol.health.cluster_health import ClusterHealth
 from muster_protocol.health.problems import Problem
 from muster_protocol.health.sign_rules import INFO, MINUTE
-from muster_protocol.health.signs import REQUEST_SIGNS, Reading, format_duration, format_value
+from muster_protocol.health.signs import REQUEST_SIGNS, Reading, format_value
+from muster_protocol.units import format_duration
 
 WINDOW_S: Final = 2 * MINUTE
 """The time over which the leader takes its means."""

@@ -46,6 +46,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import Effect, Notify, earliest
 from muster_protocol.health.problems import (
@@ -460,7 +461,9 @@ class AlertPolicy:
             effects.append(Notify("alert.way.recovered", Severity.INFO, {"way": event.channel}))
         # The message did not arrive. The next one is made anew, from what is true then.
         if event.why:
-            channel.due = now + min(BACKOFF_MAX_S, BACKOFF_S * 2**channel.failures)
+            channel.due = now + ExponentialBackoff(BACKOFF_S, BACKOFF_MAX_S).delay_s(
+                channel.failures
+            )
             channel.failures = min(channel.failures + 1, 10)
             return effects
         channel.failures = 0

@@ -20,7 +20,8 @@ from typing import Final
 
 import msgspec
 
-from muster_protocol.health.signs import format_duration, format_sign, sign_of
+from muster_protocol.health.signs import format_sign, sign_of
+from muster_protocol.units import format_duration
 
 STEP_S: Final = 300.0
 STEPS: Final = 12

@@ -33,8 +33,9 @@ from muster_protocol.health.sign_rules import (
     is_allowed,
     rules_of,
 )
-from muster_protocol.health.signs import Reading, format_duration_range, format_sign
+from muster_protocol.health.signs import Reading, format_sign
 from muster_protocol.types import Severity
+from muster_protocol.units import format_duration_range
 
 SUBJECTS: Final[Mapping[str, str]] = {
     "load": "cpu",

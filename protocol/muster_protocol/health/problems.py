@@ -21,6 +21,7 @@ import msgspec
 
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.types import Severity
+from muster_protocol.units import rounded_duration
 
 
 class Problem(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -207,7 +208,7 @@ GOOD_NEWS: Final[Mapping[str, str]] = {
 
 def _sentence(news: News) -> str:
     text = news.problem.text
-    lasted = format_duration(news.lasted_s)
+    lasted = rounded_duration(news.lasted_s)
     kind, _, what = news.problem.key.partition(":")
     if news.kind == "over" and news.works and kind in GOOD_NEWS:
         good = GOOD_NEWS[kind].format(node=news.problem.node, what=what)
@@ -226,7 +227,7 @@ def moved(
     name: str, *, previous: str, node: str, why: str, away_s: float, wall: float, lost: str = ""
 ) -> Problem:
     """A move of a program that nobody asked for. `lost`: which of its data are missing."""
-    downtime = format_duration(away_s)
+    downtime = rounded_duration(away_s)
     text = f"{name} moved from {previous} to {node}, because {why}: it was away for {downtime}"
     text += f"; {lost}" if lost else ""
     return Problem(f"moved:{name}", previous, Severity.WARNING, text, "", wall - away_s)
@@ -257,11 +258,3 @@ def ended(host: str, how: str, lines: Sequence[str], missing: str) -> tuple[str,
     ]
     title = "its last lines:" if lines else "it wrote nothing"
     return first, title, *(f"  {line[:LINE_CHARACTERS_MAX]}" for line in shown)
-
-
-def format_duration(seconds: float) -> str:
-    """A duration in words, such as `4 h`."""
-    for unit_s, unit in ((86_400, "days"), (3_600, "h"), (60, "min")):
-        if seconds >= 2 * unit_s or (seconds >= unit_s and unit != "days"):
-            return f"{seconds / unit_s:.0f} {unit}"
-    return f"{max(0.0, seconds):.0f} s"

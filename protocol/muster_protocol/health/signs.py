@@ -7,11 +7,12 @@ means and the number of killed processes are those since the previous reading.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from typing import Final, Literal
 
 import msgspec
+
+from muster_protocol.units import format_duration, format_number, format_size
 
 Unit = Literal["share", "bytes", "seconds", "per second", "count"]
 """`share`: a fraction from 0 to 1, shown as percent."""
@@ -82,12 +83,6 @@ def nearly_full(usage: Mapping[str, tuple[float, float]]) -> str:
     return f"{what} is {percent} % full" if percent >= FULL_PERCENT else ""
 
 
-_SPANS: Final = ((86_400.0, "days"), (3_600.0, "hours"), (60.0, "minutes"), (1.0, "seconds"))
-_SIZES: Final = ((2.0**30, "GiB"), (2.0**20, "MiB"), (2.0**10, "KiB"))
-TWO: Final = 1.95
-"""From two of a unit on, times are given in it: "90 minutes", but "2 hours"."""
-
-
 def format_value(value: float, unit: Unit) -> str:
     """The value with its unit, in two or three digits."""
     match unit:
@@ -96,8 +91,7 @@ def format_value(value: float, unit: Unit) -> str:
         case "seconds":
             return format_duration(value)
         case "bytes":
-            size, name = next((row for row in _SIZES if value >= row[0]), (1.0, "bytes"))
-            return f"{format_number(value / size)} {name}"
+            return format_size(value)
         case "per second":
             return f"{format_number(value)} per second"
         case "count":
@@ -107,31 +101,3 @@ def format_value(value: float, unit: Unit) -> str:
 def format_sign(sign: str, value: float) -> str:
     """The value of this vital sign, as in `format_value`."""
     return format_value(value, sign_of(sign).unit)
-
-
-def format_duration(seconds: float) -> str:
-    """A time: "38 ms", "90 seconds", "5 days"."""
-    size, name = duration_unit(seconds)
-    return f"{format_number(seconds / size)} {name}"
-
-
-def format_duration_range(low_s: float, high_s: float) -> str:
-    """A time that is not known exactly: "6 to 9 hours"."""
-    size, name = duration_unit(max(low_s, 120.0))  # nobody can act on seconds
-    low = int(low_s / size)
-    high = math.ceil(high_s / size)
-    return f"{low} to {high} {name}" if low else f"less than {max(high, 2)} {name}"
-
-
-def duration_unit(seconds: float) -> tuple[float, str]:
-    """The unit that suits a time of this length, in seconds and by name: (60.0, "minutes")."""
-    if seconds < 1.0:
-        return 0.001, "ms"
-    return next((row for row in _SPANS if seconds >= TWO * row[0]), _SPANS[-1])
-
-
-def format_number(value: float) -> str:
-    """Two digits, and all before the point: "0.38", "3.8", "38", "380"."""
-    if abs(value) >= 9.95:
-        return f"{value:.0f}"
-    return f"{value:.1f}".removesuffix(".0") if abs(value) >= 1 else f"{value:.2g}"

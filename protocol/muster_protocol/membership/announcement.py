@@ -16,6 +16,7 @@ from typing import Final
 
 import msgspec
 
+from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.types import Address
 
@@ -87,7 +88,8 @@ class Announcer:
             self._backoff_s < ANNOUNCE_INTERVAL_S
         )  # only a node that has just started asks for answers
         self._ask_at = now + self._backoff_s
-        self._backoff_s = min(2 * self._backoff_s, ANNOUNCE_INTERVAL_S)
+        backoff = ExponentialBackoff(FIRST_INTERVAL_S, ANNOUNCE_INTERVAL_S)
+        self._backoff_s = backoff.after(self._backoff_s)
         return Announcement(me, asks)
 
     def add(self, announcement: Announcement, *, now: float) -> bool:

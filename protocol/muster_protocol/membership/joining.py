@@ -17,6 +17,7 @@ from typing import Final
 
 import msgspec
 
+from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.base.wire.membership import JoinRequest
 from muster_protocol.membership.events import Part, Shared
 from muster_protocol.membership.member import alive_update
@@ -87,7 +88,7 @@ class Joining(Part):
                 del self._hints[hint.address]
                 continue
             hint.due_at = now + hint.wait_s * (1 + JITTER * self._rng.random())
-            hint.wait_s = min(2 * hint.wait_s, wait_max_s)
+            hint.wait_s = ExponentialBackoff(hint.wait_s, wait_max_s).after(hint.wait_s)
             request = JoinRequest(hint.sequence, self._boot, alive_update(self._table.me))
             self._outbox.send(hint.address, None, request)
 

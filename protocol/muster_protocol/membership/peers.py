@@ -21,6 +21,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.effects import DeadlineReached, Effect, Emit, Notify, Persist, earliest
 from muster_protocol.errors import RemoteError
@@ -66,7 +67,7 @@ class SourceState(msgspec.Struct, frozen=True):
         return SourceState(_after(delay_s, now, rng), now, found)
 
     def failed(self, error: str, *, now: float, rng: Rng) -> SourceState:
-        backoff_s = min(BACKOFF_MAX_S, SEARCH_DELAY_MIN_S * 2.0 ** min(self.failures, 10))
+        backoff_s = ExponentialBackoff(SEARCH_DELAY_MIN_S, BACKOFF_MAX_S).delay_s(self.failures)
         return SourceState(_after(backoff_s, now, rng), now, self.found, error, self.failures + 1)
 
     def expedited(self, *, now: float) -> SourceState:

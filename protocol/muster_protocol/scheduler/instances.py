@@ -19,6 +19,7 @@ from typing import Final
 
 import msgspec
 
+from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.programs.agent_names import SHARDS
 from muster_protocol.programs.records import InstanceEnd, Place, Program, Task
 from muster_protocol.types import NodeId
@@ -73,7 +74,8 @@ def why_not_now(
         return f"it failed {place.failures} times: see `muster logs`, then `muster restart`"
     if place.ended.was_interrupted:  # a move or a failover: the backoff came before that run
         return ""
-    backoff_s = min(backoff_s_max, _backoff_s(place.failures))
+    backoff = ExponentialBackoff(1.0, backoff_s_max)
+    backoff_s = backoff.delay_s(place.failures - 1) if place.failures else 0.0
     age_s = wall - place.ended.wall
     is_backing_off = 0 <= age_s < backoff_s  # the age is negative if a leader's clock was wrong
     return f"it starts again within {backoff_s:.0f} s" if is_backing_off else ""
@@ -158,8 +160,3 @@ def evicted_from(place: Place, wall: float) -> str:
     has_failed = place.failures >= FAILURES_PER_HOST and not ended.was_interrupted
     is_lost = ended.why == HOST_LOST and wall - ended.wall < FAILBACK_DELAY_S
     return ended.node if has_failed or is_lost else ""
-
-
-def _backoff_s(failures: int) -> float:
-    """1 s after the first failure, then twice as long each time."""
-    return 2.0 ** min(failures - 1, FAILURES_MAX) if failures else 0.0

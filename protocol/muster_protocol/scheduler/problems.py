@@ -17,7 +17,7 @@ from zoneinfo import ZoneInfo
 from msgspec.structs import replace
 
 from muster_protocol.health.cluster_health import most_severe_first
-from muster_protocol.health.problems import Problem, format_duration
+from muster_protocol.health.problems import Problem
 from muster_protocol.programs.exchange import HostData, Phase
 from muster_protocol.programs.loading import is_failed_load, is_loading, lacks_spare
 from muster_protocol.programs.records import DataRules, Fence, Origin, Program
@@ -34,6 +34,7 @@ from muster_protocol.scheduler.overview import DataView, InstanceView, Overview,
 from muster_protocol.scheduler.progress_notes import awaits_health, is_awaiting_health, reworded
 from muster_protocol.scheduler.rollout import MIN_HEALTHY_S
 from muster_protocol.types import NodeId, Severity
+from muster_protocol.units import rounded_duration
 from muster_protocol.volumes.start_rules import KEEPS_SNAPSHOT, is_lost
 
 FAILURES: Final = 3
@@ -320,7 +321,7 @@ def _of_replicas(
     if wall - since > max(tolerated_s, 3 * rules.every_s):
         text = f"the newest data of {name} are on {names.get(home, home[:8])} only"
         if walls:
-            text = f"the newest replica of {name} is {format_duration(wall - since)} old"
+            text = f"the newest replica of {name} is {rounded_duration(wall - since)} old"
         is_syncing = any(each.missing_bytes and not each.why_not for each in report.replicas)
         severity = Severity.INFO if is_syncing else Severity.WARNING
         text += f": {why}" if why else ""

@@ -46,7 +46,6 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from muster_protocol.health.problems import format_duration
 from muster_protocol.programs.exchange import CLOSED, EXPIRY_TIMEOUT_S, NOT_RENEWED, HostData
 from muster_protocol.programs.records import (
     LIVE,
@@ -59,6 +58,7 @@ from muster_protocol.programs.records import (
     VolumeVersion,
 )
 from muster_protocol.types import NodeId
+from muster_protocol.units import rounded_duration
 
 BOOT_S: Final = 600.0
 """The default of `KnownData.boot_s`."""
@@ -274,11 +274,11 @@ def _why_wait(rules: DataRules, origin: Origin, known: KnownData, nodes: Collect
         return f"{away}, and there is no replica"
     boots_s = known.quorate_since + known.boot_s - known.wall
     if newest.seen < known.quorate_since and boots_s > 0 and may_come:
-        return f"{away}, for up to {format_duration(boots_s)}"
+        return f"{away}, for up to {rounded_duration(boots_s)}"
     lost_s = origin.until - origin.wall
     if lost_s > rules.max_loss_s or not (rules.max_loss_s and rules.copies):
         return (
-            f"{away}; the replica on {known.names(nodes)} lacks the last {format_duration(lost_s)}"
+            f"{away}; the replica on {known.names(nodes)} lacks the last {rounded_duration(lost_s)}"
         )
     return ""
 

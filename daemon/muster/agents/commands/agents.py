@@ -13,6 +13,7 @@ from muster.control.cli.context import Command, Exit, parse_json
 from muster.control.cli.parser import Verbs, pair
 from muster.control.cli.render import Block, Table
 from muster_protocol.errors import LocalError, UsageError
+from muster_protocol.units import short_size
 
 if TYPE_CHECKING:
     import argparse
@@ -299,7 +300,7 @@ def _entries(args: argparse.Namespace, context: Context) -> int:
 def _agents_view(name: str, result: AgentsResult) -> list[Block]:
     shown = 4 if any(row.trouble for row in result.agents) else 3
     rows = [
-        [f"{name}/{row.key}", _date(row.wall), render.size(row.size), row.trouble][:shown]
+        [f"{name}/{row.key}", _date(row.wall), short_size(row.size), row.trouble][:shown]
         for row in result.agents
     ]
     table = Table(["AGENT", "SAVED", "STATE", "PROBLEM"][:shown], rows, ["STATE"])
@@ -309,10 +310,10 @@ def _agents_view(name: str, result: AgentsResult) -> list[Block]:
 
 def _state_view(result: StateResult) -> list[Block]:
     """One line for each field, then what is planned."""
-    size = f"{render.size(result.size)} of {render.size(result.size_max)}"
+    size = f"{short_size(result.size)} of {short_size(result.size_max)}"
     lines: list[Block] = [f"saved {_date(result.wall)}, {size}", _fields(result.state)]
     if result.entries:
-        lines.append(f"entries: {result.entries}, {render.size(result.entries_size)}")
+        lines.append(f"entries: {result.entries}, {short_size(result.entries_size)}")
     for wall, action, params in result.timers:
         lines.append(f"planned: {_call_text(action, params)} at {_date(wall)}")
     begun = [row for row in result.planned if row.state == "begun"]

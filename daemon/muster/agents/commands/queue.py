@@ -12,6 +12,7 @@ from muster.control.cli import render
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import count
 from muster.control.cli.render import Block, Styled, Table
+from muster_protocol.units import short_duration
 
 if TYPE_CHECKING:
     import argparse
@@ -105,7 +106,7 @@ def _text(data: Any) -> str:
 
 
 def _when(in_s: float) -> str:
-    return f"in {render.duration(in_s)}" if in_s > 0 else render.age(-in_s)
+    return f"in {short_duration(in_s)}" if in_s > 0 else render.age(-in_s)
 
 
 QUEUE = Command(_queue, EXAMPLES, _arguments)

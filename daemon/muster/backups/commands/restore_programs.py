@@ -28,6 +28,7 @@ from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.programs.images import is_pinned
 from muster_protocol.programs.rollouts import UP_S, deadline_s
 from muster_protocol.scheduler.instances import FAILURES_PER_HOST, STABLE_S
+from muster_protocol.units import short_size
 from muster_protocol.volumes.import_hosts import choose_host
 
 if TYPE_CHECKING:
@@ -219,7 +220,7 @@ def _place(
         plan.hosts[name] = host.node
         used_bytes[host.node, host.device] += size
         when = render.local_time(manifest.volumes[name].wall)
-        plan.notes.append(f"{name}: {render.size(size)} as of {when} go to {host.node}")
+        plan.notes.append(f"{name}: {short_size(size)} as of {when} go to {host.node}")
 
 
 # --- the end --------------------------------------------------------------------------------------

@@ -33,6 +33,7 @@ from muster_protocol.programs.images import reference
 from muster_protocol.programs.records import SECRETS
 from muster_protocol.scheduler.secret_files import sealed_with
 from muster_protocol.scheduler.stored import StoredReader, items
+from muster_protocol.units import short_size
 
 if TYPE_CHECKING:
     import argparse
@@ -261,10 +262,10 @@ def _view(result: BackupResult) -> list[Block]:
     for name, volume in manifest.volumes.items():
         holds[m.volume_file(name)] = ", ".join(volume.directories)
     rows = [
-        [file, render.size(part.bytes), render.local_time(part.wall), part.node, holds[file]]
+        [file, short_size(part.bytes), render.local_time(part.wall), part.node, holds[file]]
         for file, part in manifest.parts().items()
     ]
-    size = render.size(sum(part.bytes for part in manifest.parts().values()))
+    size = short_size(sum(part.bytes for part in manifest.parts().values()))
     word, style = ("complete", "good") if manifest.is_complete else ("INCOMPLETE", "bad")
     return [
         Styled(f"{result.directory}: {word}, {size}", style),

@@ -26,6 +26,7 @@ import trio
 
 from muster.base.net.peers import CONNECTION_ERRORS, serving
 from muster.base.polling import next_poll
+from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.errors import RemoteError
 from muster_protocol.types import Address, NodeId
@@ -47,9 +48,8 @@ are sent again."""
 DIALS_MAX: Final = 3
 """Dials at a time. Thirty hosts then have at most 90 handshakes in flight, not 435."""
 
-BACKOFF_MAX_S: Final = 16.0
-"""The backoff doubles from `POLL_INTERVAL_S` up to this time. It begins again when a member comes
-back."""
+BACKOFF: Final = ExponentialBackoff(first_s=POLL_INTERVAL_S, max_s=16.0)
+"""Between dials. It begins again when a member comes back."""
 
 SECOND_DIAL_DELAY_S: Final = 10.0
 """How long the member with the higher id waits before it dials, too. This gives the other member
@@ -135,7 +135,7 @@ class _Missing(msgspec.Struct):
 
     since: float
     dial_at: float
-    backoff_s: float = POLL_INTERVAL_S
+    backoff_s: float = BACKOFF.first_s
 
 
 class Mesh:
@@ -236,7 +236,7 @@ class Mesh:
             if (missing := self._missing.get(key)) is not None:
                 delay_s = missing.backoff_s * self._rng.uniform(0.5, 1.0)
                 missing.dial_at = self._clock.now() + delay_s
-                missing.backoff_s = min(2 * missing.backoff_s, BACKOFF_MAX_S)
+                missing.backoff_s = BACKOFF.after(missing.backoff_s)
             return
         finally:
             del self._dialling[key]

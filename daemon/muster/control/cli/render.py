@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 import msgspec
 
+from muster_protocol.units import short_duration
+
 if TYPE_CHECKING:
     from muster_protocol.control.methods import DoneResult
 
@@ -310,19 +312,9 @@ _STATES = {
 }
 
 
-def duration(seconds: float) -> str:
-    """`1.2 s`, `45 s`, `12 min`, `5.0 h`, `3.1 d`."""
-    if seconds < 10:
-        return f"{max(0.0, seconds):.1f} s"
-    for limit_s, unit_s, form in ((120, 1, "{:.0f} s"), (7200, 60, "{:.0f} min")):
-        if seconds < limit_s:
-            return form.format(seconds / unit_s)
-    return f"{seconds / 3600:.1f} h" if seconds < 48 * 3600 else f"{seconds / 86_400:.1f} d"
-
-
 def age(seconds: float | None) -> str:
     """`1.2 s ago`, or `never`."""
-    return "never" if seconds is None else f"{duration(seconds)} ago"
+    return "never" if seconds is None else f"{short_duration(seconds)} ago"
 
 
 def local_time(wall: float) -> str:
@@ -331,13 +323,6 @@ def local_time(wall: float) -> str:
         return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(wall))
     except (ValueError, OverflowError, OSError):
         return "time unknown"
-
-
-def size(count: int) -> str:
-    """Bytes: `512 B`, `1.5 KiB`, `12.0 MiB`."""
-    if count < 1024:
-        return f"{count} B"
-    return f"{count / 1024:.1f} KiB" if count < 1024 * 1024 else f"{count / 1024 / 1024:.1f} MiB"
 
 
 def bar(done: int, total: int) -> str:

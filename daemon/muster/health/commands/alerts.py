@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Final
 from muster.control.cli import render
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Verbs, seconds
-from muster.control.cli.render import Block, Styled, Table, age, duration
+from muster.control.cli.render import Block, Styled, Table, age
+from muster_protocol.units import short_duration
 
 if TYPE_CHECKING:
     import argparse
@@ -96,7 +97,7 @@ def alerts_view(result: AlertsResult, scope: str) -> list[Block]:
     blocks: list[Block] = [Table(headings, rows)] if rows else [f"there are no problems{scope}"]
     for silence in result.silences:
         reason = f" ({silence.reason})" if silence.reason else ""
-        blocks.append(f"silenced for {duration(silence.left_s)} more: {silence.what}{reason}")
+        blocks.append(f"silenced for {short_duration(silence.left_s)} more: {silence.what}{reason}")
     if not result.ways:
         blocks.append(Styled(NO_CHANNEL, "dim"))
     elif result.why_unknown:

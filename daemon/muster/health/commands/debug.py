@@ -32,9 +32,10 @@ import msgspec
 from muster.client.errors import SocketForbidden, TimedOut, Unreachable
 from muster.control.cli.context import Command, Exit, exit_of
 from muster.control.cli.parser import Verbs
-from muster.control.cli.render import Block, size, to_json
+from muster.control.cli.render import Block, to_json
 from muster_protocol.access.tokens import without_tokens
 from muster_protocol.errors import MusterError, UsageError
+from muster_protocol.units import short_size
 
 if TYPE_CHECKING:
     import argparse
@@ -362,7 +363,7 @@ def _bundle_view(result: BundleResult) -> list[Block]:
     for file in result.missing:
         reasons.setdefault(file.reason, []).append(file.name)
     lacking = [f"  without {', '.join(names)}: {why}" for why, names in reasons.items()]
-    return [f"written: {result.path} ({files}, {size(result.size_bytes)})", *lacking]
+    return [f"written: {result.path} ({files}, {short_size(result.size_bytes)})", *lacking]
 
 
 DEBUG = Command(run, EXAMPLES, arguments)

@@ -32,7 +32,8 @@ from muster.health.page.live_view import (
     tone_of,
 )
 from muster_protocol.errors import MusterError
-from muster_protocol.health.signs import VITAL_SIGNS, format_duration, format_sign
+from muster_protocol.health.signs import VITAL_SIGNS, format_sign
+from muster_protocol.units import format_duration
 
 if TYPE_CHECKING:
     import rich.text

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from muster.control.cli.context import Command, Exit
-from muster.control.cli.render import Block, Styled, aligned, duration, short, with_fix
+from muster.control.cli.render import Block, Styled, aligned, short, with_fix
+from muster_protocol.units import short_duration
 
 if TYPE_CHECKING:
     import argparse
@@ -88,7 +89,7 @@ def status_view(result: StatusResult) -> list[Block]:
         *aligned(
             [
                 ("node", f"{result.name} ({short(result.node)}) at {result.address}, {seat}"),
-                ("up", f"{duration(result.uptime_s)}, muster {result.build}"),
+                ("up", f"{short_duration(result.uptime_s)}, muster {result.build}"),
                 ("cluster", f"{short(result.cluster)}, label {result.label}"),
                 ("leader", f"{leader}, term {result.term}" if result.term else leader),
                 ("members", f"{result.members_alive} of {result.members_total} alive"),

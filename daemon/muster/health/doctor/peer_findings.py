@@ -18,8 +18,8 @@ from muster.health.doctor.peer_check import LEFT_BEHIND, REFUSED, TIMED_OUT, UNR
 from muster.membership.member_problems import check_host, start_on
 from muster_protocol.base.wire.diagnosis import BUSY, FINE, FRAGMENTED, NONE, UNTRIED
 from muster_protocol.health.evaluation import problems_if_lasting
-from muster_protocol.health.signs import format_duration
 from muster_protocol.limits import PACKET_BYTES_MAX
+from muster_protocol.units import format_duration
 
 if TYPE_CHECKING:
     from muster.base.config.load import Loaded

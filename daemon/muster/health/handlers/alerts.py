@@ -29,12 +29,12 @@ from muster_protocol.health.problems import (
     Problem,
     ProblemRecord,
     Silence,
-    format_duration,
     problem_key,
     silence_of,
 )
 from muster_protocol.health.signs import VITAL_SIGNS
 from muster_protocol.programs.records import PROGRAMS
+from muster_protocol.units import rounded_duration
 
 TEST_TIMEOUT_S: Final = 12.0
 """How long each channel may take. `muster` waits 15 s for an answer."""
@@ -125,7 +125,7 @@ class AlertHandlers(Handlers[HealthHandlerContext]):
                 raise Refused("not-found", why)
         await records.write(SILENCES + what, encode(silence))
         return DoneResult(
-            message=f"no alerts about {what} are sent for {format_duration(params.for_s)}"
+            message=f"no alerts about {what} are sent for {rounded_duration(params.for_s)}"
         )
 
 

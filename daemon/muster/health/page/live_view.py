@@ -13,7 +13,8 @@ from muster_protocol.control.methods import EventItem, StatusResult
 from muster_protocol.control.programs import DataResult, InstanceRow, ProgramsResult
 from muster_protocol.control.topology import TopologyResult
 from muster_protocol.health.sign_rules import rules_of
-from muster_protocol.health.signs import format_duration, format_number, format_value
+from muster_protocol.health.signs import format_value
+from muster_protocol.units import format_duration, format_number
 
 STALE_S: Final = 60.0
 """Vital signs of this age are shown as old. Hosts report them several times a minute."""

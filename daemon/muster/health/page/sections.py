@@ -23,7 +23,7 @@ from muster_protocol.control.health import HostHealth
 from muster_protocol.control.methods import Problem
 from muster_protocol.control.programs import InstanceRow, ProgramRow
 from muster_protocol.control.topology import LinkRow
-from muster_protocol.health.signs import format_duration, format_number
+from muster_protocol.units import format_duration, format_number
 
 MARKS: Final = {"good": "\u2713", "warn": "!", "bad": "\u2717"}
 """A mark beside each colour, for users who cannot tell the colours apart."""

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from muster.control.cli import render
 from muster.control.cli.context import Command, Exit
-from muster.control.cli.render import Block, Table, age, aligned, duration, short, state, with_fix
+from muster.control.cli.render import Block, Table, age, aligned, short, state, with_fix
+from muster_protocol.units import short_duration
 
 if TYPE_CHECKING:
     import argparse
@@ -172,7 +173,7 @@ def _members_view(result: MembersResult) -> list[Block]:
             short(row.id),
             row.address,
             state(row.state),
-            duration(row.state_age_s),
+            short_duration(row.state_age_s),
             row.role,
             "-" if row.is_me else age(row.seen_age_s),
             row.build,
@@ -222,7 +223,7 @@ def _info_view(result: InfoResult) -> list[Block]:
         ("name", row.name + (" (this node)" if row.is_me else "")),
         ("id", row.id),
         ("address", row.address),
-        ("state", f"{row.state} for {duration(row.state_age_s)}"),
+        ("state", f"{row.state} for {short_duration(row.state_age_s)}"),
         ("seen", age(row.seen_age_s)),
         ("role", row.role or "unknown"),
         ("incarnation", str(row.incarnation)),

@@ -6,7 +6,8 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from muster.control.cli.context import Command
-from muster.control.cli.render import Block, Styled, Table, age, duration, size
+from muster.control.cli.render import Block, Styled, Table, age
+from muster_protocol.units import short_duration, short_size
 
 if TYPE_CHECKING:
     import argparse
@@ -129,7 +130,7 @@ def _cell(link: LinkRow | None) -> str:
 
 
 def _rate(bytes_s: int | None) -> str:
-    return "-" if bytes_s is None else f"{size(bytes_s)}/s"
+    return "-" if bytes_s is None else f"{short_size(bytes_s)}/s"
 
 
 # --- output ---------------------------------------------------------------------------------------
@@ -158,7 +159,7 @@ def _discovery_view(result: DiscoveryResult) -> list[Block]:
 def _next_poll(next_s: float | None) -> str:
     if next_s is None:
         return "-"
-    return f"in {duration(next_s)}" if next_s else "now"
+    return f"in {short_duration(next_s)}" if next_s else "now"
 
 
 def _addresses(addresses: Sequence[str]) -> str:

@@ -9,9 +9,10 @@ from muster.client.errors import RequestError, Unreachable
 from muster.control.cli import render
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Verbs, seconds
-from muster.control.cli.render import Block, Styled, Table, duration, state
+from muster.control.cli.render import Block, Styled, Table, state
 from muster_protocol.control.connection import PROTOCOL_MAJOR, PROTOCOL_MINOR
 from muster_protocol.errors import RemoteError
+from muster_protocol.units import short_duration
 
 if TYPE_CHECKING:
     import argparse
@@ -196,7 +197,7 @@ def _components_view(result: AgentsResult) -> list[Block]:
         [
             row.name,
             state(row.state),
-            duration(row.uptime_s),
+            short_duration(row.uptime_s),
             str(row.restarts),
             str(row.handled),
             str(row.mailbox),

@@ -28,6 +28,7 @@ from muster.volumes.messages import Begin
 from muster_protocol.control.backups import SYNC_S, StreamItem, VolumeHostRow
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import UsageError
+from muster_protocol.units import short_size
 from muster_protocol.volumes.archives import (
     BROKEN,
     OLD_DAEMON,
@@ -79,7 +80,7 @@ def run_export(args: argparse.Namespace, context: Context) -> int:
         if not args.stale:
             error.hint = "--stale takes the newest replica in reach, if there is one"
         raise
-    size = render.size(result.bytes if is_piped else Path(args.file).stat().st_size)
+    size = short_size(result.bytes if is_piped else Path(args.file).stat().st_size)
     line = f"{args.file}: {size}, {args.name} as of {render.local_time(result.wall)}"
     line += f", from {result.node}"
     if is_piped:
@@ -144,7 +145,7 @@ def _export_once(
             output.write(item.data)
             digest.update(item.data)
             size += len(item.data)
-            context.terminal.progress(f"{name}: {render.size(size)} from {node}")
+            context.terminal.progress(f"{name}: {short_size(size)} from {node}")
         else:
             raise Interrupted(ENDED)
     sha256 = digest.hexdigest()
@@ -212,6 +213,6 @@ def send_archive(context: Context, name: str, node: str, parts: Iterable[bytes])
             except RequestError:
                 break  # the stream says why
             offset += len(data)
-            context.terminal.progress(f"{name}: {render.size(offset)} to {node}")
+            context.terminal.progress(f"{name}: {short_size(offset)} to {node}")
         if not any(item.is_last for item in items):
             raise Interrupted(ENDED)

@@ -11,7 +11,8 @@ from muster.control.cli.context import Command, Exit
 from muster.control.cli.render import Block, Styled, Table, age
 from muster.scheduler.commands.program_status import listed
 from muster_protocol.errors import MusterError
-from muster_protocol.health.signs import format_duration, format_value
+from muster_protocol.health.signs import format_value
+from muster_protocol.units import format_duration
 
 if TYPE_CHECKING:
     import argparse

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age, duration
+from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age
+from muster_protocol.units import short_duration
 
 if TYPE_CHECKING:
     from muster.control.cli.render import Terminal
@@ -86,7 +87,7 @@ def programs_here(result: ProgramsResult) -> list[Block]:
     if not result.programs:
         return ["no programs run on this host; those of others are not known"]
     rows = [
-        [row.name, _state(instance.state), duration(instance.age_s or 0.0)]
+        [row.name, _state(instance.state), short_duration(instance.age_s or 0.0)]
         for row in result.programs
         for instance in row.copies
     ]
@@ -104,7 +105,7 @@ def _lines(row: ProgramRow, *, has_many: bool) -> list[list[str]]:
             *([_slot(row, instance)] if has_many else []),
             _state(_shown_state(instance.state, instance.note)),
             instance.node or "-",
-            "-" if instance.age_s is None else duration(instance.age_s),
+            "-" if instance.age_s is None else short_duration(instance.age_s),
             EARLIER if not is_class and _runs_earlier_version(row, instance) else summary,
             _short(_note(row, instance), NOTE_SHOWN),
         ]

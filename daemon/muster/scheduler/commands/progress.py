@@ -23,6 +23,7 @@ from muster_protocol.scheduler.progress_notes import (
     last_health_result,
     step_of,
 )
+from muster_protocol.units import short_duration
 
 if TYPE_CHECKING:
     from muster.control.cli.context import Context
@@ -84,7 +85,7 @@ def activity_of(row: ProgramRow, instance: InstanceRow) -> Activity | None:
         return Activity(name=name, text=f"{node} does not answer: waiting for the failover")
     if instance.state == "stopping" or instance.is_leaving:
         stop_s = row.program.task.stop_within_s if row.program is not None else 0.0
-        limit = f", for up to {render.duration(stop_s)}" if stop_s > SLOW_STOP_S else ""
+        limit = f", for up to {short_duration(stop_s)}" if stop_s > SLOW_STOP_S else ""
         text = f"stopping on {node}{limit}"
         return Activity(name=name, text=text, timeout_s=WORK_TIMEOUT_S + stop_s)
     if (noted := _noted(name, instance)) is not None:

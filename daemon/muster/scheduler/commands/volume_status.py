@@ -6,8 +6,9 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from muster.control.cli.render import Block, Styled, Table, age, local_time
-from muster_protocol.health.signs import format_duration, format_value
+from muster_protocol.health.signs import format_value
 from muster_protocol.programs.records import NO_MARK
+from muster_protocol.units import format_duration
 
 if TYPE_CHECKING:
     from muster.control.cli.context import Context

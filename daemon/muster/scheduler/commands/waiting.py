@@ -27,6 +27,7 @@ from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.loading import BUILD_FAILED, is_building
 from muster_protocol.scheduler.progress_notes import step_of
+from muster_protocol.units import short_duration
 
 if TYPE_CHECKING:
     from muster.control.cli.context import Context
@@ -322,7 +323,7 @@ def stalled(current: Sequence[Activity]) -> NotDone | None:
     """The error for activities that have not advanced for too long; None if there are none."""
     if not current:
         return None
-    waited = render.duration(max(each.timeout_s for each in current))
+    waited = short_duration(max(each.timeout_s for each in current))
     lines = [
         f"{each.name}: {each.text}{f' ({each.detail})' if each.detail else ''}" for each in current
     ]

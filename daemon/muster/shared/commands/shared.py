@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from muster.control.cli.context import Command, read_value
 from muster.control.cli.parser import Verbs
-from muster.control.cli.render import Block, Table, beginning, duration, local_time, with_fix
+from muster.control.cli.render import Block, Table, beginning, local_time, with_fix
 from muster_protocol.errors import UsageError
+from muster_protocol.units import short_duration
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -317,7 +318,7 @@ def _list_view(result: SharedListResult) -> list[Block]:
             if row.rivals
         ),
         *(
-            f"{lag.name} has lacked changes of this host for {duration(lag.for_s)}"
+            f"{lag.name} has lacked changes of this host for {short_duration(lag.for_s)}"
             for lag in result.lags
             if lag.for_s >= LAG_S
         ),

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 from muster.control.cli import render
 from muster.control.cli.context import Command, key_text, read_value
 from muster.control.cli.parser import COUNT_MAX, Verbs, count
-from muster.control.cli.render import Block, Table, again, preview, size, stale
+from muster.control.cli.render import Block, Table, again, preview, stale
 from muster_protocol.errors import UsageError
+from muster_protocol.units import short_size
 
 if TYPE_CHECKING:
     import argparse
@@ -327,7 +328,9 @@ def _value_view(entry: KeyRow) -> list[Block]:
     try:
         text = entry.value.decode()
     except UnicodeDecodeError:
-        return [f"(binary value, {size(len(entry.value))}: redirect it to a file, or use --json)"]
+        return [
+            f"(binary value, {short_size(len(entry.value))}: redirect it to a file, or use --json)"
+        ]
     return [line.expandtabs(8) for line in text.split("\n")] if text else [""]
 
 
@@ -341,7 +344,7 @@ def _list_view(pages: Iterable[KvListResult]) -> list[Block]:
         if page.outcome == "stale" and not head:
             head = [stale(page.age_s)]
         rows += (
-            [row.key, str(row.revision), size(len(row.value)), preview(row.value)]
+            [row.key, str(row.revision), short_size(len(row.value)), preview(row.value)]
             for row in page.entries
         )
         has_more = page.more

@@ -20,6 +20,7 @@ from muster.control.cli.parser import COUNT_MAX, Verbs
 from muster.store.commands import recovery, recovery_views
 from muster_protocol.errors import UsageError
 from muster_protocol.health.outages import PATTERNS, Incident, PartitionHistory
+from muster_protocol.units import short_duration
 
 if TYPE_CHECKING:
     import argparse
@@ -163,7 +164,7 @@ def _history_row(partition: Incident) -> list[str]:
         render.local_time(partition.began),
         "until now"
         if partition.ended is None
-        else render.duration(partition.ended - partition.began),
+        else short_duration(partition.ended - partition.began),
         missing or "nobody",
         f"lost the quorum{refused}" if partition.lost_quorum else "went on",
     ]

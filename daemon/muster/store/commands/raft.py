@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING
 from muster.control.cli import render
 from muster.control.cli.context import Command
 from muster.control.cli.parser import Verbs
-from muster.control.cli.render import Block, Styled, Table, age, aligned, short, size
+from muster.control.cli.render import Block, Styled, Table, age, aligned, short
 from muster.store.commands import recovery
 from muster_protocol.limits import VOTER_NUMBERS
+from muster_protocol.units import short_size
 
 if TYPE_CHECKING:
     import argparse
@@ -122,7 +123,7 @@ def _voters(result: RaftResult) -> str:
 def _log(result: RaftResult) -> list[tuple[str, str]]:
     keys = "key" if result.keys == 1 else "keys"
     return [
-        ("log", f"{result.first_index} to {result.last_index}, {size(result.journal_bytes)}"),
+        ("log", f"{result.first_index} to {result.last_index}, {short_size(result.journal_bytes)}"),
         ("durable", str(result.durable_index)),
         ("committed", f"{result.commit_index}, applied {result.applied_index}"),
         ("snapshot", f"at {result.snapshot_index}"),

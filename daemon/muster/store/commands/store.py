@@ -16,10 +16,11 @@ import msgspec
 
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Verbs
-from muster.control.cli.render import Block, Styled, size
+from muster.control.cli.render import Block, Styled
 from muster.store.commands import recovery
 from muster.store.commands.contents import Contents, contents_of, counted
 from muster_protocol.errors import LocalError, UsageError
+from muster_protocol.units import short_size
 
 if TYPE_CHECKING:
     import argparse
@@ -309,7 +310,7 @@ def _ask(directory: Path, cluster: str, context: Context) -> None:
 def _written_view(result: BackupResult) -> list[Block]:
     """The file and the size of a new backup."""
     return [
-        Styled(f"{result.file}: revision {result.revision}, {size(result.bytes)}", "good"),
+        Styled(f"{result.file}: revision {result.revision}, {short_size(result.bytes)}", "good"),
         f"sha256 of the state: {result.sha256}",
         f"the file holds {result.contents.summary()}: protect it like the store itself",
         LACKS,
@@ -321,7 +322,7 @@ def _backup_view(result: BackupResult) -> list[Block]:
     made = datetime.datetime.fromtimestamp(result.wall, datetime.UTC)
     return [
         Styled(f"{result.file}: whole", "good"),
-        f"{result.contents.summary()} at revision {result.revision}, {size(result.bytes)}",
+        f"{result.contents.summary()} at revision {result.revision}, {short_size(result.bytes)}",
         f"made {made:%Y-%m-%d %H:%M:%S} UTC on {result.node} by muster {result.build}",
         f"of cluster {result.cluster} ({result.label}), version {result.version}",
         f"sha256 of the state: {result.sha256}",

@@ -11,6 +11,7 @@ import trio
 from muster.worker.container_options import run_arguments
 from muster.worker.gpus import NO_CDI, Gpus, why_no_cdi
 from muster.worker.instances import STOPPED_EARLY, CannotStart, OrderedInstance
+from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.programs.exchange import Gpu, RunInstance
 from muster_protocol.programs.records import Container, Task
 from testkit.gpus import FIRST, SECOND, stand_in_gpus
@@ -73,7 +74,7 @@ async def test_the_devices_stay_when_nvidia_smi_fails(tmp_path: Path) -> None:
 async def test_a_driver_that_is_ready_late_is_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("muster.worker.gpus.RETRY_INTERVAL_S", 0.0)
+    monkeypatch.setattr("muster.worker.gpus.BACKOFF", ExponentialBackoff(0.0, 0.0))
     gpus, _ = host(stand_in_gpus(tmp_path))
     (tmp_path / "gpus.json").unlink()
     await gpus.discover(["auto"])

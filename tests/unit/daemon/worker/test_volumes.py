@@ -22,6 +22,7 @@ from muster.runtime.lines import Frames
 from muster.worker import snapshots, systemctl
 from muster.worker.instances import AddressOnly, ExitStatus, OrderedInstance
 from muster.worker.volumes import Volumes
+from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.programs.exchange import (
     CheckProgram,
@@ -201,7 +202,7 @@ async def test_a_host_that_does_not_take_the_final_snapshot_is_given_up(
 async def test_the_final_snapshot_is_sent_again_if_it_does_not_arrive(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(snapshots, "RETRY_INTERVAL_S", 0.05)
+    monkeypatch.setattr(snapshots, "BACKOFF", ExponentialBackoff(0.05, 10.0))
 
     async def mend() -> None:
         await until(lambda: bool(host.replicas()[0].why_not))
@@ -220,7 +221,7 @@ async def test_the_final_snapshot_is_sent_again_if_it_does_not_arrive(
 async def test_a_host_that_never_takes_the_final_snapshot_does_not_hold_up_the_end(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(snapshots, "RETRY_INTERVAL_S", 0.05)
+    monkeypatch.setattr(snapshots, "BACKOFF", ExponentialBackoff(0.05, 10.0))
 
     async def live() -> ExitStatus:
         await until(lambda: bool(host.replicas()) and host.replicas()[0].mark.number > 0)

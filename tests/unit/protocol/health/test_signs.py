@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from muster_protocol.health.signs import format_duration_range, format_sign
+from muster_protocol.health.signs import format_sign
+from muster_protocol.units import format_duration_range
 
 
 @pytest.mark.parametrize(

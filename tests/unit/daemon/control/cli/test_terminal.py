@@ -13,7 +13,8 @@ import pytest
 from muster.control.cli.catalog import COMMANDS
 from muster.control.cli.context import Command
 from muster.control.cli.main import command_of, module_of, run
-from muster.control.cli.render import Terminal, age, clean, duration, size
+from muster.control.cli.render import Terminal, age, clean
+from muster_protocol.units import short_duration, short_size
 from testkit.commandline import muster
 from testkit.fake_daemon import FakeDaemon, a_member, a_status, members
 
@@ -110,12 +111,16 @@ def test_a_line_of_a_table_in_a_pipe_is_one_line(daemon: FakeDaemon) -> None:
     ],
 )
 def test_durations_have_one_unit(seconds: float, text: str) -> None:
-    assert duration(seconds) == text
+    assert short_duration(seconds) == text
 
 
 def test_ages_and_sizes_are_said_in_words() -> None:
     assert (age(1.23), age(None)) == ("1.2 s ago", "never")
-    assert (size(512), size(1536), size(5 * 1024 * 1024)) == ("512 B", "1.5 KiB", "5.0 MiB")
+    assert (short_size(512), short_size(1536), short_size(5 * 1024 * 1024)) == (
+        "512 B",
+        "1.5 KiB",
+        "5.0 MiB",
+    )
 
 
 def test_clean_leaves_every_script_alone() -> None:
