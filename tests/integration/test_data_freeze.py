@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
 from muster.base.process_tree import Source, processes
@@ -159,3 +160,23 @@ def test_a_process_that_the_program_has_just_started_is_no_outside_writer(
         monkeypatch.setattr(freeze, "processes", lambda _: next(lists))
         assert outside_writer(source, {(file.stat().st_dev, file.stat().st_ino)}) == ""
         assert not list(lists)
+
+
+def test_a_program_freezes_although_it_waits_for_a_child_of_vfork(tmp_path):
+    """Shells start commands with vfork. Until the child calls exec, its parent cannot stop."""
+    gate = tmp_path / "gate"
+    os.mkfifo(gate)
+    code = f"""
+        import os, time
+        wait = (os.POSIX_SPAWN_OPEN, 0, {str(gate)!r}, os.O_RDONLY, 0)
+        os.posix_spawnp("sleep", ["sleep", "60"], os.environ, file_actions=[wait])
+        time.sleep(60)
+    """
+    with running("processes", sys.executable, "-c", textwrap.dedent(code)) as program:
+        wait_for(lambda: len(processes(program)) == 2, 20, "its child")
+        with (
+            running("processes", "sh", "-c", f"sleep 0.2; exec sleep 60 <>{gate}"),
+            frozen(program, tmp_path / "lock"),
+        ):
+            states = [psutil.Process(pid).status() for pid in processes(program)]
+    assert states == [psutil.STATUS_STOPPED] * 2

@@ -49,8 +49,13 @@ def children_by_parent() -> dict[int, list[int]]:
     """The children of each process of this host."""
     children: dict[int, list[int]] = {}
     for name in os.listdir("/proc"):  # noqa: PTH208 (pathlib is slow for every process)
-        if name.isdigit():
-            with contextlib.suppress(OSError), open(f"/proc/{name}/stat", "rb") as file:  # noqa: PTH123
-                parent = int(file.read().rpartition(b")")[2].split()[1])
-                children.setdefault(parent, []).append(int(name))
+        if name.isdigit() and (parent := parent_of(int(name))) is not None:
+            children.setdefault(parent, []).append(int(name))
     return children
+
+
+def parent_of(pid: int) -> int | None:
+    """The parent of a process, or None if the process has ended."""
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:  # noqa: PTH123
+        return int(file.read().rpartition(b")")[2].split()[1])
+    return None

@@ -23,7 +23,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Final
 
-from muster.base.process_tree import Source, processes
+from muster.base.process_tree import Source, parent_of, processes
 from muster_protocol.errors import UsageError
 
 PAUSE_MAX_S: Final = 2.0
@@ -71,7 +71,7 @@ def frozen(source: Source, lock: Path) -> Iterator[float]:
                     if time.monotonic() - began > PAUSE_MAX_S:
                         raise UsageError(f"the program does not freeze within {PAUSE_MAX_S:.0f} s")
                     if not group:
-                        for pid in running:
+                        for pid in _topmost(running):
                             watchdog.stdin.write(b"%d " % pid)
                             with contextlib.suppress(ProcessLookupError):
                                 os.kill(pid, signal.SIGSTOP)
@@ -113,6 +113,12 @@ def _running(source: Source) -> set[int]:
     pids = processes(source)
     # The last thing that one of them did may have been to start another one.
     return set(filter(_runs, pids)) or processes(source) - pids
+
+
+def _topmost(running: set[int]) -> list[int]:
+    """The processes whose parent has stopped. After `vfork`, a parent cannot stop until its child
+    has called `exec`, so it would wait forever for a child that was stopped first."""
+    return [pid for pid in running if parent_of(pid) not in running]
 
 
 def _runs(pid: int) -> bool:
