@@ -41,7 +41,7 @@ RECOVERY_TIMEOUT_S: Final = 60.0
 AFTER_S: Final = 0.5
 """How long the old holder is watched when its host is well again."""
 
-COMMAND: Final = f'MUSTER_EPOCH=$MUSTER_TOKEN exec {sys.executable} -IS {PROGRAM} "$0"'
+COMMAND: Final = f'MUSTER_EPOCH=$MUSTER_FENCING_TOKEN exec {sys.executable} -IS {PROGRAM} "$0"'
 
 
 class Host:

@@ -319,7 +319,7 @@ def _read_environment(environ: Mapping[str, str], layers: _Layers) -> None:
         origin = f"environment {name}"
         if name in names:
             layers.set(names[name], text, origin, textual=True)
-        elif name.startswith(prefixes):
+        elif name.startswith(prefixes) and name != "MUSTER_FENCING_TOKEN":  # from `muster lock`
             close = difflib.get_close_matches(name, names, n=1)
             hint = f"did you mean {close[0]}?" if close else ""
             layers.faults.append(ConfigFault(origin, "there is no such setting", hint=hint))

@@ -32,7 +32,7 @@ The exit code is that of the command. The lock is free when it ends, and when wh
 running has been ended, too. If this host loses the cluster, the command gets SIGTERM after 6.5 s
 and SIGKILL after 7.75 s, and others get the lock after 10 s.
 
-The command gets MUSTER_LOCK and MUSTER_TOKEN. This fencing token rises with each holder: a service
+The command gets MUSTER_LOCK and MUSTER_FENCING_TOKEN. This number rises with each holder: a service
 that remembers the highest one can refuse a former holder. So does muster kv put --held.
 docs/python/locks-and-elections.md shows more.
 """
@@ -95,8 +95,12 @@ def _hold(args: argparse.Namespace, context: Context, *, places: int, value: str
             lock = stack.enter_context(request)
         finally:
             context.terminal.progress("")
-        variables = {"LOCK": lock.name, "TOKEN": str(lock.token), "LEASE": lock.holding.lease}
-        environment = {f"MUSTER_{name}": text for name, text in variables.items()}
+        environment = {
+            "MUSTER_LOCK": lock.name,
+            "MUSTER_LEASE": lock.holding.lease,
+            "MUSTER_FENCING_TOKEN": str(lock.token),
+            "MUSTER_TOKEN": str(lock.token),  # its name in earlier releases
+        }
         token = context.target.token
         if token and token == context.environ.get("MUSTER_TOKEN", "").strip():
             environment[INHERITED_TOKEN] = token

@@ -48,7 +48,7 @@ def run(daemon: FakeDaemon, *words: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_a_command_runs_with_its_token(locks: FakeDaemon) -> None:
-    script = 'echo "$MUSTER_LOCK $MUSTER_TOKEN $MUSTER_LEASE $1"; exit 4'
+    script = 'echo "$MUSTER_LOCK $MUSTER_FENCING_TOKEN $MUSTER_LEASE $1"; exit 4'
     ended = run(locks, "lock", "it", "--places", "3", "--", "sh", "-c", script, "sh", "--wait")
     (taken,) = locks.params("locks.take")
     (given,) = locks.params("leases.end")
