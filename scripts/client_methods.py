@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import msgspec
 
-from muster_protocol.control.bases import DoneResult, Method, Params
+from muster_protocol.control.bases import Method, Params
 from muster_protocol.control.methods import METHODS
 
 SOURCE: Final = Path(__file__).parents[1] / "daemon" / "muster" / "client" / "typed"
@@ -61,8 +61,7 @@ def requests() -> str:
     rows = {name: row for name, row in METHODS.items() if row.does}
     imports: dict[str, set[str]] = {}
     for row in rows.values():
-        if row.result is not DoneResult:
-            imports.setdefault(row.result.__module__, set()).add(row.result.__name__)
+        imports.setdefault(row.result.__module__, set()).add(row.result.__name__)
     text = HEAD.format(
         imports="\n".join(
             f"    from {module} import {', '.join(sorted(imports[module]))}"
@@ -91,12 +90,9 @@ def _method(name: str, row: Method) -> str:
     if row.kind in ("items", "feed"):
         head = f"{head} -> AsyncIterator[{result}]"
         body = f"return {call.replace('call', '_items', 1)}"
-    elif row.result is DoneResult:
-        head = f"async {head} -> None"
-        body = f"await {call}"
     else:
         head = f"async {head} -> {result}"
-        body = f"result: {result} = await {call}\n        return result"
+        body = f"return await {call}"
     does = textwrap.fill(f'"""{row.does}"""', 92).replace("\n", "\n        ")
     alias = f"\n    {promised} = {RENAMED[promised]}\n" if promised in RENAMED else ""
     return f"\n    {head}:\n        {does}\n        {body}\n{alias}"

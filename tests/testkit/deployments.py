@@ -16,6 +16,7 @@ import trio
 
 from muster.backups.commands import restore_programs
 from muster.backups.commands.open_rollouts import predates_trial
+from muster.client.blocking import Client
 from muster.client.errors import Failed, Unsupported
 from muster.control.cli.context import Context
 from muster.scheduler.handlers.volume_status import place_of
@@ -92,7 +93,10 @@ class Deployments:
         self._deadline = 0.0
         clock = SimpleNamespace(sleep=self._sleep, monotonic=lambda: self.hosts.heap.now)
         self._patch("muster.scheduler.commands.waiting.time", clock)
-        self._patch(Context, "client", SimpleNamespace(call=self.ask, stream=lambda *_, **__: []))
+        self.client = Client("/nonexistent/muster.sock")
+        self._patch(self.client, "call", self.ask)
+        self._patch(self.client, "stream", lambda *_, **__: [])
+        self._patch(Context, "client", self.client)
 
     def _sleep(self, seconds):
         assert self.hosts.heap.now < self._deadline, "the command hangs"

@@ -139,10 +139,7 @@ class AsyncCluster:
         params = VoteParams(
             question=question, subject=subject, within_s=within_s, need=need, by=by, hold=hold
         )
-        result: VoteResult = await self.call(
-            "votes.ask", params, timeout_s=within_s + VOTE_MARGIN_S
-        )
-        return result
+        return await self.call("votes.ask", params, timeout_s=within_s + VOTE_MARGIN_S)
 
     def variable(self, name: str) -> VariableHandle:
         """Return a handle whose attribute `value` follows the `muster.Variable` called `name`, even
@@ -186,8 +183,7 @@ class AsyncCluster:
         `verdict` is "HEALTHY", "DEGRADED", "NOT QUORATE" or "FOUNDING", and `problems` lists what
         is wrong. It works without a quorum.
         """
-        result: m.StatusResult = await self.call("status")
-        return result
+        return await self.call("status")
 
     async def members(self) -> list[m.MemberRow]:
         """List the members that this node knows, each with its `name`, `address`, `state` and
@@ -197,13 +193,11 @@ class AsyncCluster:
 
     async def info(self, node: str = "") -> m.InfoResult:
         """Return details of the member `node`, by default of this one, like `muster info`."""
-        result: m.InfoResult = await self.call("info", node=node)
-        return result
+        return await self.call("info", node=node)
 
     async def version(self) -> m.VersionResult:
         """Return the release of this host's daemon, and the versions of its protocols."""
-        result: m.VersionResult = await self.call("version")
-        return result
+        return await self.call("version")
 
     def events(
         self, pattern: str = "**", *, since: float = 0.0, limit: int = 50, follow: bool = False

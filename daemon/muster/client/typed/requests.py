@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     )
     from muster_protocol.control.alerts import AlertsResult, AlertsTestResult
     from muster_protocol.control.backups import OriginResult, StreamItem, VolumeHostsResult
+    from muster_protocol.control.bases import DoneResult
     from muster_protocol.control.health import HealthResult, HistoryResult, PerformanceResult
     from muster_protocol.control.methods import (
         AgentsResult,
@@ -45,89 +46,77 @@ class AsyncRequests:
 
     async def join(self, addresses: Sequence[str]) -> JoinResult:
         """Give this node the addresses of members of its cluster to contact."""
-        result: JoinResult = await self._client.call("join", addresses=list(addresses))
-        return result
+        return await self._client.call("join", addresses=list(addresses))
 
-    async def leave(self, *, force: bool = False) -> None:
+    async def leave(self, *, force: bool = False) -> DoneResult:
         """Take this node out of the cluster permanently, and stop its daemon. With `force`, it
         leaves even if it cannot hand over its Raft seat or its shared data."""
-        await self._client.call("leave", force=force)
+        return await self._client.call("leave", force=force)
 
-    async def forget(self, node: str) -> None:
+    async def forget(self, node: str) -> DoneResult:
         """Remove a failed or stopped member that will not come back."""
-        await self._client.call("forget", node=node)
+        return await self._client.call("forget", node=node)
 
     async def safe_to_stop(self, *, will_stop: bool = False, vote: bool = True) -> SafeToStopResult:
         """Check whether the cluster can do without this node now. `will_stop` reserves the stop for
         30 s, so that no other node stops too. `vote` lets other hosts veto it."""
-        result: SafeToStopResult = await self._client.call(
-            "safe-to-stop", will_stop=will_stop, vote=vote
-        )
-        return result
+        return await self._client.call("safe-to-stop", will_stop=will_stop, vote=vote)
 
     async def keys(self) -> KeyStatusResult:
         """List the ids of the cluster's secrets."""
-        result: KeyStatusResult = await self._client.call("keys")
-        return result
+        return await self._client.call("keys")
 
     async def upgrade(self) -> UpgradeResult:
         """Return the members' releases, and the cluster version."""
-        result: UpgradeResult = await self._client.call("upgrade")
-        return result
+        return await self._client.call("upgrade")
 
-    async def finish_upgrade(self) -> None:
+    async def finish_upgrade(self) -> DoneResult:
         """Raise the cluster version. Older releases can no longer join afterwards."""
-        await self._client.call("upgrade.finish")
+        return await self._client.call("upgrade.finish")
 
     async def diagnose(self, peers: Sequence[str] = ()) -> DiagnosisResult:
         """Return this daemon's findings for `muster doctor`. `peers` are further addresses to
         check."""
-        result: DiagnosisResult = await self._client.call("doctor", peers=list(peers))
-        return result
+        return await self._client.call("doctor", peers=list(peers))
 
     async def components(self) -> AgentsResult:
         """List the daemon's own components. Your agents are in `cluster.programs`."""
-        result: AgentsResult = await self._client.call("agents")
-        return result
+        return await self._client.call("agents")
 
     agents = components
 
-    async def unpark_component(self, name: str) -> None:
+    async def unpark_component(self, name: str) -> DoneResult:
         """Restart a component of the daemon that has failed too often."""
-        await self._client.call("agents.unpark", name=name)
+        return await self._client.call("agents.unpark", name=name)
 
     unpark_agent = unpark_component
 
-    async def call_component(self, name: str, action: str) -> None:
+    async def call_component(self, name: str, action: str) -> DoneResult:
         """Run an action without parameters on a component of the daemon."""
-        await self._client.call("agents.call", name=name, action=action)
+        return await self._client.call("agents.call", name=name, action=action)
 
     call_agent = call_component
 
     async def discovery(self) -> DiscoveryResult:
         """Report how this node discovers others."""
-        result: DiscoveryResult = await self._client.call("discovery")
-        return result
+        return await self._client.call("discovery")
 
     async def topology(self) -> TopologyResult:
         """List the connections between the nodes, with their latencies."""
-        result: TopologyResult = await self._client.call("topology")
-        return result
+        return await self._client.call("topology")
 
-    async def reset_bootstrap(self) -> None:
+    async def reset_bootstrap(self) -> DoneResult:
         """Withdraw from a cluster creation that cannot complete."""
-        await self._client.call("bootstrap.reset")
+        return await self._client.call("bootstrap.reset")
 
     async def config(self) -> ConfigResult:
         """Return the settings of this daemon."""
-        result: ConfigResult = await self._client.call("config")
-        return result
+        return await self._client.call("config")
 
     async def reload_config(self, secrets: Sequence[bytes] = ()) -> ReloadResult:
         """Reload the settings. If the daemon may not read the secret file, root can pass its
         contents as `secrets`."""
-        result: ReloadResult = await self._client.call("config.reload", secrets=list(secrets))
-        return result
+        return await self._client.call("config.reload", secrets=list(secrets))
 
     def log(
         self,
@@ -147,13 +136,11 @@ class AsyncRequests:
 
     async def whoami(self) -> WhoamiResult:
         """Return who this client is, and its grants."""
-        result: WhoamiResult = await self._client.call("whoami")
-        return result
+        return await self._client.call("whoami")
 
     async def list_access(self) -> AccessResult:
         """List the grants of all users, groups, tokens and programs."""
-        result: AccessResult = await self._client.call("access.list")
-        return result
+        return await self._client.call("access.list")
 
     async def grant(
         self,
@@ -162,9 +149,11 @@ class AsyncRequests:
         *,
         kind: Literal["user", "group"] = "user",
         only: Sequence[str] = (),
-    ) -> None:
+    ) -> DoneResult:
         """Give a user or a group a role on all hosts. `only` limits it to name patterns."""
-        await self._client.call("access.grant", name=name, role=role, kind=kind, only=list(only))
+        return await self._client.call(
+            "access.grant", name=name, role=role, kind=kind, only=list(only)
+        )
 
     async def revoke(
         self,
@@ -173,10 +162,12 @@ class AsyncRequests:
         kind: Literal["user", "group"] = "user",
         role: Literal["view", "use", "deploy", "admin"] | None = None,
         only: Sequence[str] = (),
-    ) -> None:
+    ) -> DoneResult:
         """Revoke the grants of a user or a group: all, or those with `role` or a pattern of
         `only`."""
-        await self._client.call("access.revoke", name=name, kind=kind, role=role, only=list(only))
+        return await self._client.call(
+            "access.revoke", name=name, kind=kind, role=role, only=list(only)
+        )
 
     async def create_token(
         self,
@@ -187,39 +178,35 @@ class AsyncRequests:
         expires_in_s: float = 7776000.0,
     ) -> TokenResult:
         """Create a token with a role. The cluster stores only its hash."""
-        result: TokenResult = await self._client.call(
+        return await self._client.call(
             "tokens.create", name=name, role=role, only=list(only), expires_in_s=expires_in_s
         )
-        return result
 
-    async def revoke_token(self, name: str) -> None:
+    async def revoke_token(self, name: str) -> DoneResult:
         """Revoke a token. Its open connections end within 5 s."""
-        await self._client.call("tokens.revoke", name=name)
+        return await self._client.call("tokens.revoke", name=name)
 
-    async def reset_tokens(self) -> None:
+    async def reset_tokens(self) -> DoneResult:
         """Revoke all tokens, and replace the API's CA and the tokens of programs."""
-        await self._client.call("tokens.reset")
+        return await self._client.call("tokens.reset")
 
     async def issue_certificate(self, names: Sequence[str] = ()) -> CertificateResult:
         """Issue a TLS certificate for this host's `muster-api`, from the cluster's CA. A token
         cannot ask for one."""
-        result: CertificateResult = await self._client.call("access.certificate", names=list(names))
-        return result
+        return await self._client.call("access.certificate", names=list(names))
 
     async def alerts(self) -> AlertsResult:
         """List the current problems, the alerts that were sent, and the silences."""
-        result: AlertsResult = await self._client.call("alerts")
-        return result
+        return await self._client.call("alerts")
 
     async def test_alerts(self) -> AlertsTestResult:
         """Send a test alert through each channel that is set up on this host."""
-        result: AlertsTestResult = await self._client.call("alerts.test")
-        return result
+        return await self._client.call("alerts.test")
 
-    async def silence(self, what: str, for_s: float, *, reason: str = "") -> None:
+    async def silence(self, what: str, for_s: float, *, reason: str = "") -> DoneResult:
         """Silence the alerts of a node, a program or a kind of problem for `for_s` seconds. 0 ends
         the silence."""
-        await self._client.call("alerts.silence", what=what, for_s=for_s, reason=reason)
+        return await self._client.call("alerts.silence", what=what, for_s=for_s, reason=reason)
 
     def dump_store(self) -> AsyncIterator[BackupItem]:
         """Iterate over the parts of a backup of the store. A node without a vote asks a voter."""
@@ -231,8 +218,7 @@ class AsyncRequests:
 
     async def backup_origin(self) -> OriginResult:
         """Return the id of the backup from which `muster restore` has made this cluster."""
-        result: OriginResult = await self._client.call("backup.origin")
-        return result
+        return await self._client.call("backup.origin")
 
     def export_volume(
         self, name: str, *, within_s: float = 300.0, stale: bool = False
@@ -246,23 +232,22 @@ class AsyncRequests:
         for `send_piece`. The files are in place after an item with `is_last`."""
         return self._client._items("volumes.import", name=name, node=node)
 
-    async def send_piece(self, transfer: str, at: int, data: bytes) -> None:
+    async def send_piece(self, transfer: str, at: int, data: bytes) -> DoneResult:
         """Send up to 256 KiB of the tar archive for `import_volume`, after its first `at` bytes.
         Empty `data` ends the archive."""
-        await self._client.call("volumes.piece", transfer=transfer, at=at, data=data)
+        return await self._client.call("volumes.piece", transfer=transfer, at=at, data=data)
 
     async def volume_hosts(self, name: str) -> VolumeHostsResult:
         """Ask each member whether it could run a program, and how much space it has for its
         volume."""
-        result: VolumeHostsResult = await self._client.call("volumes.hosts", name=name)
-        return result
+        return await self._client.call("volumes.hosts", name=name)
 
     async def rehome(
         self, name: str, on: Sequence[str], prefer: Sequence[str], is_wanted: bool, *, use: str = ""
-    ) -> None:
+    ) -> DoneResult:
         """Give a restored program other hosts, and choose the host that has its volume. No job runs
         again because of this."""
-        await self._client.call(
+        return await self._client.call(
             "programs.rehome",
             name=name,
             on=list(on),
@@ -273,69 +258,62 @@ class AsyncRequests:
 
     async def health(self) -> HealthResult:
         """List all members with their newest vital signs."""
-        result: HealthResult = await self._client.call("health")
-        return result
+        return await self._client.call("health")
 
     async def history(
         self, signs: Sequence[str], *, last_s: float = 3600.0, points: int = 120
     ) -> HistoryResult:
         """Return up to `points` values of each of these vital signs on each host, over the past
         `last_s` seconds."""
-        result: HistoryResult = await self._client.call(
+        return await self._client.call(
             "health.history", signs=list(signs), last_s=last_s, points=points
         )
-        return result
 
     async def performance(self) -> PerformanceResult:
         """Report how fast the cluster is, and what would make it faster."""
-        result: PerformanceResult = await self._client.call("health.performance")
-        return result
+        return await self._client.call("health.performance")
 
     async def fences(self) -> FencesResult:
         """List the newest attempts to fence unresponsive hosts."""
-        result: FencesResult = await self._client.call("hosts.fences")
-        return result
+        return await self._client.call("hosts.fences")
 
-    async def confirm_off(self, node: str) -> None:
+    async def confirm_off(self, node: str) -> DoneResult:
         """Confirm that an unresponsive host is powered off, so that its fenced programs start
         elsewhere. If it is not, they may run twice."""
-        await self._client.call("hosts.confirm", node=node)
+        return await self._client.call("hosts.confirm", node=node)
 
     async def raft(self) -> RaftResult:
         """Return the state of Raft: the voters, and the progress of each."""
-        result: RaftResult = await self._client.call("raft")
-        return result
+        return await self._client.call("raft")
 
-    async def transfer_leadership(self) -> None:
+    async def transfer_leadership(self) -> DoneResult:
         """Hand the Raft leadership to another voter."""
-        await self._client.call("raft.transfer")
+        return await self._client.call("raft.transfer")
 
-    async def set_voters(self, size: int) -> None:
+    async def set_voters(self, size: int) -> DoneResult:
         """Set the desired number of voters: 1, 3, 5 or 7."""
-        await self._client.call("raft.voters", size=size)
+        return await self._client.call("raft.voters", size=size)
 
-    async def add_seat(self, node: str) -> None:
+    async def add_seat(self, node: str) -> DoneResult:
         """Add a member to the Raft configuration, so that it votes."""
-        await self._client.call("raft.add", node=node)
+        return await self._client.call("raft.add", node=node)
 
-    async def remove_seat(self, node: str) -> None:
+    async def remove_seat(self, node: str) -> DoneResult:
         """Remove a member from the Raft configuration, until `add_seat`."""
-        await self._client.call("raft.remove", node=node)
+        return await self._client.call("raft.remove", node=node)
 
     async def votes(self) -> VotesResult:
         """List the newest vote on each question."""
-        result: VotesResult = await self._client.call("votes")
-        return result
+        return await self._client.call("votes")
 
-    async def end_vote(self, question: str, *, subject: str = "") -> None:
+    async def end_vote(self, question: str, *, subject: str = "") -> DoneResult:
         """Release a question that a vote with `hold` keeps busy. With a `subject`, only that
         subject's hold ends."""
-        await self._client.call("votes.end", question=question, subject=subject)
+        return await self._client.call("votes.end", question=question, subject=subject)
 
     async def partition(self) -> PartitionResult:
         """Report which voters this node reaches, and whether they form a quorum."""
-        result: PartitionResult = await self._client.call("partition")
-        return result
+        return await self._client.call("partition")
 
     def backup(self, *, stale: bool = False) -> AsyncIterator[BackupItem]:
         """Iterate over a backup of the store: a header, slices, and their number. `muster store

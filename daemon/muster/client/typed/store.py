@@ -172,13 +172,12 @@ class AsyncKv:
 
         A transaction may have 128 conditions, 128 changes in each branch, and 512 KiB of values.
         """
-        result: KvTransactedResult = await self._client._change(
+        return await self._client._change(
             "kv.transact",
             conditions=tuple(conditions),
             then=tuple(then),
             otherwise=tuple(otherwise),
         )
-        return result
 
 
 class AsyncWatch:

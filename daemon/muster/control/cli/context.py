@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from muster.client.target import Target
     from muster.control.cli.parser import Parser
     from muster.control.cli.render import Block, Terminal
+    from muster.control.cli.requests import Requests
     from muster_protocol.access.rights import Rights
 
 
@@ -213,6 +214,14 @@ class Context:
         return self._client
 
     @property
+    def requests(self) -> Requests:
+        """The requests for which `client` has no suitable method."""
+        from muster.client.calls import TIMEOUT_S
+        from muster.control.cli.requests import Requests
+
+        return Requests(self.client, self._timeout_s or TIMEOUT_S)
+
+    @property
     def target(self) -> Target:
         """The daemon or the remote hosts that `client` asks, and its token."""
         if self._target is None:
@@ -271,7 +280,7 @@ class Context:
         from muster_protocol.access.rights import ADMIN, rights_of
 
         try:
-            caller = self.ask("whoami")
+            caller = self.client.admin.whoami()
         except Unsupported:  # an earlier release has no roles
             return "", ADMIN
         who = caller.name if caller.kind == "user" else f"{caller.kind} {caller.name}"

@@ -140,10 +140,7 @@ class Cluster:
         params = VoteParams(
             question=question, subject=subject, within_s=within_s, need=need, by=by, hold=hold
         )
-        result: VoteResult = self.call(
-            "votes.ask", params, timeout_s=within_s + VOTE_MARGIN_S
-        )
-        return result
+        return self.call("votes.ask", params, timeout_s=within_s + VOTE_MARGIN_S)
 
     def variable(self, name: str) -> VariableHandle:
         """Return a handle whose attribute `value` follows the `muster.Variable` called `name`, even
@@ -187,8 +184,7 @@ class Cluster:
         `verdict` is "HEALTHY", "DEGRADED", "NOT QUORATE" or "FOUNDING", and `problems` lists what
         is wrong. It works without a quorum.
         """
-        result: m.StatusResult = self.call("status")
-        return result
+        return self.call("status")
 
     def members(self) -> list[m.MemberRow]:
         """List the members that this node knows, each with its `name`, `address`, `state` and
@@ -198,13 +194,11 @@ class Cluster:
 
     def info(self, node: str = "") -> m.InfoResult:
         """Return details of the member `node`, by default of this one, like `muster info`."""
-        result: m.InfoResult = self.call("info", node=node)
-        return result
+        return self.call("info", node=node)
 
     def version(self) -> m.VersionResult:
         """Return the release of this host's daemon, and the versions of its protocols."""
-        result: m.VersionResult = self.call("version")
-        return result
+        return self.call("version")
 
     def events(
         self, pattern: str = "**", *, since: float = 0.0, limit: int = 50, follow: bool = False

@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
+from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.programs import (
     AgentsResult,
     BalanceResult,
@@ -65,7 +66,7 @@ class Programs:
         Errors: Conflict if the program exists and `replace` is false; UsageError for an invalid
         declaration.
         """
-        result: PutResult = self._client.call(
+        return self._client.call(
             "programs.put",
             name=name,
             program=program,
@@ -75,86 +76,80 @@ class Programs:
             restart=restart,
             dry_run=dry_run,
         )
-        return result
 
-    def list(self) -> ProgramsResult:
+    def list(self, name: str = "") -> ProgramsResult:
         """List all `programs` with their instances (`copies`), and the `hosts` that can run
-        them."""
-        result: ProgramsResult = self._client.call("programs.list")
-        return result
+        them. With a `name`, list only that program."""
+        return self._client.call("programs.list", name=name)
 
     def get(self, name: str) -> ProgramRow | None:
         """Return a program with its `state` and instances (`copies`), or None if there is none."""
-        result: ProgramsResult = self._client.call("programs.list", name=name)
+        result = self.list(name)
         return next(iter(result.programs), None)
 
     def agents(self, name: str, *, after: str = "") -> AgentsResult:
         """Return one page of the `agents` of a keyed class. Pass the result's `next` as `after` for
         the next page, until it is ""."""
-        result: AgentsResult = self._client.call("programs.agents", name=name, after=after)
-        return result
+        return self._client.call("programs.agents", name=name, after=after)
 
     def explain(self, name: str) -> ExplainResult:
         """Return each host's placement score for a program, or why it cannot run it."""
-        result: ExplainResult = self._client.call("programs.explain", name=name)
-        return result
+        return self._client.call("programs.explain", name=name)
 
-    def stop(self, name: str) -> None:
+    def stop(self, name: str) -> DoneResult:
         """Stop a program until `start`. Its declaration and its volume stay."""
-        self._client.call("programs.stop", name=name)
+        return self._client.call("programs.stop", name=name)
 
-    def start(self, name: str) -> None:
+    def start(self, name: str) -> DoneResult:
         """Start a stopped program, or run a job once more."""
-        self._client.call("programs.start", name=name)
+        return self._client.call("programs.start", name=name)
 
-    def hold(self, name: str, *, is_held: bool = True) -> None:
+    def hold(self, name: str, *, is_held: bool = True) -> DoneResult:
         """Pause a program's schedule, or resume it with `is_held=False`."""
-        self._client.call("programs.hold", name=name, is_held=is_held)
+        return self._client.call("programs.hold", name=name, is_held=is_held)
 
-    def restart(self, name: str) -> None:
+    def restart(self, name: str) -> DoneResult:
         """Restart all instances of a program."""
-        self._client.call("programs.restart", name=name)
+        return self._client.call("programs.restart", name=name)
 
-    def remove(self, name: str) -> None:
+    def remove(self, name: str) -> DoneResult:
         """Stop a program and delete its declaration. An agent's state is deleted too; files on the
         hosts stay."""
-        self._client.call("programs.remove", name=name)
+        return self._client.call("programs.remove", name=name)
 
-    def move(self, name: str, *, to: str = "", instance: str = "", copy: str = "") -> None:
+    def move(
+        self, name: str, *, to: str = "", instance: str = "", copy: str = ""
+    ) -> DoneResult:
         """Move a program to the host `to`, by default to the best other one. If it has several
         instances, `instance` says which. `copy` is an earlier name of `instance`."""
-        self._client.call("programs.move", name=name, to=to, copy=instance or copy)
+        return self._client.call("programs.move", name=name, to=to, copy=instance or copy)
 
     def moves(self, name: str = "") -> MovesResult:
         """List the current and recent moves of one program, or of all."""
-        result: MovesResult = self._client.call("programs.moves", name=name)
-        return result
+        return self._client.call("programs.moves", name=name)
 
     def balance(self) -> BalanceResult:
         """Propose moves that would even out the hosts' load. Nothing moves until you call
         `move`."""
-        result: BalanceResult = self._client.call("programs.balance")
-        return result
+        return self._client.call("programs.balance")
 
     def names(self) -> NamesResult:
         """List the DNS names of all programs, with their addresses and ports."""
-        result: NamesResult = self._client.call("programs.names")
-        return result
+        return self._client.call("programs.names")
 
     def volumes(self, name: str = "") -> DataResult:
         """Describe the volume of one program, or of all, with the replica on each host."""
-        result: DataResult = self._client.call("programs.data", name=name)
-        return result
+        return self._client.call("programs.data", name=name)
 
     data = volumes
 
-    def sync_volume(self, name: str, *, within_s: float = 600.0) -> None:
+    def sync_volume(self, name: str, *, within_s: float = 600.0) -> DoneResult:
         """Wait up to `within_s` seconds until another host has all that the program has written to
         its volume so far.
 
         Errors: Conflict if the volume is not replicated; TimedOut.
         """
-        self._client.call("programs.sync", timeout_s=within_s, name=name)
+        return self._client.call("programs.sync", timeout_s=within_s, name=name)
 
     sync_data = sync_volume
 
@@ -169,10 +164,10 @@ class Programs:
 
     verify_data = verify_volume
 
-    def use_replica(self, name: str, node: str) -> None:
+    def use_replica(self, name: str, node: str) -> DoneResult:
         """Start a stopped program from the replica on the host `node`, even if another host has
         newer data. The program then lacks those newer changes."""
-        self._client.call("programs.use", name=name, node=node)
+        return self._client.call("programs.use", name=name, node=node)
 
     use_data = use_replica
 
@@ -210,36 +205,28 @@ class Programs:
 
         Errors: NotFound if the host does not have this output.
         """
-        result: OutputResult = self._client.call(
-            "programs.output", name=name, node=node, epoch=epoch, at=at
-        )
-        return result
+        return self._client.call("programs.output", name=name, node=node, epoch=epoch, at=at)
 
     def state(self, name: str) -> StateResult:
         """Return an agent's saved `state`, its `size`, and its `planned` actions. For a keyed
         agent, `name` is like "cart/anna"."""
-        result: StateResult = self._client.call("programs.state", name=name)
-        return result
+        return self._client.call("programs.state", name=name)
 
     def entries(self, name: str, *, prefix: str = "", after: str = "") -> EntriesResult:
         """Return one page of an agent's saved `entries` whose keys start with `prefix`. Pass the
         result's `next` as `after` for the next page, until it is ""."""
-        result: EntriesResult = self._client.call(
-            "programs.entries", name=name, prefix=prefix, after=after
-        )
-        return result
+        return self._client.call("programs.entries", name=name, prefix=prefix, after=after)
 
-    def reset(self, name: str) -> None:
+    def reset(self, name: str) -> DoneResult:
         """Delete an agent's state, entries and planned actions. It starts again from its
         defaults."""
-        self._client.call("programs.reset", name=name)
+        return self._client.call("programs.reset", name=name)
 
     def history(self, name: str) -> HistoryResult:
         """Return a program's last five declarations, with who made them and how they ended."""
-        result: HistoryResult = self._client.call("programs.history", name=name)
-        return result
+        return self._client.call("programs.history", name=name)
 
-    def rollback(self, name: str, *, to: int = 0) -> None:
+    def rollback(self, name: str, *, to: int = 0) -> DoneResult:
         """Return a program to its last good declaration, or to number `to` of its `history`. This
         does not wait until it runs.
 
@@ -247,15 +234,14 @@ class Programs:
         with the previous code, which discards all later changes. Keyed agents keep their newest
         states.
         """
-        fields = {"to": to} if to else {}  # daemons of earlier releases refuse that field
-        self._client.call("programs.rollback", name=name, **fields)
+        return self._client.call("programs.rollback", name=name, to=to)
 
-    def resume(self) -> None:
+    def resume(self) -> DoneResult:
         """Let programs start again after the store was restored or recovered. First make sure that
         no host of the old cluster still runs them."""
-        self._client.call("programs.resume")
+        return self._client.call("programs.resume")
 
-    def drain(self, node: str, *, until_boot: bool = False, vote: bool = True) -> None:
+    def drain(self, node: str, *, until_boot: bool = False, vote: bool = True) -> DoneResult:
         """Move all programs away from the host `node`, and place none there until `undrain`.
 
         With `until_boot`, the drain ends when the host has rebooted. `vote=False` skips the vote in
@@ -263,8 +249,8 @@ class Programs:
 
         Errors: Conflict if a host rejects it.
         """
-        self._client.call("hosts.drain", node=node, until_boot=until_boot, vote=vote)
+        return self._client.call("hosts.drain", node=node, until_boot=until_boot, vote=vote)
 
-    def undrain(self, node: str) -> None:
+    def undrain(self, node: str) -> DoneResult:
         """Let a drained host run programs again."""
-        self._client.call("hosts.undrain", node=node)
+        return self._client.call("hosts.undrain", node=node)

@@ -173,13 +173,12 @@ class Kv:
 
         A transaction may have 128 conditions, 128 changes in each branch, and 512 KiB of values.
         """
-        result: KvTransactedResult = self._client._change(
+        return self._client._change(
             "kv.transact",
             conditions=tuple(conditions),
             then=tuple(then),
             otherwise=tuple(otherwise),
         )
-        return result
 
 
 class Watch:
