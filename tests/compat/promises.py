@@ -41,7 +41,7 @@ from muster_protocol.errors import LocalError, MusterError, OutcomeUnknown, Refu
 OURS = ("muster.", "muster_protocol.", "muster_simulator.")
 MODULES = ("muster", "muster.testing")
 PACKAGES = ("muster.runtime", "muster.client")
-UNPROMISED = ("muster.client.holding", "muster.client.renewal")
+UNPROMISED = ("muster.client._lease_clock", "muster.client._renewal")
 """How the client keeps leases and watches. No program needs these modules."""
 
 FOR_AGENTS = {

@@ -171,7 +171,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "leader's disk hangs": [protocol("store.raft.elections:DISK_STUCK_TIMEOUT_S")],
     },
     "Locks": {
-        "renewal of a client's lease": [daemon("client.holding:RENEW_S")],
+        "renewal of a client's lease": [daemon("client._lease_clock:RENEW_S")],
         "holder cannot renew": [leases.ASK_TO_STOP_S, leases.KILL_S],
         "`muster lock` is stopped": [leases.LEASE_S],
         "release of an unresponsive holder's lock": [leases.EXPIRY_TIMEOUT_S],
@@ -294,10 +294,10 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             daemon("client.bursts:WAITS_MAX")],
         "timeout of a call": [protocol("agents.link:CALL_S")],
         "timeout of a call from another agent": [
-            daemon("agents.process.others:AGENT_CALL_TIMEOUT_S")],
+            daemon("agents.process.agent_client:AGENT_CALL_TIMEOUT_S")],
         "timeout of an action": [daemon("runtime.actions:ACTION_TIMEOUT_S"),
                                  daemon("agents.process.last_step:WATCHDOG_INTERVAL_S")],
-        "thread that outlasts its action is reported": [daemon("runtime.slots:STUCK_AFTER_S")],
+        "thread that outlasts its action is reported": [daemon("runtime._slots:STUCK_AFTER_S")],
         "blocked action is reported": [daemon("worker.agent_process:UNRESPONSIVE_AFTER_S")],
         "`async` actions may finish at a stop": [
             daemon("scheduler.commands.declaring:STOP_TIMEOUT_S"),

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from muster.client import calls
-from muster.client.remote import hosts
+from muster.client._remote import hosts
 from muster.control.cli import failover
 from muster_protocol.control.access import WhoamiResult
 from testkit.fake_daemon import FakeDaemon, a_status, hello

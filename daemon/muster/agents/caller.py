@@ -11,7 +11,7 @@ call and retries it, always at the node where the agent is at that moment. The c
 session and number each time, so it is deduplicated (`agents.state`).
 
 **A caller may cancel**: its deadline passes, its connection closes, or its own action is cancelled.
-Then a `CallOver` follows the route of the call (`Line.leave`).
+Then a `CancelCall` follows the route of the call (`Line.leave`).
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from muster.base.histogram import Histogram
 from muster.base.net.frames import FrameStream
 from muster.base.net.peers import CONNECTION_ERRORS, serving
 from muster.base.polling import until_poll
+from muster.runtime._frame_batcher import FrameBatcher, InlineBatcher
 from muster.runtime.agent import Agent
 from muster.runtime.inline import InlineSteps
 from muster.runtime.lines import Line
 from muster.runtime.supervisor import AgentSpec
 from muster.runtime.timer import DeadlineTimer
-from muster.runtime.turns import InlineSender, TurnSender
 from muster_protocol.agents import link
 from muster_protocol.agents.link import CallAttempts
 from muster_protocol.agents.process_rights import ProcessRights
@@ -69,7 +69,7 @@ one: a move takes a fraction of a second, the death of a host ten seconds."""
 DIAL_TIMEOUT_S: Final = 2.0
 
 CANCEL_SINCE_MINOR: Final = 3
-"""Nodes that speak this minor version know `CallOver`."""
+"""Nodes that speak this minor version know `CancelCall`."""
 
 
 def spec(node: CallerContext) -> AgentSpec:
@@ -286,9 +286,9 @@ class AgentCaller(Agent):
                 return
             with self._clock.move_on_after(DIAL_TIMEOUT_S):
                 connection = await self._streams.dial(node, address, Purpose.AGENT_CALLS)
-                line = Line(InlineSender(connection, self.steps))
+                line = Line(InlineBatcher(connection, self.steps))
                 self._peer_lines[node] = line
-                line.hears_ends = connection.peer.minor_max >= CANCEL_SINCE_MINOR
+                line.supports_cancel = connection.peer.minor_max >= CANCEL_SINCE_MINOR
                 nursery.start_soon(self._receive_replies, node, line, connection)
         except CONNECTION_ERRORS:
             pass  # the streams count refusals
@@ -329,7 +329,7 @@ class AgentCaller(Agent):
         """Pass the calls of another node to the agents of this host. Calls over an older connection
         of that node are ignored: it has retried them over the new one. Errors, in groups:
         `CONNECTION_ERRORS`."""
-        sender = InlineSender(connection, self.steps)
+        sender = InlineBatcher(connection, self.steps)
         node = connection.peer.node_id
         self._peer_epochs[node] = connection.epoch
         async with trio.open_nursery() as nursery:
@@ -341,20 +341,20 @@ class AgentCaller(Agent):
                     for message in link.FRAMES.decode(data):
                         if isinstance(message, link.AgentCall):
                             self._forward_call(message, sender)
-                        elif isinstance(message, link.CallOver):
+                        elif isinstance(message, link.CancelCall):
                             self._forward_cancel(message)
             nursery.cancel_scope.cancel()
 
-    def _forward_call(self, call: link.AgentCall, sender: TurnSender) -> None:
+    def _forward_call(self, call: link.AgentCall, sender: FrameBatcher) -> None:
         line = self.here.get(holder_of(call.agent))
         if line is None or line.sender.is_full:  # nothing has happened: the caller tries again
             sender.add(link.NotHere(call.number))
         else:
             line.begin(call, functools.partial(_forward_reply, sender, call.number))
 
-    def _forward_cancel(self, cancel: link.CallOver) -> None:
+    def _forward_cancel(self, cancel: link.CancelCall) -> None:
         line = self.here.get(holder_of(cancel.agent))
-        if line is not None and line.hears_ends:
+        if line is not None and line.supports_cancel:
             line.sender.add(cancel)
 
     # --- the processes of this host -----------------------------------------------------------
@@ -412,7 +412,7 @@ class AgentCaller(Agent):
 
     async def _serve_process(self, frames: FrameStream, first: bytes) -> None:
         """Serve a process of agents until it ends."""
-        sender = InlineSender(frames, self.steps)
+        sender = InlineBatcher(frames, self.steps)
         process = None
         try:
             async with trio.open_nursery() as nursery:
@@ -441,10 +441,10 @@ class AgentCaller(Agent):
             with trio.CancelScope(shield=True):
                 await frames.aclose()
 
-    def _make_process(self, sender: TurnSender, nursery: trio.Nursery) -> AgentProcessLink:
+    def _make_process(self, sender: FrameBatcher, nursery: trio.Nursery) -> AgentProcessLink:
         services = ProcessServices(self._store, self.writer, self.call, self.here, self.recent)
         return AgentProcessLink(self._node, services, sender, nursery)
 
 
-def _forward_reply(sender: TurnSender, number: int, answer: link.Ending) -> None:
+def _forward_reply(sender: FrameBatcher, number: int, answer: link.Ending) -> None:
     sender.add(msgspec.structs.replace(answer, number=number))

@@ -17,9 +17,9 @@ import trio
 
 from muster.agents.saving import RETRY_INTERVAL_S
 from muster.base.notices import RateLimitedNotices
+from muster.runtime._frame_batcher import FrameBatcher
 from muster.runtime.bus import Attachment
 from muster.runtime.lines import Line
-from muster.runtime.turns import TurnSender
 from muster_protocol.agents import chunks, link, streams, traces
 from muster_protocol.agents.process_rights import ProcessRights
 from muster_protocol.agents.recent_calls import RecentCalls
@@ -93,7 +93,7 @@ class _MeasuredLine(Line):
     """Measures the calls to the agents of one process, from their arrival on this host until the
     answer."""
 
-    def __init__(self, sender: TurnSender, clock: Clock, recent: dict[str, RecentCalls]) -> None:
+    def __init__(self, sender: FrameBatcher, clock: Clock, recent: dict[str, RecentCalls]) -> None:
         super().__init__(sender)
         self._clock = clock
         self._recent = recent
@@ -124,7 +124,7 @@ class AgentProcessLink:
         self,
         node: CallerContext,
         services: ProcessServices,
-        sender: TurnSender,
+        sender: FrameBatcher,
         nursery: trio.Nursery,
     ) -> None:
         self._node = node
@@ -159,7 +159,7 @@ class AgentProcessLink:
             link.PublishSignal: self._publish,
             link.Fetch: lambda message: start(self._fetch, message),
             link.AgentCall: lambda message: start(self._call_agent, message),
-            link.CallOver: self._cancel_call,
+            link.CancelCall: self._cancel_call,
             link.Begin: self._begin,
         }
 
@@ -407,11 +407,11 @@ class AgentProcessLink:
                 await self._clock.sleep(RETRY_INTERVAL_S)
 
     def _begin(self, message: link.Begin) -> None:
-        self._line.hears_ends = message.supports_cancel
+        self._line.supports_cancel = message.supports_cancel
         if message.supports_cancel:
             self._sender.add(message)
 
-    def _cancel_call(self, message: link.CallOver) -> None:
+    def _cancel_call(self, message: link.CancelCall) -> None:
         """An agent has cancelled its call of another one."""
         scope = self._outgoing_calls.get((message.session, message.request))
         if scope is not None:

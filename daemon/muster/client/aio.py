@@ -26,8 +26,10 @@ import anyio.from_thread
 import anyio.lowlevel
 
 from muster.client import calls
+from muster.client._backends.base import Backend
+from muster.client._lease_clock import lease_lost
+from muster.client._renewal import Renewal
 from muster.client.agents import MARGIN_S, AsyncAgentOf
-from muster.client.backends.base import Backend
 from muster.client.blocking import Client
 from muster.client.bursts import Bursts
 from muster.client.calls import TIDY_S, TIMEOUT_S, Call, Identity, Lanes, Lost, Seen
@@ -37,9 +39,7 @@ from muster.client.errors import (
     Unreachable,
     error_of,
 )
-from muster.client.holding import lease_lost
 from muster.client.pool import Pool
-from muster.client.renewal import Renewal
 from muster.client.settings import target_of
 from muster.client.target import Target
 from muster.client.typed.cluster import AsyncAdmin, AsyncCluster, AsyncSignals
@@ -135,10 +135,10 @@ class _LoopState:
 def _backend(loop: object, clock: Clock | None) -> Backend:
     """The backend for the running loop. A program loads only the library that it runs on."""
     if type(loop).__module__.partition(".")[0] == "trio":
-        from muster.client.backends.for_trio import TrioBackend
+        from muster.client._backends.for_trio import TrioBackend
 
         return TrioBackend(clock)
-    from muster.client.backends.for_asyncio import AsyncioBackend
+    from muster.client._backends.for_asyncio import AsyncioBackend
 
     return AsyncioBackend(clock)
 

@@ -26,8 +26,8 @@ from muster.client.typed.blocking.store import Kv
 if TYPE_CHECKING:
     from concurrent.futures import Executor
 
-    from muster.client.putting import Putter
-    from muster.client.renewal import Renewal
+    from muster.client._put_batcher import PutBatcher
+    from muster.client._renewal import Renewal
     from muster.client.target import Target
     from muster.client.typed.blocking.queue import Queue
     from muster.client.typed.blocking.shared import Shared
@@ -127,8 +127,8 @@ class Client(BaseClient, Cluster):
     def _until_lost(self) -> Generator[Renewal]:
         """Run a block, and report at its end if the lease was lost: blocking code cannot be
         cancelled before. Errors: LeaseLost."""
-        from muster.client.holding import lease_lost
-        from muster.client.renewal import Renewal  # a command without a lease starts no threads
+        from muster.client._lease_clock import lease_lost
+        from muster.client._renewal import Renewal  # a command without a lease starts no threads
 
         renewal = Renewal(BaseClient(self._target), on_lost=lambda: None)
         yield renewal
@@ -140,7 +140,7 @@ class Client(BaseClient, Cluster):
         return self._putter.put(queue, job, timeout_s)
 
     @cached_property
-    def _putter(self) -> Putter:
-        from muster.client.putting import Putter  # most commands do without it
+    def _putter(self) -> PutBatcher:
+        from muster.client._put_batcher import PutBatcher  # most commands do without it
 
-        return Putter()
+        return PutBatcher()

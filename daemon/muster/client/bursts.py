@@ -30,7 +30,7 @@ import math
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, Protocol, TypeVar
 
-from muster.client.backends.base import Backend, Waiter
+from muster.client._backends.base import Backend, Waiter
 from muster.client.calls import Progress, no_answer, not_begun
 from muster.client.errors import Conflict, NotFound
 from muster_protocol.agents import chunks

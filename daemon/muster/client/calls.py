@@ -91,7 +91,7 @@ threads do not retry together."""
 
 FAILOVER_RETRIES: Final = 6
 """A client with several addresses retries so often if its host has no quorum. The backoffs add up
-to 2.5 s, in which `remote.hosts` finds a better host."""
+to 2.5 s, in which `_remote.hosts` finds a better host."""
 
 RECEIVE_BYTES: Final = 64 * 1024
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
-from muster.client import holding
+from muster.client import _lease_clock
 from muster.client.agents import AgentOf
 from muster.client.blocking_base import BaseClient
 from muster.client.portable import block_signals
@@ -96,7 +96,7 @@ class Attempt:
     def next_renewal(self, requested_at: float | None = None) -> float:
         """When the next renewal is due, if the last one was requested at this time, or now."""
         return (
-            holding.now() if requested_at is None else requested_at
+            _lease_clock.now() if requested_at is None else requested_at
         ) + self.job.lease_s / RENEWALS
 
 
@@ -253,7 +253,7 @@ class LeaseRenewer:
 
     def __init__(self, path: str | Target) -> None:
         """`path`: of the daemon's socket."""
-        self.now = holding.now
+        self.now = _lease_clock.now
         """The clock of the leases."""
         self._target = target_of(path, os.environ)
         self._by_pid: dict[int, Leases] = {}
@@ -315,7 +315,7 @@ class LeaseRenewer:
 
 def consumer_name() -> str:
     """A description of this process for `muster queue`."""
-    return f"{socket.gethostname()}: {holding.who()}"
+    return f"{socket.gethostname()}: {_lease_clock.who()}"
 
 
 def _end(thread: threading.Thread, left: SimpleQueue[Work]) -> None:
@@ -328,8 +328,8 @@ def _end(thread: threading.Thread, left: SimpleQueue[Work]) -> None:
 def _flush(thread: threading.Thread, left: SimpleQueue[Work]) -> None:
     """Wait until the thread has ended the batches that are abandoned so far."""
     left.put(flushed := threading.Event())
-    deadline = holding.now() + REPLY_TIMEOUT_S
-    while thread.is_alive() and not flushed.is_set() and holding.now() < deadline:
+    deadline = _lease_clock.now() + REPLY_TIMEOUT_S
+    while thread.is_alive() and not flushed.is_set() and _lease_clock.now() < deadline:
         flushed.wait(POLL_INTERVAL_S / 10)  # a thread that is ending does not set it
 
 

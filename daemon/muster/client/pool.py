@@ -29,7 +29,7 @@ from collections.abc import Callable
 from typing import Final
 
 from muster.client import calls
-from muster.client.backends.base import Backend, Callback, Waiter
+from muster.client._backends.base import Backend, Callback, Waiter
 from muster.client.calls import Call, Lost
 from muster.client.portable import NO_SIGPIPE
 from muster.client.target import Target

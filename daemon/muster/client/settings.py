@@ -49,7 +49,7 @@ def target_of(
         raise malformed_token()
     if login is None:
         return Target(path or client_socket(environ), token, peer)
-    from muster.client.remote.hosts import Remote  # a local client loads no threads and no TLS
+    from muster.client._remote.hosts import Remote  # a local client loads no threads and no TLS
 
     return Remote(login.address, token, peer, environ.get("MUSTER_CA_FILE") or login.ca_file)
 
@@ -69,7 +69,7 @@ def login_of(path: str | None, environ: Mapping[str, str]) -> Login | None:
 
 
 def _endpoints(addresses: str) -> set[tuple[bool, str, int]]:
-    from muster.client.remote.addresses import parse_addresses
+    from muster.client._remote.addresses import parse_addresses
 
     return {(each.is_tls, each.host, each.port) for each in parse_addresses(addresses)}
 

@@ -24,7 +24,7 @@ FRESH_S: Final = 1.0
 
 
 class Target:
-    """A daemon on this host. `remote.hosts.Remote` is the subclass for other hosts."""
+    """A daemon on this host. `_remote.hosts.Remote` is the subclass for other hosts."""
 
     is_remote = False
     has_failover = False

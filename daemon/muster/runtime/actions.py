@@ -39,9 +39,9 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict, TypeVar, Unpack, overlo
 import msgspec
 import trio
 
-from muster.runtime import asyncio_actions, constraints
+from muster.runtime import _constraints, asyncio_actions
+from muster.runtime._slots import Slots, SlotTable
 from muster.runtime.directives import Fail, Forget, Reply
-from muster.runtime.slots import Slots, SlotTable
 from muster.runtime.tracing import TRACE
 from muster_protocol.agents import values
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE, AsyncCalls
@@ -323,8 +323,8 @@ class Action:
             params: msgspec.Struct = values.convert(
                 dict(raw), self.params, is_text=is_text, is_json=is_json
             )
-            if constraints.has_constraints(self.params):
-                validated = constraints.validated(params)
+            if _constraints.has_constraints(self.params):
+                validated = _constraints.validated(params)
                 params = validated if is_final else params
         except (msgspec.ValidationError, RecursionError) as error:
             raise ActionParamsInvalid(f"action {self.name}: {_naming_the_field(error)}") from error

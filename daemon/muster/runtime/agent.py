@@ -39,7 +39,7 @@ from typing import Any, ClassVar, Final
 import msgspec
 
 from muster.base.polling import next_poll
-from muster.runtime import constraints, method_actions, resources
+from muster.runtime import _constraints, method_actions, resources
 from muster.runtime.actions import (
     ACTION_TIMEOUT_S,
     ACTIONS_MAX,
@@ -436,7 +436,7 @@ class Agent(Acting):
         """The action that runs when a step has failed, with those parameters that it has."""
         declared = self._wiring.failures[failed.action]
         error = (str(failed.error) or type(failed.error).__name__)[:ERROR_CHARS_MAX]
-        defaults = constraints.defaults(self.action(failed.action).params)
+        defaults = _constraints.defaults(self.action(failed.action).params)
         given = {**defaults, **failed.params, "error": error, "may_be_done": failed.may_be_done}
         known = {name: given[name] for name in declared.params.__struct_fields__ if name in given}
         return Invoke(declared.name, as_sent(known), failed.call_id)

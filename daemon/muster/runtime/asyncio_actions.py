@@ -23,7 +23,7 @@ import outcome
 import sniffio
 import trio
 
-from muster.runtime.threads import new_event_loop
+from muster.runtime._threads import new_event_loop
 
 if TYPE_CHECKING:
     import asyncio  # only processes with such actions load it

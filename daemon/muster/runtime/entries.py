@@ -21,7 +21,7 @@ from typing import Any
 import msgspec
 from msgspec.msgpack import decode
 
-from muster.runtime import constraints
+from muster.runtime import _constraints
 from muster_protocol.agents import unknown_fields
 from muster_protocol.agents.entries import Entries
 from muster_protocol.base.wire.framing import encode, encoded
@@ -160,7 +160,7 @@ class AgentEntries(MutableMapping[str, Any]):
         typed = self._decoder.decode(data)  # with a wrong type, nobody could read it
         if self.kind is not Any:
             stored = self.encoded.get(key)
-            constraints.check_change(self.kind, typed, stored, f"entries[{key!r}]")
+            _constraints.check_change(self.kind, typed, stored, f"entries[{key!r}]")
             if id(value) in self._origins:
                 data = self._with_unknown_fields(key, self._origins[id(value)][1], data)
             elif stored is not None:

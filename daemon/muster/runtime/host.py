@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import trio
 
 from muster.runtime import actions
+from muster.runtime._slots import Slots, SlotTable
 from muster.runtime.actions import Action, ActionContext, CallerLeft, Outcome, attempt
 from muster.runtime.directives import (
     ActionFailed,
@@ -48,7 +49,6 @@ from muster.runtime.driver import DRAIN_EVENTS_MAX, OUTBOX_MAX, Driver, DriverSt
 from muster.runtime.executor import Executor, Handler, Services
 from muster.runtime.mailbox import TIMERS_MAX, AgentMachine, Mailbox
 from muster.runtime.sensors import Surroundings
-from muster.runtime.slots import Slots, SlotTable
 from muster_protocol.effects import Effect
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
 from muster_protocol.types import Rng, Size

@@ -10,27 +10,38 @@ from typing import Final
 import msgspec
 import trio
 
-from muster.runtime.turns import TurnSender
-from muster_protocol.agents.link import AgentCall, CallAnswer, CallLost, CallOver, Ending
+from muster.runtime._frame_batcher import FrameBatcher
+from muster_protocol.agents.link import AgentCall, CallAnswer, CallLost, CancelCall, Ending
 from muster_protocol.base.wire.framing import FrameDecoder, frame
 from muster_protocol.limits import FRAME_BYTES_MAX, HELLO_FRAME_BYTES_MAX
 
 LOST: Final = CallLost(0)
 
+TurnSender = FrameBatcher  # its released name
+
 
 class Line:
     """The caller's end of one connection: it matches answers with calls."""
 
-    def __init__(self, sender: TurnSender) -> None:
+    def __init__(self, sender: FrameBatcher) -> None:
         self.sender = sender
         self._has_ended = False
         self._numbers = itertools.count(1)
         self._waiting: dict[int, tuple[Callable[[Ending], object], float, AgentCall]] = {}
         """For each call by its number: the function that gets the answer, and the deadline."""
-        self.hears_ends = False
-        """The other end understands `CallOver`."""
+        self.supports_cancel = False
+        """The other end understands `CancelCall`."""
         self.busy_percent = 0
         """How busy the process at the other end is, by its last answer (`link.CallAnswer`)."""
+
+    @property
+    def hears_ends(self) -> bool:
+        """The released name of `supports_cancel`."""
+        return self.supports_cancel
+
+    @hears_ends.setter
+    def hears_ends(self, value: bool) -> None:
+        self.supports_cancel = value
 
     def begin(
         self, call: AgentCall, done: Callable[[Ending], object], *, deadline: float = math.inf
@@ -75,8 +86,8 @@ class Line:
         the agent is notified."""
         if number in self._waiting:
             _, _, call = self._waiting[number]
-            if self.hears_ends:
-                self.sender.add(CallOver(call.agent, call.session, call.request))
+            if self.supports_cancel:
+                self.sender.add(CancelCall(call.agent, call.session, call.request))
             self.answered(CallLost(number))
 
     def expire(self, now: float) -> float:

@@ -32,7 +32,7 @@ from typing import Any
 import msgspec
 
 from muster.base.introspection import annotations_of, parameters_of, without_alias
-from muster.runtime import constraints, generators
+from muster.runtime import _constraints, generators
 from muster.runtime.actions import Action, ActionContext, OtherAgents, SerializationError
 from muster.runtime.actions import PureActionInvalid as PureActionInvalid
 from muster.runtime.directives import Invoke, Reply, Schedule, TurnResult, is_answer
@@ -186,7 +186,7 @@ def _completed(action: Action, method: Any, place: str, names: Mapping[str, Any]
         with _checking_types(f"{place}, parameter {parameter.name}"):
             default = () if parameter.default is parameter.empty else (parameter.default,)
             kind = types.get(parameter.name, Any)
-            fields.append((parameter.name, *constraints.parameter(kind, *default)))
+            fields.append((parameter.name, *_constraints.parameter(kind, *default)))
     params = msgspec.defstruct(method.__name__, fields, frozen=True, kw_only=True)
     answer = types.get("return", Any)
     if is_stream := inspect.isasyncgenfunction(method):

@@ -22,8 +22,8 @@ from muster.agents.process.lifecycle import restored
 from muster.agents.process.running import RunningAgents
 from muster.base.endpoints import ByteStream
 from muster.base.world import SeededEntropy
+from muster.client._backends.for_trio import TrioBackend
 from muster.client.agents import answer
-from muster.client.backends.for_trio import TrioBackend
 from muster.client.bursts import Bursts
 from muster.client.errors import error_of
 from muster.client.large_calls import ChunkedCall, Step, arguments

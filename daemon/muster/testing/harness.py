@@ -24,6 +24,8 @@ import trio.testing
 
 from muster.base.world import SeededEntropy, TrioClock
 from muster.runtime import asyncio_actions
+from muster.runtime._slots import SLOT_POLL_INTERVAL_S, SlotTable
+from muster.runtime._threads import track_run_sync
 from muster.runtime.actions import Action, ActionContext, OtherAgents, action
 from muster.runtime.agent import Agent
 from muster.runtime.bus import Bus
@@ -33,8 +35,6 @@ from muster.runtime.generators import Outlet
 from muster.runtime.host import AgentHost
 from muster.runtime.mailbox import Mailbox, is_refused
 from muster.runtime.resources import loaded
-from muster.runtime.slots import SLOT_POLL_INTERVAL_S, SlotTable
-from muster.runtime.threads import track_run_sync
 from muster_protocol.agents.method_calls import Async, AsyncCalls, Called, P, Plain, R, Yields
 from muster_protocol.agents.streams import why_wrong_kind
 from muster_protocol.agents.values import as_sent

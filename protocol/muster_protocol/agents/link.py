@@ -209,7 +209,7 @@ class Fetched(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 class Begin(msgspec.Struct, frozen=True, array_like=True, tag=13):
     """The process's first message on a connection. The daemon then opens another one to the worker,
-    for the next process. `supports_cancel`: the process knows `CallOver`. A daemon that knows it,
+    for the next process. `supports_cancel`: the process knows `CancelCall`. A daemon that knows it,
     too, sends the same message back."""
 
     supports_cancel: bool = False
@@ -294,6 +294,9 @@ class CallOver(msgspec.Struct, frozen=True, array_like=True, tag=17):
     request: UInt
 
 
+CancelCall = CallOver
+
+
 class SaveState(msgspec.Struct, frozen=True, array_like=True, tag=8):
     """Save an agent's state, if its key still has the revision `expected`. `value`: b"" deletes the
     state of an agent with a key. `is_apart`: `value` is an encoded `Apart`, which has a key of its
@@ -374,7 +377,7 @@ Message = (
     | CallLost
     | OpenShard
     | ShardOpened
-    | CallOver
+    | CancelCall
     | EntriesOpened
     | ProcessScope
 )

@@ -17,7 +17,7 @@ import trio
 
 from muster.agents.pool.cores import usable_cores, with_thread_limits
 from muster.agents.pool.runner import Runner
-from muster.agents.process.others import AgentClient
+from muster.agents.process.agent_client import AgentClient
 from muster.agents.process.services import ServiceAgent
 from muster.client.batches.project import code_in
 from muster.runtime.actions import action

@@ -75,7 +75,7 @@ from muster_protocol.agents.link import (
     AgentCall,
     CallAnswer,
     CallOutcome,
-    CallOver,
+    CancelCall,
     NotHere,
     failure,
     trace_of,
@@ -295,7 +295,7 @@ class DurableMailbox:
         """As `OpenCalls.above`."""
         return self._calls.above(number)
 
-    def caller_left(self, over: CallOver) -> int | None:
+    def caller_left(self, over: CancelCall) -> int | None:
         """The caller of this call waits no longer. Returns the number of its request; None if there
         is none: the call has its answer already, or has not come yet."""
         return self._calls.abandon(over)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from muster.runtime import constraints
+from muster.runtime import _constraints
 from muster.runtime.agent import Agent
 from muster_protocol.base.wire.framing import encode, encoded
 
@@ -26,7 +26,7 @@ class EncodedState:
         value = encoded(self._agent.state, "the state")
         if value != self.value:  # with a wrong type, the next host could not read it
             state = msgspec.msgpack.decode(value, type=self._type)
-            constraints.check_change(self._type, state, self.value, "state")
+            _constraints.check_change(self._type, state, self.value, "state")
         return value
 
     def commit(self, pending: bytes) -> None:

@@ -23,6 +23,7 @@ from typing import Any, Final
 import msgspec
 import trio
 
+from muster.agents.process.agent_client import AgentClient, SendCall, StateHandover
 from muster.agents.process.durable_mailbox import (
     OVERLOADED,
     Called,
@@ -33,10 +34,10 @@ from muster.agents.process.durable_mailbox import (
 from muster.agents.process.event_traces import log_notice
 from muster.agents.process.large_values import LargeValues
 from muster.agents.process.open_streams import OpenStreams
-from muster.agents.process.others import AgentClient, SendCall, StateHandover
 from muster.agents.process.plans import may_have_begun
 from muster.agents.process.services import ServiceAgent
 from muster.base.world import Clock, SystemEntropy, TrioClock
+from muster.runtime._slots import Slots, SlotTable
 from muster.runtime.actions import Action, ActionContext, Outcome
 from muster.runtime.agent import Agent
 from muster.runtime.asyncio_actions import call_plain
@@ -45,7 +46,6 @@ from muster.runtime.directives import Cause, RunAction
 from muster.runtime.executor import Handler, Services
 from muster.runtime.host import AgentHost
 from muster.runtime.inline import InlineSteps
-from muster.runtime.slots import Slots, SlotTable
 from muster.runtime.tracing import TRACE, id_of
 from muster_protocol.agents.gate import Gate, Save
 from muster_protocol.agents.linger import LingerEnds
@@ -53,7 +53,7 @@ from muster_protocol.agents.link import (
     AgentCall,
     AgentOpened,
     CallAnswer,
-    CallOver,
+    CancelCall,
     EntriesOpened,
     Message,
     NotHere,
@@ -378,11 +378,11 @@ class AgentRun:
         elif not self._host.post(Called(call, caller)):
             caller(CallAnswer(0, encode(OVERLOADED)))
 
-    def caller_left(self, over: CallOver) -> bool:
+    def caller_left(self, cancel: CancelCall) -> bool:
         """The caller of this call waits no longer. Returns whether the agent has the call."""
-        if self._mailbox is not None and self._mailbox.turn.drop(over.session, over.request):
+        if self._mailbox is not None and self._mailbox.turn.drop(cancel.session, cancel.request):
             return True
-        request = self._mailbox.caller_left(over) if self._mailbox is not None else None
+        request = self._mailbox.caller_left(cancel) if self._mailbox is not None else None
         if request is not None and self._host is not None:
             self._host.end_action(request)
         return request is not None

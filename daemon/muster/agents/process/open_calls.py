@@ -18,7 +18,7 @@ from muster_protocol.agents.link import (
     CallAnswer,
     CallLost,
     CallOutcome,
-    CallOver,
+    CancelCall,
     Ending,
 )
 from muster_protocol.effects import Effect
@@ -132,9 +132,9 @@ class OpenCalls:
         """Whether an `async` action has ended for this open request."""
         return self._calls[request].is_done
 
-    def abandon(self, over: CallOver) -> int | None:
+    def abandon(self, cancel: CancelCall) -> int | None:
         """The caller waits no longer. Returns the number of its request; None if it is not open."""
-        request = self._requests.get((over.session, over.request))
+        request = self._requests.get((cancel.session, cancel.request))
         if request is not None:
             self._calls[request].is_abandoned = True
         return request

@@ -16,7 +16,7 @@ from muster.base.world import Clock, TrioClock
 from muster.runtime.generators import Outlet
 from muster.runtime.timer import DeadlineTimer
 from muster_protocol.agents import streams
-from muster_protocol.agents.link import AgentCall, CallAnswer, CallOutcome, CallOver, Ending
+from muster_protocol.agents.link import AgentCall, CallAnswer, CallOutcome, CancelCall, Ending
 from muster_protocol.agents.streams import Pull, StreamBuffer
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.errors import RemoteError
@@ -35,11 +35,11 @@ _PULLS: Final[Decoder[Pull]] = Decoder(Pull)
 class _Stream(Outlet):
     """A buffer, with the callers and the action that wait for it."""
 
-    def __init__(self, call: AgentCall, clock: Clock, waiting: dict[CallOver, _Stream]) -> None:
+    def __init__(self, call: AgentCall, clock: Clock, waiting: dict[CancelCall, _Stream]) -> None:
         self.call = _name_of(call)
         self.key = _key_of(call)
         self.buffer = StreamBuffer(os.urandom(16).hex(), call.agent, now=clock.now())
-        self.pulls: list[tuple[CallOver, int, Respond]] = []
+        self.pulls: list[tuple[CancelCall, int, Respond]] = []
         self._clock = clock
         self._waiting = waiting
         self._paused = trio.lowlevel.ParkingLot()
@@ -67,7 +67,7 @@ class _Stream(Outlet):
         self.buffer.leave()
         self._paused.unpark_all()
 
-    def _take_pulls(self) -> list[tuple[CallOver, int, Respond]]:
+    def _take_pulls(self) -> list[tuple[CancelCall, int, Respond]]:
         pulls = self.pulls
         self.pulls = []
         for name, _, _ in pulls:
@@ -87,14 +87,14 @@ class OpenStreams:
     """The streams of one process."""
 
     def __init__(
-        self, clock: Clock | None = None, abandon: Callable[[CallOver], None] = lambda _: None
+        self, clock: Clock | None = None, abandon: Callable[[CancelCall], None] = lambda _: None
     ) -> None:
         """`abandon` notifies an agent that the caller of this call has left."""
         self._clock = clock or TrioClock()
         self._abandon = abandon
         self._by_id: dict[str, _Stream] = {}
         self._by_call: dict[tuple[str, str, str], _Stream] = {}
-        self._waiting: dict[CallOver, _Stream] = {}
+        self._waiting: dict[CancelCall, _Stream] = {}
         self.expiry = DeadlineTimer(self._clock, self._sweep)
 
     def open(
@@ -132,9 +132,9 @@ class OpenStreams:
         else:
             stream.pull(call, pull.after, caller)
 
-    def caller_left(self, over: CallOver) -> bool:
+    def caller_left(self, cancel: CancelCall) -> bool:
         """Returns whether this call has waited for a stream."""
-        if (stream := self._waiting.get(over)) is not None:
+        if (stream := self._waiting.get(cancel)) is not None:
             self._leave(stream)
         return stream is not None
 
@@ -168,8 +168,8 @@ class OpenStreams:
         return now + SWEEP_INTERVAL_S if self._by_id else math.inf
 
 
-def _name_of(call: AgentCall) -> CallOver:
-    return CallOver(call.agent, call.session, call.request)
+def _name_of(call: AgentCall) -> CancelCall:
+    return CancelCall(call.agent, call.session, call.request)
 
 
 def _key_of(call: AgentCall) -> tuple[str, str, str]:

@@ -25,11 +25,11 @@ from muster.agents.process.resources import SharedResources
 from muster.agents.process.running import RunningAgents
 from muster.base.net.tcp import THIS_HOST, SocketStream
 from muster.base.world import RunClock
+from muster.runtime._threads import track_run_sync
 from muster.runtime.actions import ACTION_TIMEOUT_S
 from muster.runtime.agent import Agent
 from muster.runtime.asyncio_actions import call_plain
 from muster.runtime.resources import resources_of
-from muster.runtime.threads import track_run_sync
 from muster_protocol.agents import link
 from muster_protocol.agents import process_control as control
 from muster_protocol.agents.state import SAVED_STATES, SavedState

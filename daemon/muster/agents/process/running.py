@@ -16,12 +16,12 @@ from muster.agents.process.open_streams import OpenStreams
 from muster.agents.process.shard import ShardRun
 from muster.base.net.frames import FrameStream
 from muster.base.world import Clock
+from muster.runtime._frame_batcher import InlineBatcher
 from muster.runtime.actions import Action
 from muster.runtime.agent import Agent
 from muster.runtime.inline import InlineSteps
 from muster.runtime.lines import Line
 from muster.runtime.looplag import Turns
-from muster.runtime.turns import InlineSender
 from muster_protocol.agents import chunks, link, streams
 from muster_protocol.agents.process_control import StartAgent
 from muster_protocol.base.wire.framing import encode
@@ -179,7 +179,7 @@ class RunningAgents:
     async def serve(self, stream: ByteStream) -> None:
         """Use a connection to the daemon until it ends."""
         frames = FrameStream(stream, bytes_max=FRAME_BYTES_MAX)
-        sender = InlineSender(frames, self.ports.steps)
+        sender = InlineBatcher(frames, self.ports.steps)
         connection = Line(sender)
         try:
             async with trio.open_nursery() as nursery:
@@ -219,11 +219,11 @@ class RunningAgents:
                 self.ports.streams.pull(message, caller)
             else:
                 self._deliver(run, message, caller)
-        elif isinstance(message, link.CallOver):
+        elif isinstance(message, link.CancelCall):
             if not self.ports.streams.caller_left(message):
                 self._abandon(message)
         elif isinstance(message, link.Begin):
-            connection.hears_ends = message.supports_cancel
+            connection.supports_cancel = message.supports_cancel
         elif isinstance(message, link.Fetched):
             self._answered(message.digest, message)
         elif isinstance(message, link.AgentOpened) and not message.epoch:
@@ -251,7 +251,7 @@ class RunningAgents:
         else:
             run.receive_call(call, caller)
 
-    def _abandon(self, call: link.CallOver) -> None:
+    def _abandon(self, call: link.CancelCall) -> None:
         run = self._by_name.get(holder_of(call.agent))
         if run is not None and not run.caller_left(call):
             over = self.ports.over

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from muster.agents.process.others import SendCall
+from muster.agents.process.agent_client import SendCall
 from muster.runtime.agent import Agent
 
 

@@ -27,7 +27,7 @@ from muster_protocol.agents.link import (
     AgentCall,
     CallAnswer,
     CallOutcome,
-    CallOver,
+    CancelCall,
     NotHere,
     OpenShard,
     ShardOpened,
@@ -140,10 +140,10 @@ class ShardRun:
         else:
             self._post(lambda: self._deliver(key, (call, caller)))
 
-    def caller_left(self, over: CallOver) -> bool:
+    def caller_left(self, cancel: CancelCall) -> bool:
         """As `AgentRun.caller_left`."""
-        run = self._awake.get(key_of(over.agent))
-        return run is not None and run.caller_left(over)
+        run = self._awake.get(key_of(cancel.agent))
+        return run is not None and run.caller_left(cancel)
 
     def receive(self, message: ToAgent) -> None:
         """Take a message about this shard or one of its agents."""

@@ -7,8 +7,8 @@ from contextlib import AbstractContextManager, asynccontextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
+from muster.client._lease_clock import now, who
 from muster.client.errors import LeaseLost
-from muster.client.holding import now, who
 from muster.client.typed.leases import AsyncLease, Lock, deadline
 from muster.client.typed.requests import AsyncRequests
 from muster_protocol.control import methods as m
@@ -16,10 +16,10 @@ from muster_protocol.control.signals import SignalItem
 from muster_protocol.control.store import LockRow, LocksResult, VoteParams, VoteResult
 
 if TYPE_CHECKING:
+    from muster.client._renewal import Renewal
     from muster.client.agents import AsyncAgentOf
     from muster.client.calls import Seen
     from muster.client.job_leases import LeaseRenewer
-    from muster.client.renewal import Renewal
     from muster.client.target import Target
     from muster.client.typed.queue import AsyncQueue
     from muster.client.typed.transport import AsyncTransport

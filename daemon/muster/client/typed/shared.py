@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, overload
 
 import msgspec
 
+from muster.client._lease_clock import now
 from muster.client.errors import Unreachable
-from muster.client.holding import now
 from muster.client.shared_values import ConflictingValue, Values, after_batches, batches, change
 from muster.client.typed.store import RETRY_INTERVAL_S, TRANSIENT
 from muster_protocol.control.shared import (

@@ -14,9 +14,9 @@ import trio.testing
 from muster.agents.caller import AgentCaller
 from muster.base.config.schema import Config
 from muster.base.world import SystemEntropy, TrioClock
+from muster.runtime._frame_batcher import FrameBatcher
 from muster.runtime.bus import Bus
 from muster.runtime.lines import Line
-from muster.runtime.turns import TurnSender
 from muster_protocol.agents.link import NEW, AgentCall, CallAnswer, CallOutcome
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
@@ -132,7 +132,7 @@ async def test_a_call_that_its_agent_never_answers_ends_in_time(
 ) -> None:
     """The first attempt has no task, and so no time-out of its own."""
     store.place(Task(agent=AgentCode(module="counter")), "n1")
-    caller.here["it"] = Line(TurnSender(_send_nowhere))
+    caller.here["it"] = Line(FrameBatcher(_send_nowhere))
     answers: list[Any] = []
     async with trio.open_nursery() as nursery:
         nursery.start_soon(caller.serve)
@@ -145,7 +145,7 @@ async def test_a_call_that_its_agent_never_answers_ends_in_time(
         nursery.cancel_scope.cancel()
 
 
-class Copy(TurnSender):
+class Copy(FrameBatcher):
     """An instance of the agent. `known`: it has got the call before."""
 
     def __init__(self, caller: AgentCaller, name: str, *, known: bool) -> None:
@@ -188,7 +188,7 @@ async def test_a_stopping_daemon_refuses_no_call_that_may_be_done(
 ) -> None:
     """Its client would take the refusal for the end of the call."""
     store.place(Task(agent=AgentCode(module="counter")), "n1")
-    line = caller.here["it"] = Line(TurnSender(_send_nowhere))
+    line = caller.here["it"] = Line(FrameBatcher(_send_nowhere))
     outcomes: list[CallOutcome] = []
 
     async def call() -> None:
@@ -208,7 +208,7 @@ async def test_a_stopping_daemon_refuses_no_call_that_may_be_done(
 
 def test_the_busiest_agent_of_a_host_is_reported_once(caller: AgentCaller) -> None:
     for name, percent in (("idle", 3), ("jobs", 97)):
-        line = caller.here[name] = Line(TurnSender(_send_nowhere))
+        line = caller.here[name] = Line(FrameBatcher(_send_nowhere))
         line.answered(CallAnswer(1, b"", busy_percent=percent))
         line.answered(CallAnswer(2, b""))
     assert caller.busy() == ("jobs", 0.97)

@@ -14,8 +14,8 @@ import trio.testing
 from muster.agents.process_link import AgentProcessLink, ProcessServices, _MeasuredLine
 from muster.agents.store_client import StoreClient
 from muster.base.world import TrioClock
+from muster.runtime._frame_batcher import FrameBatcher
 from muster.runtime.bus import Bus
-from muster.runtime.turns import TurnSender
 from muster_protocol.agents.link import (
     FRAMES,
     AgentCall,
@@ -42,7 +42,7 @@ async def test_calls_are_measured_until_their_answer_or_the_end_of_their_agent(
         del data
 
     recent: dict[str, RecentCalls] = {}
-    line = _MeasuredLine(TurnSender(nowhere), TrioClock(), recent)
+    line = _MeasuredLine(FrameBatcher(nowhere), TrioClock(), recent)
     for _ in range(4):
         line.begin(AgentCall(0, "cart", "Add", b"\x80", "s", 1), lambda ending: None)
     await trio.sleep(0.05)
@@ -109,7 +109,7 @@ async def test_a_shard_reads_the_replica_of_its_host_once_that_has_all_its_saves
         shown.extend(each for each in FRAMES.decode(frame) if isinstance(each, AgentOpened))
 
     async with trio.open_nursery() as nursery:
-        sender: Any = TurnSender(send)
+        sender: Any = FrameBatcher(send)
         nursery.start_soon(sender.run)
         writer: Any = SimpleNamespace(
             write=lambda writes, on_saved: saved.append(functools.partial(on_saved, *writes))
@@ -162,7 +162,7 @@ async def test_entries_come_with_the_state_to_which_they_belong() -> None:
 
     save(**{f"k{number:04}": b"1" for number in range(1_500)})
     async with trio.open_nursery() as nursery:
-        sender: Any = TurnSender(send)
+        sender: Any = FrameBatcher(send)
         nursery.start_soon(sender.run)
         process = link_of(as_node(cluster), None, submit, sender, nursery)
         process.receive((OpenAgent(ANNA, SHARD_EPOCH, with_entries=True),))
@@ -183,7 +183,7 @@ async def test_entries_wait_for_the_cluster_version() -> None:
         shown.extend(FRAMES.decode(frame))
 
     async with trio.open_nursery() as nursery:
-        sender: Any = TurnSender(send)
+        sender: Any = FrameBatcher(send)
         nursery.start_soon(sender.run)
         writer: Any = SimpleNamespace(write=lambda writes, _: written.extend(writes))
         node = as_node(Cluster())
@@ -206,7 +206,7 @@ async def test_the_daemon_sends_the_answers_of_a_save_only_if_it_is_committed(re
         shown.extend(FRAMES.decode(frame))
 
     async with trio.open_nursery() as nursery:
-        sender = TurnSender(send)
+        sender = FrameBatcher(send)
         nursery.start_soon(sender.run)
         writer = SimpleNamespace(write=lambda _, on_saved: outcomes.append(on_saved))
         process = link_of(as_node(Cluster()), writer, None, sender, nursery)

@@ -16,8 +16,8 @@ import trio.testing
 import muster
 from muster.agents.process import durable_mailbox
 from muster.client import bursts
-from muster.client.backends.for_asyncio import AsyncioBackend
-from muster.client.backends.for_trio import TrioBackend
+from muster.client._backends.for_asyncio import AsyncioBackend
+from muster.client._backends.for_trio import TrioBackend
 from muster.client.bursts import AGENT_CALLS_MAX, REQUESTS_MAX, WAITS_MAX, Bursts
 from muster.runtime.directives import Invoke, Schedule
 from muster.testing import Cluster, simulate

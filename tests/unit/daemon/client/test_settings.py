@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 import muster
 from muster.base.config.paths import users_socket
 from muster.client import calls
+from muster.client._remote.addresses import parse_addresses
 from muster.client.errors import SocketForbidden
-from muster.client.remote.addresses import parse_addresses
 from muster.client.settings import environment_for, target_of
 from muster_protocol.control.connection import FROM_CLIENT, UNAUTHENTICATED, Code, Failure
 from testkit.fake_daemon import HANG_UP, FakeDaemon, a_status, hello

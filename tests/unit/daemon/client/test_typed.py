@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 import muster
-from muster.client import holding
+from muster.client import _lease_clock
 from muster.client.typed.leases import AsyncLease
 from muster_protocol.control.connection import Code
 from muster_protocol.control.methods import METHODS, DoneResult
@@ -73,7 +73,7 @@ def test_signals_do_not_just_end_when_the_daemon_stops(daemon: FakeDaemon) -> No
 def test_a_block_is_cancelled_when_its_lease_is_lost(
     daemon: FakeDaemon, backend: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(holding, "RENEW_S", 0.0)
+    monkeypatch.setattr(_lease_clock, "RENEW_S", 0.0)
     daemon.answers("leases.open", DoneResult(message=""))
     daemon.answers("leases.renew", refusal(Code.NOT_FOUND, "this lease has ended"))
     daemon.answers("locks.take", LockResult(name="it", token=7))
@@ -128,7 +128,7 @@ def test_tasks_that_share_a_lease_have_a_lock_one_after_the_other(
 def test_a_block_that_cannot_be_cancelled_hears_at_its_end_that_the_lease_was_lost(
     daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(holding, "ASK_TO_STOP_S", 0.0)
+    monkeypatch.setattr(_lease_clock, "ASK_TO_STOP_S", 0.0)
     daemon.answers("leases.open", DoneResult(message=""))
     daemon.answers("leases.end", DoneResult(message=""))
     with muster.Client(str(daemon.path)) as cluster:

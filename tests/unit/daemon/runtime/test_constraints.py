@@ -10,7 +10,7 @@ import pytest
 from pydantic import AfterValidator, BeforeValidator, Field, PositiveInt
 
 import muster
-from muster.runtime import constraints
+from muster.runtime import _constraints
 from muster.testing import Cluster
 
 T = TypeVar("T")
@@ -54,7 +54,7 @@ def keeper(kind):
 
 @pytest.fixture(autouse=True)
 def forget_warnings():
-    constraints._warn_once.cache_clear()
+    _constraints._warn_once.cache_clear()
 
 
 @pytest.mark.parametrize(

@@ -14,8 +14,8 @@ import trio
 import muster
 from muster.base.world import TrioClock
 from muster.runtime import asyncio_actions
-from muster.runtime.slots import STUCK_AFTER_S, Slots, SlotTable
-from muster.runtime.threads import track_run_sync
+from muster.runtime._slots import STUCK_AFTER_S, Slots, SlotTable
+from muster.runtime._threads import track_run_sync
 from muster.testing import AgentHarness, Cluster
 
 

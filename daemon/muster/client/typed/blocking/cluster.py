@@ -8,8 +8,8 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
+from muster.client._lease_clock import now, who
 from muster.client.errors import LeaseLost
-from muster.client.holding import now, who
 from muster.client.typed.blocking.leases import Lease, Lock, deadline
 from muster.client.typed.blocking.requests import Requests
 from muster_protocol.control import methods as m
@@ -17,10 +17,10 @@ from muster_protocol.control.signals import SignalItem
 from muster_protocol.control.store import LockRow, LocksResult, VoteParams, VoteResult
 
 if TYPE_CHECKING:
+    from muster.client._renewal import Renewal
     from muster.client.agents import AgentOf
     from muster.client.calls import Seen
     from muster.client.job_leases import LeaseRenewer
-    from muster.client.renewal import Renewal
     from muster.client.target import Target
     from muster.client.typed.blocking.queue import Queue
     from muster.client.typed.blocking.transport import Transport

@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from muster.client._lease_clock import Holding, now, who
 from muster.client.errors import LeaseLost, NotFound, TimedOut
-from muster.client.holding import Holding, now, who
 from muster.client.typed.blocking.store import RETRY_INTERVAL_S, TRANSIENT
 from muster_protocol.control.store import KvTransactedResult, LockResult
 from muster_protocol.store.commands import Condition
 from muster_protocol.store.leases import EXPIRY_TIMEOUT_S, claim_key, is_live
 
 if TYPE_CHECKING:
-    from muster.client.renewal import Renewal
+    from muster.client._renewal import Renewal
     from muster.client.typed.blocking.transport import Transport
 
 POLL_INTERVAL_S = 0.05

@@ -20,7 +20,7 @@ from muster_protocol.agents.link import (
     AgentCall,
     AgentOpened,
     CallAnswer,
-    CallOver,
+    CancelCall,
     Ending,
     Message,
     NotHere,
@@ -141,11 +141,11 @@ async def test_a_call_whose_caller_has_left_ends_or_never_begins() -> None:
                 call = AgentCall(request, "waiter", "Wait", b"\x80", f"s{request}", 1)
                 run.receive_call(call, endings.append)
                 if request == 2:
-                    assert not run.caller_left(CallOver("waiter", "s2", 1))
+                    assert not run.caller_left(CancelCall("waiter", "s2", 1))
                     ports.over["s2", 1] = True
                 await save(run, sent)
             assert endings == [NotHere(0)]
-            assert run.caller_left(CallOver("waiter", "s1", 1))
+            assert run.caller_left(CancelCall("waiter", "s1", 1))
             await save(run, sent)
             assert isinstance(endings[1], CallAnswer)
             assert OUTCOMES.decode(endings[1].outcome).refusal == "unknown-outcome"

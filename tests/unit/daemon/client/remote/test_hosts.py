@@ -9,8 +9,8 @@ import anyio
 import pytest
 
 import muster
-from muster.client.remote import hosts
-from muster.client.remote.links import Link
+from muster.client._remote import hosts
+from muster.client._remote.links import Link
 from muster_protocol.control.connection import UNAUTHENTICATED, Code, Failure
 from testkit.fake_daemon import HANG_UP, SILENCE, a_kv_result, a_status, hello, refusal
 from testkit.fake_hosts import ADDRESSES, die, fake_hosts

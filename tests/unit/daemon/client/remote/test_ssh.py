@@ -9,8 +9,8 @@ import tempfile
 import pytest
 
 import muster
-from muster.client.remote.addresses import parse_addresses
-from muster.client.remote.ssh import Ssh
+from muster.client._remote.addresses import parse_addresses
+from muster.client._remote.ssh import Ssh
 
 SSH = shutil.which("ssh")
 

@@ -6,8 +6,8 @@ import socket
 from typing import Final, Protocol
 
 from muster.client import calls
+from muster.client._remote.addresses import CONNECT_TIMEOUT_S
 from muster.client.errors import Incompatible
-from muster.client.remote.addresses import CONNECT_TIMEOUT_S
 from muster_protocol.control.bases import NoParams
 from muster_protocol.control.connection import ClientSession, FromServer, Reply, to_bytes
 

@@ -6,7 +6,12 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from muster.agents.process.others import AGENT_CALL_TIMEOUT_S, CIRCLES_MAX, MARGIN_S, AgentClient
+from muster.agents.process.agent_client import (
+    AGENT_CALL_TIMEOUT_S,
+    CIRCLES_MAX,
+    MARGIN_S,
+    AgentClient,
+)
 from muster_protocol.agents.link import AgentCall, CallAnswer, CallLost, CallOutcome
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError

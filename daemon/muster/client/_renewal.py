@@ -10,8 +10,8 @@ import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from muster.client._lease_clock import RENEW_TIMEOUT_S, Holding, now
 from muster.client.errors import Forbidden, NotFound
-from muster.client.holding import RENEW_TIMEOUT_S, Holding, now
 from muster.client.portable import block_signals
 from muster_protocol.errors import MusterError
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from muster.base.world import Clock
-from muster.runtime.threads import THREADS, Threads
+from muster.runtime._threads import THREADS, Threads
 
 STUCK_AFTER_S: Final = 10.0
 """A thread that outlasts its action by this time is a problem. One that is a little late is not."""

@@ -13,8 +13,8 @@ import trio.testing
 from muster.base.net.frames import FrameStream
 from muster.base.net.tcp import THIS_HOST, SocketStream
 from muster.base.world import TrioClock
+from muster.runtime._frame_batcher import WAITING_BYTES_MAX, FrameBatcher, InlineBatcher
 from muster.runtime.inline import InlineSteps
-from muster.runtime.turns import WAITING_BYTES_MAX, InlineSender, TurnSender
 from muster_protocol.limits import FRAME_BYTES_MAX
 
 
@@ -24,7 +24,7 @@ async def test_a_sender_is_full_while_the_other_side_does_not_read() -> None:
     async def send(frame: bytes) -> None:
         await reads.wait()
 
-    sender = TurnSender(send)
+    sender = FrameBatcher(send)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(sender.run)
         for is_full in (False, True):
@@ -43,7 +43,7 @@ async def test_inline_and_other_messages_keep_their_order_on_a_full_socket(seed)
     steps = InlineSteps(TrioClock())
     streams = [SocketStream(each, THIS_HOST) for each in trio.socket.socketpair()]
     ours, theirs = (FrameStream(each, bytes_max=FRAME_BYTES_MAX) for each in streams)
-    sender = InlineSender(ours, steps)
+    sender = InlineBatcher(ours, steps)
     count = 100
     received = []
 

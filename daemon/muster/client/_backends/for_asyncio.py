@@ -6,7 +6,7 @@ import asyncio
 import socket
 from typing import TYPE_CHECKING
 
-from muster.client.backends.base import Callback, Waiter
+from muster.client._backends.base import Callback, Waiter
 
 if TYPE_CHECKING:
     from muster.base.world import Clock

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from muster.base.world import Clock, TrioClock
-from muster.client.backends.base import Callback, Waiter
+from muster.client._backends.base import Callback, Waiter
 
 
 class TrioBackend:

@@ -15,8 +15,8 @@ import struct
 import time
 from typing import Final
 
+from muster.client._remote.addresses import CONNECT_TIMEOUT_S, KEEPALIVE_S, KEEPALIVES, Address
 from muster.client.errors import malformed_token
-from muster.client.remote.addresses import CONNECT_TIMEOUT_S, KEEPALIVE_S, KEEPALIVES, Address
 from muster_protocol.access.tokens import fingerprint_of, parse_token
 from muster_protocol.errors import UsageError
 

@@ -30,7 +30,7 @@ from msgspec.structs import replace
 
 from muster.base.world import Clock
 from muster.client import calls
-from muster.client.backends.for_trio import TrioBackend
+from muster.client._backends.for_trio import TrioBackend
 from muster.client.bursts import Bursts
 from muster.client.errors import TimedOut
 from muster.client.large_calls import ChunkedCall, Outcome, Step, arguments

@@ -27,11 +27,11 @@ from typing import Any, Final
 
 import msgspec
 
+from muster.client._remote.addresses import CONNECT_TIMEOUT_S, Address, parse_addresses
+from muster.client._remote.links import Link, Transport
+from muster.client._remote.tunnel import relay
 from muster.client.errors import TurnedAway, Unreachable
 from muster.client.portable import block_signals
-from muster.client.remote.addresses import CONNECT_TIMEOUT_S, Address, parse_addresses
-from muster.client.remote.links import Link, Transport
-from muster.client.remote.tunnel import relay
 from muster.client.target import Target
 from muster_protocol.control.connection import Code, Failure, to_bytes
 
@@ -124,10 +124,10 @@ class Remote(Target):
 
     def _transport(self, address: Address) -> Transport:
         if address.is_tls:
-            from muster.client.remote.tls import Tls
+            from muster.client._remote.tls import Tls
 
             return Tls(address, self.token, self._ca_file)
-        from muster.client.remote.ssh import Ssh
+        from muster.client._remote.ssh import Ssh
 
         return Ssh(address)
 

@@ -18,7 +18,7 @@ import tempfile
 from pathlib import Path
 from typing import IO, Final
 
-from muster.client.remote.addresses import CONNECT_TIMEOUT_S, KEEPALIVE_S, KEEPALIVES, Address
+from muster.client._remote.addresses import CONNECT_TIMEOUT_S, KEEPALIVE_S, KEEPALIVES, Address
 from muster_protocol.errors import UsageError
 
 COMMAND: Final = "muster relay"
