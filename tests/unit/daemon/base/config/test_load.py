@@ -225,6 +225,10 @@ def test_names_that_others_make_are_left_alone(tmp_path: Path) -> None:
     load(tmp_path, environ={"MUSTER_SERVICE_HOST": "10.0.0.1", "MUSTER_PORT": "tcp://10.0.0.1:1"})
 
 
+def test_the_fencing_token_of_a_lock_is_no_setting_of_the_section_fencing(tmp_path: Path) -> None:
+    assert load(tmp_path, environ={"MUSTER_FENCING_TOKEN": "17"}).config == load(tmp_path).config
+
+
 def test_the_gossip_profile_gives_what_is_not_set(tmp_path: Path) -> None:
     loaded = load(tmp_path, '[gossip]\nprofile = "wan"\nprobe_timeout_s = 2.0\n')
     items = {item.key: item for item in loaded.items}
