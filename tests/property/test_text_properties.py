@@ -83,4 +83,4 @@ def test_no_text_becomes_an_option_of_podman(text: str) -> None:
     task = accepted(Task(container=container, user=f"-{text}", directory=f"/{text}"))
     *options, last = run_arguments(task)
     names = [option.partition("=")[0] for option in options]
-    assert (names, last) == (["--volume", "--network", "--user", "--workdir"], "box")
+    assert (names, last) == (["--user", "--workdir", "--volume", "--network"], "box")

@@ -13,8 +13,9 @@ from muster.worker.cgroups import CPU_PERIOD_US, CPU_QUOTA_US_MIN
 from muster.worker.gpus import cdi_devices
 from muster.worker.instances import not_allowed
 from muster_protocol.programs.images import reference
+from muster_protocol.programs.options import ROWS
 from muster_protocol.programs.privileges import privileges
-from muster_protocol.programs.records import Container, Task
+from muster_protocol.programs.records import Container, Program, Task
 
 CPUS_MIN: Final = CPU_QUOTA_US_MIN / CPU_PERIOD_US
 
@@ -23,36 +24,20 @@ def run_arguments(task: Task) -> tuple[str, ...]:
     """The options, the image and its arguments."""
     container = task.container
     assert container is not None
-    memory = task.memory_bytes_max
-    lists = {
-        "publish": container.publish if container.has_own_ports else (),
-        "volume": container.volumes,
-        "device": cdi_devices(task),
-        "tmpfs": container.tmpfs,
-        "cap-add": container.cap_add,
-        "cap-drop": container.cap_drop,
-        "security-opt": container.security_options,
-        "ulimit": container.ulimits,
-    }
-    values = {
-        "network": container.network,
-        "user": task.user,
-        "workdir": task.directory,
+    values = {row.podman: row.value_in(Program(task=task)) for row in ROWS if row.podman} | {
+        "--publish": container.publish if container.has_own_ports else (),
+        "--device": tuple(cdi_devices(task)),
         # The container sees only its own group, and a JVM sizes its heap by that.
-        "memory": memory,
-        "memory-swap": memory,
-        "cpus": task.cpus_max and max(task.cpus_max, CPUS_MIN),
-        "entrypoint": container.entrypoint is not None and json.dumps(container.entrypoint),
-        "hostname": container.hostname,
-        "stop-signal": container.stop_signal and int(stop_signal(container.stop_signal)),
-        "shm-size": container.shm_bytes,
-        "pids-limit": container.pids_max,
+        "--memory-swap": task.memory_bytes_max,
+        "--cpus": task.cpus_max and max(task.cpus_max, CPUS_MIN),
+        "--entrypoint": container.entrypoint is not None and json.dumps(container.entrypoint),
+        "--stop-signal": container.stop_signal and int(stop_signal(container.stop_signal)),
     }
-    flags = {"init": container.init, "read-only": container.read_only}
     options = (
-        *(f"--{name}={value}" for name, each in lists.items() for value in each),
-        *(f"--{name}={value}" for name, value in values.items() if value),
-        *(f"--{name}" for name, is_set in flags.items() if is_set),
+        name if each is True else f"{name}={each}"
+        for name, value in values.items()
+        if value
+        for each in (value if isinstance(value, tuple) else (value,))
     )
     return (*options, image_of(container), *task.command)
 

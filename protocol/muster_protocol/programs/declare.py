@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.options import ROWS
 from muster_protocol.programs.records import START_GRACE_S, DataRules, Program, Task, record_bytes
 from muster_protocol.programs.rules.containers import normalized
 from muster_protocol.programs.rules.paths import CONTROL_CHARACTER, mounts_of, overlap
@@ -49,12 +50,6 @@ NICKNAMES: Final = {
     "@annually": "0 0 1 1 *",
 }
 """As crontab(5) has them."""
-
-INTERNAL_FIELDS: Final = (
-    *("task", "version", "is_wanted", "declared_wall", "asked_wall", "alike_since"),
-    *("number", "secrets_id", "not_as_root"),
-)
-"""Fields of a program that are no change by its user. Those of its task count one by one."""
 
 
 def completed(program: Program, *, name: str, files: tuple[str, ...], size: int) -> Program:
@@ -234,11 +229,12 @@ def started(program: Program, *, is_running: bool, wall: float) -> Program:
 
 def changes(before: Program, after: Program) -> list[str]:
     """The names of the fields that a user has changed."""
+    skipped = {"task", *(option.field for option in ROWS if not option.key)}
     pairs = ((before, after), (before.task, after.task))
     fields = [
         "data" if name == "more_data" else name
         for old, new in pairs
         for name in old.__struct_fields__
-        if name not in INTERNAL_FIELDS and getattr(old, name) != getattr(new, name)
+        if name not in skipped and getattr(old, name) != getattr(new, name)
     ]
     return list(dict.fromkeys(fields))  # a program and its task have `data`

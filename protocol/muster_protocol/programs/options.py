@@ -1,47 +1,347 @@
-"""The names under which users know the fields of a program."""
+"""The options of a program, one row for each.
+
+The rows give the parser and the help of `muster run`, the keys of `muster apply` and `muster
+export`, the lines of a diff, the version gate, and the arguments of Podman. They do not say what a
+limited `deploy` may change: `releases` lists that, so that a new option is refused by default.
+"""
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Iterator, Mapping
+from typing import Any, Final, Literal
 
-OPTIONS: Final = {
-    "environment": "env",
-    "secrets": "secret",
-    "secrets_id": "secret",
-    "memory_bytes_max": "memory",
-    "cpus_max": "cpus",
-    "needs": "gpus",
-    "targets": "target",
-    "mounts": "needs-mount",
-    "stop_within_s": "stop-after",
-    "start_within_s": "start-within",
-    "healthy_within_s": "healthy-within",
-    "limit_s": "time-limit",
-    "delay_s": "random-delay",
-    "waits": "if-running",
-    "may_overlap": "when-alone",
-    "labels": "label",
-    "ports": "port",
-    "container": "image",
-    "files": "file",
-    "has_network": "network",
-    "restarts_alone": "restart",
-    "awaits_health": "await-health",
-    "more_data": "more data",
-    "publish": "port (published)",
-    "volumes": "volume",
-    "aliases": "alias",
-    "shm_bytes": "shm-size",
-    "security_options": "security-opt",
-    "pids_max": "pids-limit",
-    "ulimits": "ulimit",
-    "digest": "code",
-    "kind": "class",
-    "lock": "deps",
+import msgspec
+from msgspec.structs import replace
+
+from muster_protocol.programs import records
+from muster_protocol.programs.records import Program, Task
+
+DEFAULTS: Final[Mapping[str, records.Record]] = {
+    "program": Program(task=Task()),
+    "task": Task(),
+    "container": records.Container(image=""),
+    "health": records.Health(),
+    "data": records.DataRules(),
+    "agent": records.AgentCode(module=""),
+    "deps": records.Dependencies(),
 }
-"""Fields that have other names than their options."""
+"""The parts of a declaration, as they are without any option."""
+
+GROUPS_SINCE: Final = 3
+"""The cluster version that added groups, keyed agents, held schedules and `alike_since`."""
+
+STACKS_SINCE: Final = 5
+"""The cluster version that added the options for Compose stacks, and dependencies."""
+
+
+class Option(msgspec.Struct, frozen=True):
+    """An option of `muster run`, a key of `muster apply`, and the field that they set."""
+
+    key: str
+    path: str
+    """Where it is stored, as PART.FIELD. Empty if it has no field of its own."""
+    kind: str = "text"
+    """How its value is read and written. The command line defines these in `option_values`."""
+    metavar: str | None = None
+    help: str = ""
+    choices: tuple[str, ...] | None = None
+    """For a switch, these are the words for false and true."""
+    short: str = ""
+    old_key: str = ""
+    scope: Literal["program", "member", "both"] = "program"
+    """Whether users set it for a whole program, or for one member of a group."""
+    since: int = 0
+    """The cluster version that it needs. An older release would drop the field."""
+    podman: str = ""
+    """The option of `podman run` that gets the stored value."""
+    takes_float: bool = False
+    """A file may set it to a number such as 0.5, without quotes."""
+    late: Literal["", "refused", "passed"] = ""
+    """Overrides `is_passed_late`."""
+
+    @property
+    def part(self) -> str:
+        return self.path.partition(".")[0]
+
+    @property
+    def field(self) -> str:
+        return self.path.partition(".")[2]
+
+    @property
+    def dest(self) -> str:
+        """Its attribute in a parser's result."""
+        return self.key.replace("-", "_")
+
+    @property
+    def is_passed_late(self) -> bool:
+        """Whether a command gets this option if it follows the command, even without `--`. Releases
+        that lacked `--file` accepted `muster run --name web serve --file x`."""
+        return self.late == "passed" if self.late else self.since >= STACKS_SINCE
+
+    def value_in(self, program: Program) -> Any:
+        """The stored value, or None if it is the default."""
+        if not self.path:
+            return None
+        outer = {"program": program, "task": program.task, "data": program.data}
+        record = outer[self.part] if self.part in outer else getattr(program.task, self.part)
+        value = getattr(record, self.field, None)
+        return None if value == getattr(DEFAULTS[self.part], self.field) else value
+
+
+SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
+    "process and environment": (
+        Option("unit", "task.unit", "text", "U", scope="both",
+               help="run an existing systemd service instead of a command"),
+        Option("user", "task.user", "text", "U", short="-u", scope="both", podman="--user",
+               help="run the command as this user"),
+        Option("directory", "task.directory", "text", "DIR", short="-w", scope="both",
+               podman="--workdir", help="working directory (default: the user's home)"),
+        Option("env", "task.environment", "pairs", "K=V", short="-e", scope="both",
+               help="set an environment variable"),
+        Option("env-file", "", "texts", "FILE", scope="both", late="passed",
+               help="read environment variables from a local file; --env overrides them"),
+        Option("file", "task.files", "texts", "FILE[:PATH]", scope="both", since=5,
+               help="deploy a local configuration file or directory, to PATH in a container or "
+               "under $MUSTER_FILES"),
+        Option("secret", "task.secrets", "texts", "NAME[=FILE]",
+               help="read a secret from FILE or standard input, and provide it as "
+               "$MUSTER_SECRETS/NAME"),
+        Option("may", "task.may", "texts", "ROLE:PATTERN", since=5,
+               help="give the program a token with only these permissions, such as use:'cart*'"),
+        Option("stop-after", "task.stop_within_s", "time", "T", scope="both", takes_float=True,
+               help="stop timeout between SIGTERM and SIGKILL, in which an agent may finish its "
+               "running actions (default: 5s, or 90s for a unit)"),
+    ),
+    "resource limits": (
+        Option("memory", "task.memory_bytes_max", "size", "SIZE", short="-m", scope="both",
+               podman="--memory", takes_float=True,
+               help="memory limit, such as 200M"),
+        Option("cpus", "task.cpus_max", "number", "N", scope="both", takes_float=True,
+               help="CPU limit in cores, such as 0.5"),
+        Option("gpus", "task.needs", "gpus", "N", since=5,
+               help="reserve N GPUs for each instance, and list them in $CUDA_VISIBLE_DEVICES"),
+    ),
+    "placement and failover": (
+        Option("replicas", "program.replicas", "instances", "N", takes_float=True,
+               help="run N instances, each on a different host"),
+        Option("everywhere", "program.everywhere", "flag", help="run one instance on every host"),
+        Option("on", "program.on", "nodes", "NODE,...", help="run only on these hosts"),
+        Option("prefer", "program.prefer", "nodes", "NODE,...",
+               help="prefer these hosts, in this order"),
+        Option("label", "program.labels", "pairs", "K=V", short="-l",
+               help="run only on hosts with this label"),
+        Option("needs-mount", "task.mounts", "texts", "PATH",
+               help="run only on hosts where PATH is mounted"),
+        Option("where", "task.where", "shell", "COMMAND",
+               help="for an --address without a program: choose a host where this command "
+               "succeeds"),
+        Option("balance", "program.balance", "flag",
+               help="allow rebalancing to move the program to a host with less load"),
+        Option("fence", "program.fence", "flag", since=3,
+               help="power off an unresponsive host before the failover (STONITH); needs "
+               "[fencing]"),
+        Option("when-alone", "task.may_overlap", "switch", choices=("stop", "keep"),
+               help="if the host is cut off from the cluster, stop the program (default), or keep "
+               "it running at the risk that it runs twice (split brain)"),
+    ),
+    "networking": (
+        Option("port", "program.ports", "ports", "NAME=PORT", scope="both", since=3,
+               help="announce a port, such as http=8080; a container publishes "
+               "[ADDRESS:]HOST[:INSIDE][/udp], such as http=8080:80, dns=127.0.0.1:53/udp or "
+               "rtp=9000-9099/udp"),
+        Option("address", "task.address", "text", "A/P",
+               help="floating IP (virtual IP) that follows the program, such as 192.0.2.100/24"),
+    ),
+    "replicated volume (not a backup)": (
+        Option("data", "task.data", "texts", "DIR", since=3,
+               help="replicate this directory, so that it fails over with the program; repeat for "
+               "more directories ($MUSTER_DATA, $MUSTER_DATA_2 ...)"),
+        Option("data-every", "data.every_s", "time", "T",
+               help="replication interval (default: 30s)"),
+        Option("data-replicas", "data.copies", "count", "N", old_key="data-copies",
+               help="number of replicas on other hosts (default: 1); with 0, the volume stays on "
+               "its host"),
+        Option("max-loss", "data.max_loss_s", "time_or_zero", "T",
+               help="maximum data loss (RPO): fail over only to a replica that is at most this "
+               "far behind (default: 5m); 0 disables automatic failover"),
+        Option("data-from", "data.use", "text", "NODE",
+               help="take the initial data from this host, and set other hosts' directories aside"),
+    ),
+    "health checks and rollouts": (
+        Option("health", "task.health", "health", "CHECK", scope="both",
+               help="restart the program if this health check keeps failing: http://..., "
+               """HOST:PORT, a shell 'COMMAND', or '["COMMAND", "ARG"]' without a shell"""),
+        Option("health-interval", "health.every_s", "time", "T", scope="both",
+               help="time between checks (default: 10s)"),
+        Option("health-timeout", "health.within_s", "time", "T", scope="both",
+               help="timeout of each check (default: 5s)"),
+        Option("health-failures", "health.failures", "count", "N", scope="both",
+               help="restart after N failed checks in a row (default: 3)"),
+        Option("health-start-period", "health.start_period_s", "time_or_zero", "T", scope="both",
+               since=5,
+               help="startup grace period, in which failed checks are ignored until one succeeds "
+               "(default: 1m, or --healthy-within if that is longer)"),
+        Option("healthy-within", "program.healthy_within_s", "time", "T", since=5,
+               help="rollout deadline: a new version fails if an instance is not healthy by then "
+               "(default: 5m)"),
+        Option("on-failure", "program.on_failure", "text", choices=("pause", "rollback"), since=5,
+               help="if a new version fails, pause the rollout or roll back to the last good "
+               "version (default: on_failure in [cluster])"),
+    ),
+    "cron jobs and one-off jobs": (
+        Option("cron", "program.cron", "text", "EXPR",
+               help="run on a cron schedule, such as '0 3 * * *'"),
+        Option("zone", "program.zone", "text", "Z",
+               help="time zone of the schedule (default: this machine's)"),
+        Option("once", "task.once", "flag", scope="both", help="run a one-off job to completion"),
+        Option("at-boot", "program.at_boot", "flag", since=3,
+               help="run the job once on each host after each boot"),
+        Option("retry", "program.retry", "flag",
+               help="retry the job if its host dies during the run"),
+        Option("time-limit", "task.limit_s", "time", "T", since=3,
+               help="job timeout: stop a run after this time, such as 2h"),
+        Option("like-cron", "task.like_cron", "flag", since=5, late="refused",
+               help="use cron's PATH and SHELL, and wait for the job's background processes"),
+        Option("random-delay", "program.delay_s", "time", "T", since=3,
+               help="delay each run by a random time up to T (jitter)"),
+        Option("if-running", "program.waits", "switch", choices=("skip", "wait"), since=3,
+               help="if runs would overlap, skip the new run (default), or wait for the previous "
+               "one"),
+    ),
+    "alerts": (
+        Option("email-to", "program.email_to", "emails", "ADDRESS", since=3,
+               help="e-mail failures and moves to this address instead of email_to in [alerts]; "
+               "the mail server is smtp in [alerts], by default the leader's host"),
+        Option("target", "program.targets", "texts", "TARGET", since=5,
+               help="service level objective (SLO) for an agent's calls, such as '99% in 100ms' "
+               "or '1% errors'; a missed target is reported as a problem"),
+    ),
+    "containers (Podman)": (
+        Option("image", "container.image", "text", "IMAGE", scope="both", since=3,
+               help="run this container image; an optional COMMAND runs inside it"),
+        Option("volume", "container.volumes", "texts", "V", scope="both", podman="--volume",
+               help="mount, such as /srv/shop:/data; --volume alone replicates nothing, so add "
+               "--data for files that must fail over"),
+        Option("network", "container.network", "text", "N", scope="both", podman="--network",
+               help="container network, such as host"),
+        Option("entrypoint", "container.entrypoint", "entrypoint", "WORDS", scope="both", since=5,
+               help="override the image's entrypoint and command, such as '/bin/sh -c'; '[]' for "
+               "none"),
+        Option("hostname", "container.hostname", "text", "NAME", scope="both", since=5,
+               podman="--hostname", help="hostname inside the container"),
+        Option("init", "container.init", "flag", scope="both", since=5, podman="--init",
+               help="run an init as PID 1, which forwards signals and reaps zombies"),
+        Option("stop-signal", "container.stop_signal", "text", "SIGNAL", scope="both", since=5,
+               help="stop signal, such as SIGINT (default: the image's)"),
+        Option("shm-size", "container.shm_bytes", "size", "SIZE", scope="both", since=5,
+               podman="--shm-size", help="size of /dev/shm, such as 256M"),
+        Option("tmpfs", "container.tmpfs", "texts", "PATH", scope="both", since=5, podman="--tmpfs",
+               help="mount a tmpfs, such as /tmp or /tmp:size=64m"),
+        Option("read-only", "container.read_only", "flag", scope="both", since=5,
+               podman="--read-only", help="make the root file system read-only"),
+        Option("cap-add", "container.cap_add", "texts", "CAP", scope="both", since=5,
+               podman="--cap-add",
+               help="add a capability, such as NET_ADMIN, if the host allows it"),
+        Option("cap-drop", "container.cap_drop", "texts", "CAP", scope="both", since=5,
+               podman="--cap-drop", help="drop a capability, or ALL"),
+        Option("security-opt", "container.security_options", "texts", "OPTION", scope="both",
+               since=5, podman="--security-opt", help="security option, such as no-new-privileges"),
+        Option("pids-limit", "container.pids_max", "positive", "N", scope="both", since=5,
+               podman="--pids-limit", help="maximum number of processes and threads"),
+        Option("ulimit", "container.ulimits", "texts", "LIMIT", scope="both", since=5,
+               podman="--ulimit", help="set a ulimit, such as nofile=1024:2048"),
+    ),
+    "Python agents, dependencies and process pools": (
+        Option("module", "agent.module", "text", "M:CLASS",
+               help="run an agent by its module and class name"),
+        Option("keyed", "agent.keyed", "flag",
+               help="required if an agent class that is installed on the hosts has `keyed = True`"),
+        Option("start-within", "task.start_within_s", "time", "T", since=5, late="refused",
+               takes_float=True,
+               help="startup timeout for importing an agent and loading its resources (default: "
+               "10m)"),
+        Option("python", "agent.python", "text", "PATH",
+               help="Python interpreter for an agent; with --deps, a version such as 3.12"),
+        Option("deps", "task.deps", "flag", since=5,
+               help="upload an agent, script or --project, and install its dependencies from a "
+               "PEP 723 header, uv.lock, pyproject.toml or requirements.txt"),
+        Option("project", "deps.project", "text", "DIR", since=5,
+               help="with --deps: upload this directory, and run COMMAND in it"),
+        Option("pool", "", "text", "DIR", late="passed",
+               help="run a process pool for cluster.executor on each host, with this directory or "
+               "Python file"),
+        Option("processes", "", "positive", "N", late="passed",
+               help="pool processes per host (default: one per core)"),
+    ),
+}  # fmt: skip
+"""The options of the command line, under the headings of its help."""
+
+RUN_OPTIONS: Final = tuple(option for section in SECTIONS.values() for option in section)
+
+TABLE_OPTIONS: Final = (
+    Option("name", "task.name", scope="member", since=5),
+    Option("command", "task.command", "words", scope="both"),
+    *RUN_OPTIONS,
+    Option("alias", "container.aliases", "texts", scope="member", since=5),
+    Option("restart", "task.restarts_alone", "switch", choices=("group", "alone"), scope="member",
+           since=5),
+    Option("await-health", "task.awaits_health", "flag", scope="member", since=5),
+)  # fmt: skip
+"""The keys of a table in a file."""
+
+ROWS: Final = (
+    *TABLE_OPTIONS,
+    # These fields follow from other options. The key is their name in messages.
+    Option("members", "task.members", since=3),
+    Option("image", "task.container", since=3),
+    Option("network", "task.has_network", "switch", choices=("", "private"), since=5),
+    Option("more data", "task.more_data", "texts", since=5),
+    Option("port (published)", "container.publish", "texts"),
+    Option("class", "agent.kind"),
+    Option("code", "agent.digest"),
+    Option("deps", "deps.lock"),
+    # The daemon sets these fields, so they never count as a user's change.
+    *(Option("", f"program.{field}") for field in ("version", "number", "secrets_id", "is_wanted")),
+    *(Option("", f"program.{field}") for field in ("declared_wall", "asked_wall")),
+    Option("", "program.alike_since", since=3),
+    Option("", "task.not_as_root", since=5),
+)
+
+BY_PATH: Final = {option.path: option for option in ROWS if option.path}
+
+_AFTER_STACKS: Final = tuple(option for option in ROWS if option.since > STACKS_SINCE)
 
 
 def option_of(field: str) -> str:
-    """The option that sets a field of a program or of its task."""
-    return OPTIONS.get(field, field.replace("_", "-"))
+    """The name under which users know a field of a program or of one of its parts."""
+    keys = (option.key for option in ROWS if option.field == field and option.key)
+    return next(keys, field.replace("_", "-"))
+
+
+def needed_versions(program: Program) -> dict[int, str]:
+    """The cluster versions that a program needs, each with one feature that needs it."""
+    if program.on_failure == "pause":  # this is stored as the default
+        program = replace(program, on_failure="")
+    task = program.task
+    needed: dict[int, str] = {}
+    for option in _in_use(program, ROWS):
+        name = f"--{option.key}" if option.help else f"`{option.key or option.field}`"
+        if option.since:
+            needed.setdefault(option.since, name)
+    if program.has_many_agents or program.is_paused:
+        needed.setdefault(GROUPS_SINCE, "this program")
+    if any(task.data or member.once for member in task.members):
+        needed.setdefault(STACKS_SINCE, "a group with `data` or `once`")
+    return needed
+
+
+def is_too_new(program: Program, worker_version: int) -> bool:
+    """Whether a worker would drop an option that was added after `STACKS_SINCE`."""
+    return any(option.since > worker_version for option in _in_use(program, _AFTER_STACKS))
+
+
+def _in_use(program: Program, options: tuple[Option, ...]) -> Iterator[Option]:
+    for option in options:
+        members = (Program(task=member) for member in program.task.members)
+        if any(option.value_in(each) is not None for each in (program, *members)):
+            yield option

@@ -23,7 +23,7 @@ Additions of each version:
   0  the first
   1  `Raise`, `DeletePrefix`
   2  `Transaction`, `Renew`, `EndLease`
-  3  fields of `Program`: see `programs.records.NEEDED`; entries of agents
+  3  fields of `Program`: see `programs.options`; entries of agents
   4  the Raft frame `Awaiting`, which a node sends to each peer whose hello names this version
   5  `store.reserve`; the report of an unreachable leader; `Purpose.MESH`;
      `Task.more_data`: several directories in a volume; `Task.start_within_s`;

@@ -15,17 +15,16 @@ from msgspec.structs import replace
 from muster.agents.commands import packing
 from muster.scheduler.commands.local_files import LocalFiles
 from muster.scheduler.commands.option_tables import from_table
-from muster.scheduler.commands.option_values import shell
-from muster.scheduler.commands.run_options import CONTAINER_KEYS, OLD_KEYS, add_options
+from muster.scheduler.commands.run_options import add_options, fields_of, given
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.records import GPU, NAME, Container, DataRules, Health, Program, Task
+from muster_protocol.programs.records import NAME, Container, DataRules, Health, Program, Task
 
 if TYPE_CHECKING:
     import argparse
 
     from muster.control.cli.context import Context
 
-__all__ = ["OLD_KEYS", "add_options", "declared", "from_table", "host_zone", "warn_of_zone"]
+__all__ = ["add_options", "declared", "from_table", "host_zone", "warn_of_zone"]
 
 SECRET_BYTES_MAX: Final = 64 * 1024
 """The largest secret file. A whole declaration may not be larger, either."""
@@ -54,31 +53,15 @@ def declared(
     members = getattr(args, "members", ())
     task = _group(args, local) if members else _task(args, local)
     task, files = _with_code(name, replace(task, command=tuple(command)), args, context, directory)
-    given = (args.data_every, args.data_replicas, args.max_loss, args.data_from)
-    fields = zip(DataRules.__struct_fields__, given, strict=False)  # the last one is no option
-    rules = {name: value for name, value in fields if value is not None}
-    program = Program(
-        task=task,
-        data=DataRules(**rules) if rules else None,
-        replicas=args.replicas or 1,
+    rules = fields_of(args, "data")
+    fields = fields_of(
+        args,
+        "program",
         everywhere=args.everywhere or bool(args.pool and not args.replicas),
-        on=tuple(args.on),
-        prefer=tuple(args.prefer),
-        labels=dict(args.label),
-        cron=args.cron,
         zone=args.zone or (host_zone(context.environ.get("TZ", "")) if args.cron else ""),
-        retry=args.retry,
-        balance=args.balance,
-        email_to=tuple(args.email_to),
         ports=_named_ports([args, *members], task),
-        fence=args.fence,
-        at_boot=args.at_boot,
-        waits=args.if_running == "wait",
-        targets=tuple(args.target),
-        on_failure=args.on_failure,
-        **({"healthy_within_s": args.healthy_within} if args.healthy_within else {}),
-        **({"delay_s": args.random_delay} if args.random_delay else {}),
     )
+    program = Program(task=task, data=DataRules(**rules) if rules else None, **fields)
     secrets = _secrets(args.secret, context, directory)
     return {"name": name, "program": program, "secrets": secrets, **files}
 
@@ -109,9 +92,8 @@ def _group(args: argparse.Namespace, local: LocalFiles) -> Task:
         raise UsageError(
             f'the network of a group is "{GROUP_NETWORK}": write any other for each member'
         )
-    for key in CONTAINER_KEYS:
-        if key != "network" and _is_given(args, key):
-            raise UsageError(f"the whole group has no `{key}`: write that for each member")
+    if key := _container_key(args):
+        raise UsageError(f"the whole group has no `{key}`: write that for each member")
     members = []
     for number, member in enumerate(args.members, start=1):
         try:
@@ -130,16 +112,9 @@ def _member(args: argparse.Namespace, local: LocalFiles) -> Task:
     if args.once and args.restart:
         raise UsageError("with `once`, it never restarts: leave out `restart`")
     task = _task(args, local)
-    if args.alias:
-        if task.container is None:
-            raise UsageError("only a container has `alias`: name its `image`")
-        task = replace(task, container=replace(task.container, aliases=tuple(args.alias)))
-    return replace(
-        task,
-        name=args.name,
-        restarts_alone=args.restart == "alone",
-        awaits_health=args.await_health,
-    )
+    if args.alias and task.container is None:
+        raise UsageError("only a container has `alias`: name its `image`")
+    return replace(task, name=args.name)
 
 
 def _named_ports(tables: list[argparse.Namespace], task: Task) -> dict[str, int]:
@@ -165,43 +140,25 @@ def _task(args: argparse.Namespace, local: LocalFiles) -> Task:
             f"port {special.name}: UDP, an address and a range are for a container that publishes "
             "its ports: name one TCP port, or leave it out"
         )
-    return Task(
-        command=tuple(args.command),
-        unit=args.unit,
-        user=args.user,
-        directory=args.directory,
+    fields = fields_of(
+        args,
+        "task",
         environment=local.variables(args.env_file) | dict(args.env),
         files=local.config_files(args.file, is_container=container is not None),
-        memory_bytes_max=args.memory,
-        cpus_max=args.cpus,
-        mounts=tuple(args.needs_mount),
-        address=args.address,
-        where=shell(args.where) if args.where else (),
         health=_health(args),
         stop_within_s=args.stop_after or (UNIT_STOP_TIMEOUT_S if args.unit else STOP_TIMEOUT_S),
-        once=args.once,
-        may_overlap=args.when_alone == "keep",
         data=args.data[0] if args.data else "",
         more_data=tuple(args.data[1:]),
-        container=container,
-        like_cron=args.like_cron,
-        may=tuple(args.may),
-        needs={GPU: args.gpus} if args.gpus else {},
-        **({"start_within_s": args.start_within} if args.start_within else {}),
-        **({"limit_s": args.time_limit} if args.time_limit else {}),
+        name="",  # `--name` names the program, and only a member's task has a name
+        secrets=(),  # the daemon sets these
+        deps=None,  # `_with_code` sets these
     )
+    return Task(container=container, **fields)
 
 
 def _health(args: argparse.Namespace) -> Health | None:
     """The check with its times. Errors: UsageError if there are times alone."""
-    given = (
-        args.health_interval,
-        args.health_timeout,
-        args.health_failures,
-        args.health_start_period,
-    )
-    fields = zip(("every_s", "within_s", "failures", "start_period_s"), given, strict=True)
-    times = {name: value for name, value in fields if value is not None}
+    times = fields_of(args, "health")
     check: Health | None = args.health
     if times and check is None:
         raise UsageError("these times are about a health check: name that as `health`")
@@ -212,41 +169,23 @@ def _container(args: argparse.Namespace) -> Container | None:
     if not args.image:
         if args.volume or (args.network and not getattr(args, "members", ())):
             raise UsageError("only a container has volumes and a network: name its `image`")
-        for key in CONTAINER_KEYS:
-            if key != "network" and _is_given(args, key):
-                raise UsageError(f"only a container has `{key}`: name its `image`")
+        if key := _container_key(args):
+            raise UsageError(f"only a container has `{key}`: name its `image`")
         return None
-    return Container(
-        image=args.image,
-        publish=tuple(port.text for port in args.port),
-        volumes=tuple(args.volume),
-        network=args.network,
-        entrypoint=args.entrypoint,
-        hostname=args.hostname,
-        init=args.init,
-        stop_signal=args.stop_signal,
-        shm_bytes=args.shm_size,
-        tmpfs=tuple(args.tmpfs),
-        read_only=args.read_only,
-        cap_add=tuple(args.cap_add),
-        cap_drop=tuple(args.cap_drop),
-        security_options=tuple(args.security_opt),
-        pids_max=args.pids_limit,
-        ulimits=tuple(args.ulimit),
-    )
+    return Container(publish=tuple(port.text for port in args.port), **fields_of(args, "container"))
 
 
-def _is_given(args: argparse.Namespace, key: str) -> bool:
-    """An empty `entrypoint` is given, too."""
-    value = getattr(args, key.replace("-", "_"))
-    return bool(value) or value == ()
+def _container_key(args: argparse.Namespace) -> str:
+    """A given option that needs an `image`, apart from those with an error of their own."""
+    keys = (option.key for option in given(args, "container"))
+    return next((key for key in keys if key not in ("image", "network", "alias")), "")
 
 
-def _secrets(given: list[str], context: Context, directory: str) -> dict[str, bytes]:
-    if sum("=" not in text for text in given) > 1:
+def _secrets(texts: list[str], context: Context, directory: str) -> dict[str, bytes]:
+    if sum("=" not in text for text in texts) > 1:
         raise UsageError("standard input holds one secret: name files for the others")
     secrets = {}
-    for text in given:
+    for text in texts:
         name, has_file, file = text.partition("=")
         _check_secret_name(name)
         if has_file and not file:

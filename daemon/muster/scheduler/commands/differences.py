@@ -13,50 +13,11 @@ from typing import Any, Final
 
 import msgspec
 
-from muster.scheduler.commands.option_values import shell
-from muster_protocol.programs.options import option_of
-from muster_protocol.programs.records import (
-    AgentCode,
-    ConfigFile,
-    Container,
-    DataRules,
-    Dependencies,
-    Health,
-    Program,
-    Task,
-)
+from muster.scheduler.commands.option_values import KINDS, shell
+from muster_protocol.programs.options import BY_PATH, DEFAULTS, Option
+from muster_protocol.programs.records import ConfigFile, Container, Health, Program, Task
 
 NONE: Final = "(none)"
-
-_NESTED_OPTIONS: Final[Mapping[tuple[type, str], str]] = {
-    (Health, "every_s"): "health-interval",
-    (Health, "within_s"): "health-timeout",
-    (Health, "failures"): "health-failures",
-    (Health, "start_period_s"): "health-start-period",
-    (DataRules, "every_s"): "data-every",
-    (DataRules, "copies"): "data-replicas",
-    (DataRules, "max_loss_s"): "max-loss",
-    (DataRules, "use"): "data-from",
-}
-
-_WORDS: Final[Mapping[str, tuple[str, str]]] = {
-    "waits": ("skip", "wait"),
-    "may_overlap": ("stop", "keep"),
-    "has_network": (NONE, "private"),
-    "restarts_alone": ("group", "alone"),
-}
-"""The values of the options that are stored as false and true."""
-
-_NO_OPTIONS: Final = frozenset(
-    (
-        *("version", "is_wanted", "declared_wall", "asked_wall", "alike_since", "is_paused"),
-        *("number", "secrets_id", "use_wall", "not_as_root"),
-    )
-)
-"""The daemon sets these fields."""
-
-_SIZES: Final = ((2**40, "T"), (2**30, "G"), (2**20, "M"), (2**10, "K"))
-_SPANS: Final = ((86_400, "d"), (3_600, "h"), (60, "m"))
 
 
 def differences(before: Program | None, after: Program, changes: Sequence[str] = ()) -> list[str]:
@@ -65,8 +26,8 @@ def differences(before: Program | None, after: Program, changes: Sequence[str] =
     old = before or Program(task=Task())
     lines = [
         *_of_task(old.task, after.task),
-        *_of_fields(old.data or DataRules(), after.data or DataRules()),
-        *_of_fields(old, after, but=("task", "data")),
+        *_of_fields("data", old.data, after.data),
+        *_of_fields("program", old, after),
     ]
     has_new_id = bool(old.secrets_id and after.secrets_id) and old.secrets_id != after.secrets_id
     has_same_names = old.task.secrets == after.task.secrets
@@ -77,16 +38,15 @@ def differences(before: Program | None, after: Program, changes: Sequence[str] =
 
 def _of_task(old: Task, new: Task) -> Iterator[str]:
     no_container = Container(image="")
-    no_agent = AgentCode(module="")
     before = old.container or no_container
     after = new.container or no_container
-    yield from _of_fields(before, after, but=("digest", "resolve"))
+    yield from _of_fields("container", before, after)
     if before.digest != after.digest and not after.resolve:
         yield f"image digest: {before.digest or NONE} -> {after.digest or NONE}"
-    yield from _of_fields(old.agent or no_agent, new.agent or no_agent, but=("lock",))
-    yield from _of_fields(old.deps or Dependencies(), new.deps or Dependencies())
-    apart = ("container", "agent", "health", "environment", "secrets", "files", "members", "name")
-    yield from _of_fields(old, new, but=(*apart, "deps"))
+    yield from _of_fields("agent", old.agent, new.agent)
+    yield from _of_fields("deps", old.deps, new.deps)
+    apart = ("container", "deps", "health", "environment", "secrets", "files", "members", "name")
+    yield from _of_fields("task", old, new, but=apart)
     yield from _of_health(old.health or Health(), new.health or Health())
     yield from _by_name("env", old.environment, new.environment, lambda _old, _new: "changed")
     secrets = dict.fromkeys(old.secrets), dict.fromkeys(new.secrets)
@@ -96,24 +56,26 @@ def _of_task(old: Task, new: Task) -> Iterator[str]:
     yield from _of_members(old, new)
 
 
-def _of_fields(old: Any, new: Any, *, but: Sequence[str] = ()) -> Iterator[str]:
-    """The fields in which two records of one type differ."""
-    for field, value in msgspec.structs.asdict(new).items():
-        earlier = getattr(old, field)
-        if earlier != value and field not in _NO_OPTIONS and field not in but:
-            option = _NESTED_OPTIONS.get((type(new), field)) or option_of(field)
-            yield f"{option}: {_shown(field, earlier)} -> {_shown(field, value)}"
+def _of_fields(part: str, old: Any, new: Any, *, but: Sequence[str] = ()) -> Iterator[str]:
+    """The options in which one part of two declarations differs. None stands for its defaults."""
+    for field, value in msgspec.structs.asdict(new or DEFAULTS[part]).items():
+        earlier = getattr(old or DEFAULTS[part], field)
+        option = BY_PATH.get(f"{part}.{field}")
+        if earlier != value and option and option.key and field not in but:
+            yield f"{option.key}: {_shown(option, earlier)} -> {_shown(option, value)}"
 
 
 def _of_health(old: Health, new: Health) -> Iterator[str]:
     if (old.target, old.command) != (new.target, new.command):
         yield f"health: {_check(old)} -> {_check(new)}"
-    yield from _of_fields(old, new, but=("target", "command"))
+    yield from _of_fields("health", old, new)
 
 
 def _check(health: Health) -> str:
     """A health check as users write it, without the password in its URL."""
-    return re.sub("//[^/]*@", "//***@", health.target) or _shown("where", health.command)
+    return re.sub("//[^/]*@", "//***@", health.target) or _shown(
+        BY_PATH["task.where"], health.command
+    )
 
 
 def _by_name(
@@ -165,34 +127,28 @@ def _is_unnamed(task: Task) -> bool:
     return not (task.name or task.unit)
 
 
-def _shown(field: str, value: Any) -> str:
+def _shown(option: Option, value: Any) -> str:
     """The value of a field, as users write it."""
     if isinstance(value, bool):
-        return _WORDS.get(field, ("false", "true"))[value]
-    if field == "on_failure":
-        return str(value or "pause")
-    if field == "entrypoint" and value == ():
+        return (option.choices or ("false", "true"))[value] or NONE
+    if option.choices:
+        return str(value or option.choices[0])
+    if option.kind == "entrypoint" and value == ():
         return '""'
-    if field in ("copies", "max_loss_s") and not value:
-        return "0"
     if not value:
-        return NONE
-    if field == "where" and value == shell(value[-1]):  # users write one text for a shell
+        return "0" if option.part == "data" and value == 0 else NONE
+    if option.kind == "shell" and value == shell(value[-1]):  # users write one text for a shell
         return str(value[-1])
-    if field in ("command", "where", "entrypoint"):
+    if option.kind in ("words", "shell", "entrypoint"):
         return shlex.join(value)
-    if field.endswith("_s"):
-        return _in_units(value, _SPANS, "s")
-    if "_bytes" in field:
-        return _in_units(value, _SIZES, "")
     if isinstance(value, dict):
         return ", ".join(f"{name}={each}" for name, each in value.items())
     if isinstance(value, tuple):
         return ", ".join(value)
-    return str(value[:12] if field in ("digest", "lock", "project") else value)
-
-
-def _in_units(value: float, units: Sequence[tuple[int, str]], plain: str) -> str:
-    """A number in the largest unit that divides it."""
-    size, unit = next((each for each in units if value % each[0] == 0), (1, plain))
-    return f"{value / size:.15g}{unit}"
+    if option.kind == "size" and value % 1024:
+        return str(value)
+    if isinstance(value, float):
+        value = float(f"{value:.15g}")  # 1.1h is 3960.0000000000005 seconds
+    if isinstance(value, str):
+        return value[:12] if option.field in ("digest", "lock", "project") else value
+    return str(KINDS[option.kind].write(value))

@@ -2,37 +2,19 @@
 
 from __future__ import annotations
 
+import argparse
 import re
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-import msgspec
-
-from muster.control.cli.parser import Misused, Parser, suggestion, values_of
-from muster.scheduler.commands.option_values import HEALTH_TARGET, split_words
-from muster.scheduler.commands.run_options import (
-    CONTAINER_KEYS,
-    MEMBER_ONLY,
-    OLD_KEYS,
-    add_member_options,
-    add_options,
-)
+from muster.control.cli.parser import GIVEN, Given, Misused, suggestion
+from muster.scheduler.commands.option_values import HEALTH_TARGET, KINDS, split_words
+from muster.scheduler.commands.run_options import unset
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.options import TABLE_OPTIONS, Option
+from muster_protocol.programs.records import Health
 
-if TYPE_CHECKING:
-    import argparse
-
-NUMBERS: Final = ("memory", "cpus", "replicas", "stop-after", "start-within")
-"""Options that a file may set to a number such as 0.5."""
-
-OF_A_MEMBER: Final = (
-    *("unit", "command", "image", "port", "user", "directory", "env", "env-file", "file"),
-    *("memory", "cpus", "stop-after", "once"),
-    *("health", "health-interval", "health-timeout", "health-failures", "health-start-period"),
-    *CONTAINER_KEYS,
-    *MEMBER_ONLY,
-)
-"""The options that a member of a group may have."""
+BY_KEY: Final = {key: each for each in TABLE_OPTIONS for key in (each.key, each.old_key) if key}
 
 
 def from_table(table: Mapping[str, Any]) -> argparse.Namespace:
@@ -60,57 +42,77 @@ def _list(table: Mapping[str, Any], key: str, kind: type, example: str) -> list[
 
 def _options(table: Mapping[str, Any], *, of_a_group: bool = False) -> argparse.Namespace:
     """The options of a program, or of one member of a group."""
-    parser = Parser(prog="muster run")
-    add_options(parser)
-    if of_a_group:
-        add_member_options(parser)
-    options = parser.parse_args([])
-    flags = {name: isinstance(value, bool) for name, value in values_of(options).items()}
+    args = argparse.Namespace(**{option.dest: unset(option) for option in TABLE_OPTIONS})
+    setattr(args, GIVEN, Given())
     _check_old_keys(table)
     for key, value in table.items():
-        usual_key = OLD_KEYS.get(key, key)
-        if key in MEMBER_ONLY and not of_a_group:
-            raise UsageError(f"unknown key {key!r}: only a member of a group has it")
-        if usual_key not in flags:
-            meant = suggestion(key, flags)
-            hint = f" ({meant})" if meant else ""
-            raise UsageError(f"unknown key {key!r}{hint}")
-        if of_a_group and key not in OF_A_MEMBER:
-            raise UsageError(f"{key} is about the whole group: write it above the members")
+        option = _option(key, of_a_group=of_a_group)
         try:
             if key != "command":
-                parser.parse_args(_argv(key, value, is_flag=flags[usual_key]), options)
-        except Misused as error:  # argparse names the option before the colon
-            raise Misused(f"{key}: {str(error).partition(': ')[2]}", error.hint) from error
-    options.command = _words("command", table.get("command", []))
-    if of_a_group:
-        options.await_health = table.get("await-health", True)
-    return options
+                setattr(args, option.dest, _value(option, key, value, getattr(args, GIVEN)))
+        except argparse.ArgumentTypeError as error:
+            raise Misused(f"{key}: {error}", "muster run --help") from error
+    args.command = _words("command", table.get("command", []))
+    return args
+
+
+def _option(key: str, *, of_a_group: bool) -> Option:
+    """Errors: UsageError if the table cannot have this key."""
+    option = BY_KEY.get(key)
+    if option is None:
+        keys = (each.key for each in TABLE_OPTIONS if of_a_group or each.scope != "member")
+        meant = suggestion(key, keys)
+        raise UsageError(f"unknown key {key!r}" + (f" ({meant})" if meant else ""))
+    if option.scope == "member" and not of_a_group:
+        raise UsageError(f"unknown key {key!r}: only a member of a group has it")
+    if option.scope == "program" and of_a_group:
+        raise UsageError(f"{key} is about the whole group: write it above the members")
+    return option
 
 
 def _check_old_keys(table: Mapping[str, Any]) -> None:
     """Errors: UsageError if an option has different values under its two names."""
-    for old, usual in OLD_KEYS.items():
+    for old, usual in ((each.old_key, each.key) for each in TABLE_OPTIONS if each.old_key):
         if old in table and usual in table and str(table[old]) != str(table[usual]):
             raise UsageError(f"{usual} and {old} are one option, but differ: keep only {usual}")
 
 
-def _argv(key: str, value: Any, *, is_flag: bool) -> list[str]:
-    """An entry of a table, as arguments of a command line. Errors: UsageError."""
-    if is_flag:
-        if not isinstance(value, bool):
+def _value(option: Option, key: str, entry: Any, given: Given) -> Any:
+    """The parsed value of an entry. A list repeats the option, and `given` notes where that
+    overrides a value. Errors: UsageError, ArgumentTypeError."""
+    if option.kind == "flag":
+        if not isinstance(entry, bool):
             raise UsageError(f"{key}: write true or false, without quotes")
-        return [f"--{key}"] if value else []
-    if key == "entrypoint":
-        return [f"--{key}={msgspec.json.encode(_words(key, value)).decode()}"]
-    if key == "health" and (words := _health_words(value)) is not None:
-        return [f"--{key}={msgspec.json.encode(words).decode()}"]
-    if isinstance(value, dict):
-        return [f"--{key}={name}={_text(f'{key}.{name}', each)}" for name, each in value.items()]
-    if key in NUMBERS and isinstance(value, float):
-        return [f"--{key}={value}"]
-    several = value if isinstance(value, list) else [value]
-    return [f"--{key}={_text(key, each)}" for each in several]
+        return entry
+    if option.kind == "entrypoint":
+        return tuple(_words(key, entry))
+    if option.kind == "health" and (words := _health_words(entry)) is not None:
+        return Health(command=tuple(words))
+    kind = KINDS[option.kind]
+    value = kind.unset
+    for text in _texts(option, key, entry):
+        if not text:
+            raise argparse.ArgumentTypeError("it is empty: give it a value, or leave it out")
+        if option.choices and text not in option.choices:
+            hint = f"{suggestion(text, option.choices)} choices: {', '.join(option.choices)}"
+            raise Misused(f"{key}: unknown value {text!r}", hint.lstrip())
+        parsed = kind.parse(text)
+        if kind.action == "store":
+            value = parsed
+            given.add(f"--{option.key}", value)
+        else:
+            value = value + (parsed if kind.action == "extend" else [parsed])
+        if "=" in (option.metavar or ""):
+            given.add(f"--{option.key} {text.partition('=')[0]}", text)
+    return value
+
+
+def _texts(option: Option, key: str, entry: Any) -> list[str]:
+    if isinstance(entry, dict):
+        return [f"{name}={_text(f'{key}.{name}', each)}" for name, each in entry.items()]
+    if option.takes_float and isinstance(entry, float):
+        return [str(entry)]
+    return [_text(key, each) for each in (entry if isinstance(entry, list) else [entry])]
 
 
 def _text(place: str, value: Any) -> str:

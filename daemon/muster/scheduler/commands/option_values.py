@@ -1,15 +1,17 @@
-"""The values of the options that declare a program. Each function parses one kind, for argparse."""
+"""The values of the options that declare a program. `KINDS` says how each is read and written."""
 
 from __future__ import annotations
 
 import re
 import shlex
-from typing import TYPE_CHECKING, Final
+from argparse import ArgumentTypeError
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from muster.control.cli.parser import count, seconds
-from muster_protocol.programs.records import REPLICAS_MAX, Health
+from muster.control.cli.parser import UNITS_S, count, pair, seconds
+from muster_protocol.programs.records import GPU, REPLICAS_MAX, Health
 from muster_protocol.types import MAIL_ADDRESS
 
 if TYPE_CHECKING:
@@ -27,14 +29,14 @@ PORT_NAME: Final = r"[a-z0-9](?:[a-z0-9-]{0,13}[a-z0-9])?"
 def names(text: str) -> list[str]:
     """`a,b`."""
     if not (nodes := [name for name in text.split(",") if name]):
-        raise _invalid(f"{text!r} names no node")
+        raise ArgumentTypeError(f"{text!r} names no node")
     return nodes
 
 
 def mail_address(text: str) -> str:
     """`ops@example.org`."""
     if re.fullmatch(MAIL_ADDRESS, text) is None:
-        raise _invalid(f"{text!r} is no e-mail address such as ops@example.org")
+        raise ArgumentTypeError(f"{text!r} is no e-mail address such as ops@example.org")
     return text
 
 
@@ -43,7 +45,7 @@ def size(text: str) -> int:
     there is no limit."""
     match = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?) ?([KMGT])(?:I?B)?", text.upper())
     if match is None or not float(match[1]):
-        raise _invalid(f"{text!r} is no size such as 200M or 1.5G")
+        raise ArgumentTypeError(f"{text!r} is no size such as 200M or 1.5G")
     return int(float(match[1]) * UNITS[match[2]])
 
 
@@ -55,23 +57,23 @@ def time_or_zero(text: str) -> float:
 def number(text: str) -> float:
     """A number above 0."""
     if re.fullmatch(r"[0-9]{1,6}(\.[0-9]+)?", text) is None or not float(text):
-        raise _invalid(f"expected a number above 0, not {text!r}")
+        raise ArgumentTypeError(f"expected a number above 0, not {text!r}")
     return float(text)
 
 
 def instance_count(text: str) -> int:
     """A whole number above 0."""
     if not (instances := count(text)):
-        raise _invalid("a program has at least one instance; `muster stop` stops it")
+        raise ArgumentTypeError("a program has at least one instance; `muster stop` stops it")
     if instances > REPLICAS_MAX:
-        raise _invalid(f"a program has at most {REPLICAS_MAX} instances")
+        raise ArgumentTypeError(f"a program has at most {REPLICAS_MAX} instances")
     return instances
 
 
 def positive(text: str) -> int:
     """A whole number above 0."""
     if not (value := count(text)):
-        raise _invalid("expected a whole number above 0")
+        raise ArgumentTypeError("expected a whole number above 0")
     return value
 
 
@@ -91,11 +93,11 @@ def entrypoint(text: str) -> tuple[str, ...]:
     if (argv := _json_words(text)) is not None:
         return argv
     if text.startswith("["):
-        raise _invalid(f"""{text!r} is no list such as ["/bin/sh", "-c"]""")
+        raise ArgumentTypeError(f"""{text!r} is no list such as ["/bin/sh", "-c"]""")
     try:
         return tuple(split_words(text))
     except ValueError as error:
-        raise _invalid(str(error)) from error
+        raise ArgumentTypeError(str(error)) from error
 
 
 def _json_words(text: str) -> tuple[str, ...] | None:
@@ -133,7 +135,7 @@ def port(text: str) -> Port:
         publish = f"{address}{numbers}{protocol}"
         if (parsed := published(publish)) is not None and parsed.outside:
             return Port(name, publish, parsed)
-    raise _invalid(
+    raise ArgumentTypeError(
         f"{text!r} is no port with a name, such as http=8000, http=8080:80 or "
         "dns=127.0.0.1:53:53/udp"
     )
@@ -144,7 +146,58 @@ def shell(text: str) -> tuple[str, ...]:
     return ("/bin/sh", "-c", text)
 
 
-def _invalid(why: str) -> Exception:
-    import argparse
+def _time_text(value: float) -> str:
+    """A time in the largest unit that divides it."""
+    unit = next((unit for unit in "dhm" if value and value % UNITS_S[unit] == 0), "s")
+    return str(value / UNITS_S[unit]).removesuffix(".0") + unit
 
-    return argparse.ArgumentTypeError(why)
+
+def _size_text(value: int) -> str:
+    """A size in the largest unit that divides it. Ten decimals of a K are exact."""
+    unit = next((unit for unit in "TGM" if value % UNITS[unit] == 0), "K")
+    return f"{value / UNITS[unit]:.10f}".rstrip("0").removesuffix(".") + unit
+
+
+def _health_entry(check: Health) -> str | dict[str, list[str]]:
+    text = check.target or check.command[-1]
+    is_text = check.target or (text and health(text).command == check.command)
+    return text if is_text else {"command": list(check.command)}
+
+
+class Kind(msgspec.Struct, frozen=True):
+    """The conversions of one kind of value."""
+
+    parse: Callable[[str], Any] = str
+    """Reads one text of the user. Errors: ArgumentTypeError."""
+    unset: Any = None
+    """The parsed value of an option that is not given."""
+    action: str = "store"
+    """As in argparse."""
+    store: Callable[[Any], Any] = lambda value: value
+    """Converts the parsed value to that of the field."""
+    write: Callable[[Any], Any] = lambda value: value
+    """Converts the value of the field to that of a table."""
+
+
+KINDS: Final[Mapping[str, Kind]] = {
+    "flag": Kind(action="store_true"),
+    "switch": Kind(),
+    "text": Kind(str, ""),
+    "texts": Kind(str, [], "append", tuple, list),
+    "words": Kind(str, [], store=tuple, write=list),
+    "pairs": Kind(pair, [], "append", dict, dict),
+    "nodes": Kind(names, [], "extend", tuple, list),
+    "emails": Kind(mail_address, [], "append", tuple, list),
+    "ports": Kind(port, [], "append"),
+    "count": Kind(count),
+    "positive": Kind(positive, 0),
+    "instances": Kind(instance_count),
+    "number": Kind(number),
+    "gpus": Kind(positive, store=lambda gpus: {GPU: gpus}, write=lambda needs: needs[GPU]),
+    "size": Kind(size, 0, write=_size_text),
+    "time": Kind(seconds, write=_time_text),
+    "time_or_zero": Kind(time_or_zero, write=_time_text),
+    "shell": Kind(shell, write=lambda command: command[-1]),
+    "entrypoint": Kind(entrypoint, write=list),
+    "health": Kind(health, write=_health_entry),
+}

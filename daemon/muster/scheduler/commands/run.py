@@ -9,16 +9,9 @@ from muster.agents.commands import packing
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Misused, values_of
 from muster.scheduler.commands import program_views as views
-from muster.scheduler.commands.declaring import (
-    OLD_KEYS,
-    add_options,
-    declared,
-    from_table,
-    warn_of_zone,
-)
-from muster.scheduler.commands.run_options import NEWER_KEYS
+from muster.scheduler.commands.declaring import add_options, declared, from_table, warn_of_zone
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.options import option_of
+from muster_protocol.programs.options import RUN_OPTIONS, option_of
 
 if TYPE_CHECKING:
     import argparse
@@ -128,12 +121,14 @@ def _agent_name(args: argparse.Namespace) -> str:
 
 def _refuse_late_options(args: argparse.Namespace, context: Context) -> None:
     """Errors: Misused if the command has an option of ours, unless `--` comes before it."""
-    ours = {f"--{name}" for name in (*values_of(args), *OLD_KEYS) if name != "command"}
+    old_keys = [option.old_key for option in RUN_OPTIONS if option.old_key]
+    passed = ["pull", *(option.key for option in RUN_OPTIONS if option.is_passed_late)]
+    ours = {f"--{name}" for name in (*values_of(args), *old_keys) if name != "command"}
     argv = [word.partition("=")[0] for word in args.command]
     for late in (word for word in argv if word in ours or word == "--"):
         if late == "--":
             return
-        if late.removeprefix("--") in NEWER_KEYS:
+        if late.removeprefix("--") in passed:
             context.terminal.note(f"{late} comes after the command, so {argv[0]} gets it")
             continue
         raise Misused(

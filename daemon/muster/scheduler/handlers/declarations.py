@@ -24,11 +24,11 @@ from muster_protocol.programs import declare, history, rollouts
 from muster_protocol.programs.addresses import check_address
 from muster_protocol.programs.dependencies import stored_files, with_digests
 from muster_protocol.programs.images import DIGESTS_SINCE, containers
+from muster_protocol.programs.options import GROUPS_SINCE, STACKS_SINCE, needed_versions
 from muster_protocol.programs.records import (
     CLUSTER,
     CODE,
     DECODERS,
-    NEEDED,
     PROGRAMS,
     PROGRAMS_MAX,
     ROLLOUTS_SINCE,
@@ -51,16 +51,6 @@ NO_FENCING: Final = (
     "command in [fencing] is not set on the leader's host: if the host of this program stops "
     "responding, it waits for an operator"
 )
-
-LOST_IN_A_DOWNGRADE: Final = {
-    "is_like_cron": "--like-cron needs",
-    "has_more_data": "several directories need",
-    "has_start_limit": "--start-within needs",
-    "has_stack_options": "these options of containers and groups need",
-    "has_rollout_options": "--on-failure rollback and --healthy-within need",
-    "has_access_options": "--may needs",
-    "has_model_options": "--deps, --gpus and --target need",
-}
 
 
 class DeclarationHandlers(LeaderHandlers):
@@ -201,7 +191,7 @@ class DeclarationHandlers(LeaderHandlers):
             declare.with_choice(wanted, before, has_data=versions.has_data, wall=wall),
             has_new_files=has_new_files,
             restart=restart,
-            may_go_on=self._node.cluster_version() >= NEEDED["alike_since"],
+            may_go_on=self._node.cluster_version() >= GROUPS_SINCE,
             wall=wall,
         )
 
@@ -232,14 +222,12 @@ class DeclarationHandlers(LeaderHandlers):
         chosen = (wanted.data.use,) if wanted.data and wanted.data.use else ()
         for node in (*wanted.on, *wanted.prefer, *chosen):
             self._check_member(node)
-        for field, version in NEEDED.items():
-            if getattr(wanted, field):
-                await until_cluster_version(self._node, version)
-        in_use = self._node.cluster_version()
-        for field, what in LOST_IN_A_DOWNGRADE.items():
-            if getattr(wanted, field) and in_use < NEEDED[field]:
-                why = f"{what} cluster version {NEEDED[field]}, but the cluster uses {in_use}"
-                raise Refused("unsupported", f"{why}: see muster upgrade")
+        for version, feature in sorted(needed_versions(wanted).items()):
+            await until_cluster_version(self._node, version)
+            in_use = self._node.cluster_version()
+            if in_use < version and version >= STACKS_SINCE:  # a downgrade would lose it
+                reason = f"{feature} needs cluster version {version}, but the cluster uses {in_use}"
+                raise Refused("unsupported", f"{reason}: see muster upgrade")
 
     async def _check_others(
         self, records: StoredRecords, name: str, wanted: Program, *, takes_address: bool = False

@@ -21,7 +21,7 @@ def test_options_stand_before_the_image_and_arguments_behind_it() -> None:
     container = Container(image=IMAGE, publish=("8080:80",), volumes=("/srv/a:/a:ro",))
     task = Task(container=container, command=("serve", "-v"), user="1000:50", directory="/app")
     assert run_arguments(task) == (
-        "--publish=8080:80", "--volume=/srv/a:/a:ro", "--user=1000:50", "--workdir=/app", IMAGE,
+        "--user=1000:50", "--workdir=/app", "--volume=/srv/a:/a:ro", "--publish=8080:80", IMAGE,
         "serve", "-v",
     )  # fmt: skip
 
@@ -63,7 +63,7 @@ def test_a_stop_signal_has_many_spellings(names: tuple[str, ...], number: int) -
 def test_podman_gets_the_options_that_only_it_can_show() -> None:
     container = Container(image=IMAGE, entrypoint=(), pids_max=200, stop_signal="SIGRTMIN+3")
     assert run_arguments(Task(container=container, command=("sh",))) == (
-        "--entrypoint=[]", "--stop-signal=37", "--pids-limit=200", IMAGE, "sh",
+        "--pids-limit=200", "--entrypoint=[]", "--stop-signal=37", IMAGE, "sh",
     )  # fmt: skip
 
 
