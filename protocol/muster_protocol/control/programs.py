@@ -116,6 +116,12 @@ class PutParams(Params, frozen=True, kw_only=True):
     pull: Annotated[str, msgspec.Meta(max_length=64)] = ""
     """A random text, to resolve the tags of its images again. While the outcome is `pulling`,
     nothing is stored, and the client repeats the request with the same text."""
+    kept_secrets: tuple[SecretName, ...] = ()
+    """These secrets keep the contents that the present version of this program has."""
+    keeps_code: bool = False
+    """Refuse the program unless the store has the code and the lock that it names by digest."""
+    stays_stopped: bool = False
+    """Store the program without starting it. This is refused for one that is not stopped."""
 
     def __repr__(self) -> str:
         return f"PutParams(name={self.name!r})"
