@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import re
 import time
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal
 
 from msgspec.structs import replace
 
@@ -20,7 +20,7 @@ from muster_protocol.limits import TOKEN_LIFETIME_S, TOKEN_LIFETIME_S_MAX
 if TYPE_CHECKING:
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
-    from muster_protocol.control.access import AccessResult, TokenResult, WhoamiResult
+    from muster_protocol.control.access import AccessResult, WhoamiResult
 
 ROLES_HELP: Final = """
 Each role includes those before it. view: status, programs and events. use: keys, locks, shared
@@ -95,13 +95,12 @@ def _add_account(parser: Parser) -> None:
 
 def _access(args: argparse.Namespace, context: Context) -> int:
     if args.verb not in ("grant", "revoke"):
-        context.show(context.ask("access.list"), _access_view)
+        context.show(context.client.admin.list_access(), _access_view)
         return Exit.OK
-    kind, name = ("group", args.group) if args.user is None else ("user", args.user)
-    result = context.ask(
-        f"access.{args.verb}", kind=kind, name=name, role=args.role, only=_only(args)
-    )
-    context.show(result, render.done)
+    change = context.client.admin.grant if args.verb == "grant" else context.client.admin.revoke
+    name = args.group if args.user is None else args.user
+    kind: Literal["user", "group"] = "group" if args.user is None else "user"
+    context.show(change(name, role=args.role, kind=kind, only=_only(args)), render.done)
     return Exit.OK
 
 
@@ -161,12 +160,8 @@ def _token(args: argparse.Namespace, context: Context) -> int:
         rule = "use up to 63 letters, digits, and . _ @ -, with a letter or a digit first"
         raise UsageError(f"{args.name!r} is no name for a token: {rule}")
     if args.verb == "create":
-        created: TokenResult = context.ask(
-            "tokens.create",
-            name=args.name,
-            role=args.role,
-            only=_only(args),
-            expires_in_s=args.expires,
+        created = context.client.admin.create_token(
+            args.name, args.role, only=_only(args), expires_in_s=args.expires
         )
         if context.as_json:
             context.show(created, lambda _: [])
@@ -175,14 +170,14 @@ def _token(args: argparse.Namespace, context: Context) -> int:
             has = f"has {', '.join(created.grants)} until {_day(created.expires)}"
             context.terminal.note(f"the token {args.name} {has}. It is not shown again")
     elif args.verb == "revoke":
-        context.show(context.ask("tokens.revoke", name=args.name), render.done)
+        context.show(context.client.admin.revoke_token(args.name), render.done)
     elif args.verb == "reset":
         question = "All tokens end, and programs with --may need a restart. Go on?"
         if not (args.yes or context.is_confirmed(question)):
             return Exit.FAILED
-        context.show(context.ask("tokens.reset"), render.done)
+        context.show(context.client.admin.reset_tokens(), render.done)
     else:
-        result: AccessResult = context.ask("access.list")
+        result = context.client.admin.list_access()
         tokens = [row for row in result.entries if row.kind == "token"]
         context.show(replace(result, entries=tokens), _tokens_view)
     return Exit.OK
@@ -209,7 +204,7 @@ MUSTER_TOKEN_FILE=ci.token muster whoami
 
 
 def _whoami(_args: argparse.Namespace, context: Context) -> int:
-    context.show(context.ask("whoami"), _whoami_view)
+    context.show(context.client.admin.whoami(), _whoami_view)
     return Exit.OK
 
 

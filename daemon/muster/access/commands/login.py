@@ -50,7 +50,7 @@ def _login_arguments(parser: Parser) -> None:
 
 
 def _login(args: argparse.Namespace, context: Context) -> int:
-    from muster.client.remote.addresses import parse_addresses
+    from muster.client._remote.addresses import parse_addresses
     from muster.client.settings import Login, token_of
 
     if args.socket:
@@ -65,7 +65,7 @@ def _login(args: argparse.Namespace, context: Context) -> int:
     login = Login(text, token, ca_file and os.path.abspath(ca_file))
     context.socket = text
     context.token = token
-    who = context.ask("whoami")
+    who = context.client.admin.whoami()
     Path(path).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with replacing(Path(path)) as file:
         file.write(msgspec.json.encode(login))

@@ -68,13 +68,13 @@ def _call_agent(
     from muster_protocol.agents import traces
     from muster_protocol.agents.link import CALL_S
     from muster_protocol.agents.streams import YIELDS
-    from muster_protocol.control.programs import CallResult
+    from muster_protocol.control.programs import CallResult, InstanceAnswer
 
     wait_s = args.timeout or CALL_S
     try:
         if options.get("to_all"):
-            fields = request(args.name, action, params, wait_s)
-            result = context.client.call("programs.call", **fields, **options)
+            fields = request(args.name, action, params, wait_s) | options
+            result = context.requests.with_timeout(fields.pop("timeout_s")).programs_call(**fields)
         else:
             outcome = call_blocking(context.client, args.name, action, params, wait_s, **options)
             if outcome.refusal and outcome.value == YIELDS:
@@ -91,6 +91,7 @@ def _call_agent(
         error.hint = f"muster state show {name}; muster logs {args.name.partition('/')[0]}"
         raise
     context.show(_readable(result), _answer)
+    refused: dict[str, CallResult | InstanceAnswer]
     refused = {f"{args.name}/{reply.copy}": reply for reply in result.answers if reply.refusal}
     if result.refusal and not refused:
         refused = {args.name: result}
@@ -234,11 +235,11 @@ def _state(args: argparse.Namespace, context: Context) -> int:
         view = _steps_view if args.steps else _state_view
         if args.apart:
             view = _apart_view
-        context.show(context.ask("programs.state", name=args.name), view)
+        context.show(context.client.programs.state(args.name), view)
         return Exit.OK
     if args.verb in ("retry", "forget"):
         decision = {"retry": RETRY, "forget": FORGET}[args.verb]
-        ids = args.ids or _failed_ids(context.ask("programs.state", name=args.name))
+        ids = args.ids or _failed_ids(context.client.programs.state(args.name))
         return _call_agent(args, context, decision, {"ids": ids})
     if args.verb == "list":
         return _list(args, context)
@@ -248,7 +249,7 @@ def _state(args: argparse.Namespace, context: Context) -> int:
     if not args.yes and not context.is_confirmed(_reset_question(args, context)):
         return Exit.FAILED
     timeout_s = RESET_TIMEOUT_S + stop_after_s(context, args.name)
-    result = context.client.call("programs.reset", timeout_s=timeout_s, name=args.name)
+    result = context.requests.with_timeout(timeout_s).programs_reset(name=args.name)
     context.show(result, render.done)
     return Exit.OK
 
@@ -263,7 +264,7 @@ def _failed_ids(result: StateResult) -> list[str]:
 def _reset_question(args: argparse.Namespace, context: Context) -> str:
     """It says how many states would be lost."""
     if "/" not in args.name:
-        for row in context.ask("programs.list", name=args.name).programs:
+        for row in context.client.programs.list(args.name).programs:
             if row.program is not None and row.program.has_many_agents:
                 count = len(row.copies) if row.agents is None else row.agents
                 return f"Delete the states of all {count} agents of {args.name}?"
@@ -273,10 +274,10 @@ def _reset_question(args: argparse.Namespace, context: Context) -> str:
 def _list(args: argparse.Namespace, context: Context) -> int:
     from muster_protocol.control.programs import AgentsResult
 
-    page = context.ask("programs.agents", name=args.name)
+    page = context.client.programs.agents(args.name)
     agents = page.agents
     while page.next:
-        page = context.ask("programs.agents", name=args.name, after=page.next)
+        page = context.client.programs.agents(args.name, after=page.next)
         agents += page.agents
     rows = [row for row in agents if row.trouble or not args.failed]
     rows.sort(key=lambda row: (not row.trouble, row.key))
@@ -289,7 +290,7 @@ def _entries(args: argparse.Namespace, context: Context) -> int:
     after = ""
     is_last = False
     while not is_last:
-        page = context.ask("programs.entries", name=args.name, prefix=args.prefix, after=after)
+        page = context.client.programs.entries(args.name, prefix=args.prefix, after=after)
         for row in page.entries:
             context.show_item(row, lambda row: [f"{row.key}  {json.dumps(row.value, default=str)}"])
         after = page.next

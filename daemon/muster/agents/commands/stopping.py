@@ -10,5 +10,5 @@ if TYPE_CHECKING:
 
 def stop_after_s(context: Context, name: str) -> float:
     """The `--stop-after` of this agent's program; 0 if there is no such program."""
-    rows = context.ask("programs.list", name=name.partition("/")[0]).programs
+    rows = context.client.programs.list(name.partition("/")[0]).programs
     return max((row.program.task.stop_within_s for row in rows if row.program), default=0.0)

@@ -36,7 +36,7 @@ class OpenRollout(msgspec.Struct, frozen=True):
 def predates_trial(context: Context, state: Registry, name: str) -> bool:
     """`VolumePart.predates_trial` of a volume that was just exported. `state`: the saved store."""
     saved = StoredReader().read(state.read, "").rollout(name)
-    rows = context.ask("programs.list", name=name).programs
+    rows = context.client.programs.list(name).programs
     now = rows[0].rollout if rows else None
     if saved is None or saved.good is None or now is None or now.good != saved.good.number:
         return False

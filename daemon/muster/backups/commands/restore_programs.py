@@ -59,7 +59,7 @@ class Plan(msgspec.Struct):
 def restore_programs(args: argparse.Namespace, context: Context, backup: Path) -> int:
     """Returns the exit code. Errors: MusterError, OSError."""
     manifest = m.read_manifest(backup)
-    current: ProgramsResult = context.ask("programs.list")
+    current = context.client.programs.list()
     plan = _plan(args, context, manifest, read_store(backup, manifest), current)
     if plan.problems:
         for problem in plan.problems[:-1]:
@@ -82,18 +82,17 @@ def restore_programs(args: argparse.Namespace, context: Context, backup: Path) -
                 hint = "fix this and repeat the command: it goes on with this volume"
                 raise waiting.NotDone(f"the volume of {name}: {error}", hint) from error
         if name in plan.rollbacks:
-            context.ask("programs.rollback", name=name, to=program.number)
-        context.ask(
-            "programs.rehome",
-            name=name,
-            on=list(program.on),
+            context.client.programs.rollback(name, to=program.number)
+        context.client.admin.rehome(
+            name,
+            list(program.on),
             prefer=list(program.prefer),
             is_wanted=program.is_wanted,
             use=node,
         )
         if node:
             context.terminal.note(f"{name}: its volume is on {node}")
-    context.ask("programs.resume")
+    context.client.programs.resume()
     return _report(context, manifest)
 
 
@@ -107,7 +106,9 @@ def _plan(
     state: Registry,
     current: ProgramsResult,
 ) -> Plan:
-    members = [member.name for member in context.ask("members").members if member.state == "alive"]
+    members = [
+        member.name for member in context.requests.members().members if member.state == "alive"
+    ]
     new_names = dict(args.rename)
     saved = programs_of(state)
     unfinished = open_rollouts(state, manifest)
@@ -185,7 +186,7 @@ def _lacks_volume(
     if is_held:
         return True
     # After `muster resume`, it may have started with a volume that its host still had.
-    (data,) = context.ask("programs.data", name=row.name).programs
+    (data,) = context.client.programs.volumes(row.name).programs
     epochs = [
         max(instance.epoch, instance.ended.epoch if instance.ended else 0)
         for instance in row.copies
@@ -205,7 +206,7 @@ def _place(
     used_bytes = collections.Counter[tuple[str, int]]()
     for name in sorted(due, key=lambda name: -manifest.volumes[name].bytes):
         size = manifest.volumes[name].bytes
-        rows = context.client.call("volumes.hosts", timeout_s=REPLY_TIMEOUT_S, name=name).hosts
+        rows = context.requests.with_timeout(REPLY_TIMEOUT_S).volumes_hosts(name=name).hosts
         hosts = [
             replace(row, free_bytes=row.free_bytes - used_bytes[row.node, row.device])
             for row in rows

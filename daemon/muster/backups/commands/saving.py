@@ -86,9 +86,9 @@ def _create(args: argparse.Namespace, context: Context) -> BackupResult:
 def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
     """Write all parts. Errors: MusterError if the store cannot be saved; OSError."""
 
-    hosts = [member.name for member in context.ask("members").members if member.state != "left"]
+    hosts = [member.name for member in context.requests.members().members if member.state != "left"]
     store = repeated(
-        context, lambda: save_store(context.items("backup.store"), stage / m.STORE, replace=False)
+        context, lambda: save_store(context.requests.backup_store(), stage / m.STORE, replace=False)
     )
     header = store.header
     state = state_of(store)
@@ -151,7 +151,7 @@ def _names_with_volumes(state: Registry) -> list[str]:
 
 def _has_other_code(context: Context, name: str, saved: Program) -> bool:
     """Whether a program runs something else by now than the saved store says."""
-    rows = context.ask("programs.list", name=name).programs
+    rows = context.client.programs.list(name).programs
     return any(row.program is not None and row.program.task != saved.task for row in rows)
 
 
@@ -165,16 +165,16 @@ def _save_shared(context: Context, path: Path) -> tuple[m.Part, int]:
     """Returns also the number of keys."""
 
     wall = time.time()
-    data = b"".join(item.data for item in context.items("backup.shared"))
+    data = b"".join(item.data for item in context.requests.backup_shared())
     keys = len(decode_replica(data).keys)
     with replacing(path) as file:
         file.write(data)
-    return _part(path, context.ask("status").name, wall), keys
+    return _part(path, context.client.status().name, wall), keys
 
 
 def _save_volume(context: Context, name: str, path: Path, timeout_s: float | None) -> m.VolumePart:
 
-    (row,) = context.ask("programs.data", name=name).programs
+    (row,) = context.client.programs.volumes(name).programs
     saved = export(context, name, str(path), within_s=timeout_s)
     return m.VolumePart(
         bytes=saved.bytes,

@@ -62,7 +62,7 @@ def _await_host(context: Context, cause: MusterError, next_step: str) -> None:
     time.sleep(NO_QUORUM_S if isinstance(cause, NotQuorate) else RETRY_INTERVAL_S)
     context.client.was_reached = True  # so the request waits for a host
     try:
-        node = context.ask("whoami").node
+        node = context.client.admin.whoami().node
     except (Unreachable, NotQuorate, TimedOut):
         raise cause from None
     context.terminal.note(f"the host in use has failed, and {node} answers now: {next_step}")

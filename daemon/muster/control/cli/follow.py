@@ -84,7 +84,7 @@ def await_daemon(context: Context) -> None:
     """Wait up to `--timeout`: a unit with such a command may start before the daemon. If it failed
     at once, systemd would soon start it no more."""
     context.client.was_reached = True  # as if the daemon restarted
-    context.ask("version")
+    context.client.version()
 
 
 def run_for(

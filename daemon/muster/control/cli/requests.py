@@ -33,6 +33,7 @@ class Requests:
         call = self._call
         stream = self._stream
 
+        self.status = call("status", NoParams, methods.StatusResult)
         self.members = call("members", NoParams, methods.MembersResult)
         self.locks_list = call("locks.list", store.LocksParams, store.LocksResult)
         self.signals_send = call("signals.send", signals.SendParams, DoneResult)
@@ -44,7 +45,6 @@ class Requests:
             "kv.delete-prefix", store.KvDeletePrefixParams, store.KvDeletedResult
         )
         self.kv_transact = call("kv.transact", store.KvTransactParams, store.KvTransactedResult)
-        self.shared = call("shared", shared.SharedListParams, shared.SharedListResult)
         self.shared_put = call("shared.put", shared.SharedPutParams, shared.SharedWrittenResult)
         self.shared_remove = call(
             "shared.remove", shared.SharedRemoveParams, shared.SharedWrittenResult
@@ -71,7 +71,6 @@ class Requests:
         self.debug_flight = stream("debug.flight", NoParams, methods.FileSlice)
         self.signals_tail = stream("signals.tail", signals.TailParams, signals.SignalItem)
         self.kv_watch = stream("kv.watch", store.KvWatchParams, store.KvWatchItem)
-        self.shared_read = stream("shared.read", shared.SharedReadParams, shared.SharedItem)
         self.programs_logs = stream(
             "programs.logs", programs.ProgramLogsParams, programs.ProgramLogItem
         )

@@ -53,16 +53,16 @@ def arguments(parser: Parser) -> None:
 
 def run(args: argparse.Namespace, context: Context) -> int:
     if args.verb == "test":
-        result = context.ask("alerts.test")
+        result = context.client.admin.test_alerts()
         context.show(result, _test_view)
         is_good = result.tried and not any(row.why for row in result.tried)
         return Exit.OK if is_good else Exit.FAILED
     if args.verb == "silence":
         for_s = 0.0 if args.end else args.for_s
         params = {"what": args.what, "for_s": for_s, "reason": args.reason}
-        context.show(context.ask("alerts.silence", **params), render.done)
+        context.show(context.client.admin.silence(**params), render.done)
     else:
-        alerts = context.ask("alerts")
+        alerts = context.client.admin.alerts()
         context.show(alerts, lambda _: alerts_view(alerts, context.within_grants()))
     return Exit.OK
 

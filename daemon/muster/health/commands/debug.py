@@ -23,7 +23,6 @@ import sys
 import tarfile
 import time
 from collections.abc import Callable, Mapping
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -211,9 +210,6 @@ def _write_new(path: str, data: bytes) -> None:
         raise
 
 
-METHODS: Final = ("status", "members", "raft", "partition", "agents", "info", "config", "version")
-"""Methods whose results go into the bundle unchanged, as `METHOD.json`."""
-
 LOG_LINES_MAX: Final = 2_000
 EVENTS_MAX: Final = 100_000
 """Both limits are above the number of lines and events that a daemon retains."""
@@ -254,18 +250,27 @@ def _ask_everything(bundle: Bundle, context: Context, *, with_flight: bool) -> M
     in time, and return that error."""
 
     def events() -> str:
-        items = context.items("events", limit=EVENTS_MAX)
+        items = context.requests.events(limit=EVENTS_MAX)
         return "".join(to_json(item, one_line=True) for item in items)
 
     def log() -> str:
-        items = context.items("monitor", level="debug", last=LOG_LINES_MAX, follow=False)
+        items = context.requests.monitor(level="debug", last=LOG_LINES_MAX, follow=False)
         return "".join(f"{item.time} {item.text}\n" for item in items)
 
-    requests: dict[str, Callable[[], Any]] = {
-        f"{method}.json": partial(context.ask, method) for method in METHODS
+    # Even `context.client` can fail, for example with a missing token file.
+    requests: dict[str, Callable[[], object]] = {
+        "status.json": lambda: context.client.status(),
+        "members.json": lambda: context.requests.members(),
+        "raft.json": lambda: context.client.admin.raft(),
+        "partition.json": lambda: context.client.admin.partition(),
+        "agents.json": lambda: context.client.admin.components(),
+        "info.json": lambda: context.client.info(),
+        "config.json": lambda: context.client.admin.config(),
+        "version.json": lambda: context.client.version(),
+        "metrics.txt": lambda: context.client.admin.metrics(),
+        "events.jsonl": events,
+        "log.txt": log,
     }
-    requests["metrics.txt"] = lambda: context.ask("debug.metrics").text
-    requests |= {"events.jsonl": events, "log.txt": log}
     for name, ask in requests.items():
         try:
             bundle.add(name, ask())
@@ -277,7 +282,7 @@ def _ask_everything(bundle: Bundle, context: Context, *, with_flight: bool) -> M
             bundle.lack(name, error)
     if with_flight:
         try:
-            for part in context.items("debug.flight"):
+            for part in context.requests.debug_flight():
                 name = f"flight/{os.path.basename(part.name)}"
                 bundle.files[name] = bundle.files.get(name, b"") + part.data
         except MusterError as error:

@@ -6,13 +6,14 @@ this process does. For users other than root, checks that need root are reported
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -22,6 +23,7 @@ from muster.base.config.reloading import LIVE, RELOADED_BY_OTHERS
 from muster.base.config.schema import NODE_PORT
 from muster.client.blocking import Client
 from muster.client.errors import SocketForbidden, TimedOut
+from muster.control.cli.requests import Requests
 from muster.health.doctor import state_directory, this_host
 from muster.health.doctor.findings import CHECKS, Finding, fail, of_problem, ok, skip, warn
 from muster.health.doctor.peer_check import Target
@@ -58,13 +60,16 @@ class DoctorReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DaemonAnswers(msgspec.Struct):
-    """A daemon's answers, by method. `error`: why it cannot be asked at all. `refusals`: the reason
-    for each method that it did not answer."""
+    """A daemon's replies; None where it has refused the request. `error`: why it cannot be asked at
+    all. `refusal`: the reason why there is no `diagnosis`."""
 
     socket: str
     error: MusterError | None = None
-    results: dict[str, Any] = {}
-    refusals: dict[str, str] = {}
+    status: m.StatusResult | None = None
+    config: m.ConfigResult | None = None
+    upgrade: m.UpgradeResult | None = None
+    diagnosis: m.DiagnosisResult | None = None
+    refusal: str = ""
 
 
 def examine(
@@ -87,7 +92,7 @@ def examine(
     answers = _ask(first_socket, peers, timeout_s or TIMEOUT_S)
     if answers.error is not None and first_socket != configured:
         answers = _ask(configured, peers, timeout_s or TIMEOUT_S)
-    if (running := answers.results.get("config")) is not None:
+    if (running := answers.config) is not None:
         host = ConfigHost(_environ_of_daemon(running, environ), host.uid, host.name)
         config = config or (running.path if os.path.isabs(running.path) else None)
     loaded, findings = this_host.check_config(config, host)
@@ -100,7 +105,7 @@ def examine(
         findings += _daemon_findings(answers, loaded)
     checked = {finding.check for finding in findings}
     for check in [check for check in CHECKS if check not in checked]:
-        why = INVALID if loaded is None else answers.refusals.get("doctor", "")
+        why = INVALID if loaded is None else answers.refusal
         if answers.error and check in DAEMON_CHECKS:
             why = "no daemon answers"
         if why:
@@ -143,18 +148,18 @@ def _ask(socket: str, peers: Sequence[str], timeout_s: float) -> DaemonAnswers:
     answers = DaemonAnswers(socket)
     with Client(socket, timeout_s=timeout_s, name="muster doctor") as client:
         try:
-            answers.results["status"] = client.call(
-                "status", timeout_s=min(STATUS_TIMEOUT_S, timeout_s)
-            )
+            answers.status = Requests(client, min(STATUS_TIMEOUT_S, timeout_s)).status()
         except MusterError as error:
             answers.error = error
             return answers
-        requests = {"config": None, "upgrade": None, "doctor": m.DoctorParams(peers=list(peers))}
-        for method, params in requests.items():
-            try:
-                answers.results[method] = client.call(method, params)
-            except MusterError as error:
-                answers.refusals[method] = str(error)
+        with contextlib.suppress(MusterError):
+            answers.config = client.admin.config()
+        with contextlib.suppress(MusterError):
+            answers.upgrade = client.admin.upgrade()
+        try:
+            answers.diagnosis = client.admin.diagnose(peers)
+        except MusterError as error:
+            answers.refusal = str(error)
     return answers
 
 
@@ -182,8 +187,9 @@ def _daemon_findings(answers: DaemonAnswers, loaded: Loaded | None) -> Iterator[
     """The daemon's own report, and the results of its checks of other nodes.
     Each problem is reported once: in the words of `muster status`, unless its next step is this
     command, which finds the cause."""
-    status: m.StatusResult = answers.results["status"]
-    peer_findings = evaluate_peers(answers.results["doctor"]) if "doctor" in answers.results else []
+    status = answers.status
+    assert status is not None
+    peer_findings = evaluate_peers(answers.diagnosis) if answers.diagnosis else []
     reported = set()
     absent = set[str]()
     for problem in status.problems:
@@ -208,10 +214,10 @@ def _daemon_findings(answers: DaemonAnswers, loaded: Loaded | None) -> Iterator[
         passed["status"] = f"{status.verdict}: {status.reason}"
         passed["quorum"] = f"{status.voters_reachable} of {status.voters_total} voters are in reach"
     yield from (ok(check, what) for check, what in passed.items() if check not in reported)
-    if "upgrade" in answers.results:
-        yield check_release(answers.results["upgrade"])
-    if loaded is not None and "config" in answers.results:
-        yield check_applied(answers.results["config"], loaded)
+    if answers.upgrade is not None:
+        yield check_release(answers.upgrade)
+    if loaded is not None and answers.config is not None:
+        yield check_applied(answers.config, loaded)
 
 
 def check_release(upgrade: m.UpgradeResult) -> Finding:
@@ -259,7 +265,7 @@ def _host_findings(
     directory = Path(loaded.config.node.state_dir)
     runs = answers.error is None
     stored = state_directory.identity_in(directory)
-    cluster = answers.results["status"].cluster if runs else stored.cluster
+    cluster = answers.status.cluster if answers.status else stored.cluster
     named, nameless = this_host.look_up(config.join_names)
     yield this_host.check_secret(loaded, host)
     yield this_host.check_group(config.control.group)

@@ -82,10 +82,10 @@ def _events(args: argparse.Namespace, context: Context) -> int:
 
         def items(is_resumed: bool) -> Generator[Any, None, None]:
             only_new = {"limit": 0} if is_resumed else {}  # each host has events of its own
-            return context.client.stream("events", follow=True, **params | only_new)
+            return context.requests.events(follow=True, **params | only_new)
 
         follow(context, resumed(context, items, "events in between are missing"), _event_view)
-    events = list(context.items("events", **params))
+    events = list(context.requests.events(**params))
     context.show(EventsResult(events=events), _events_view)
     return Exit.OK
 
@@ -166,7 +166,7 @@ def _monitor_arguments(parser: Parser) -> None:
 def _monitor(args: argparse.Namespace, context: Context) -> int:
     from muster.control.cli.follow import follow
 
-    stream = context.client.stream("monitor", level=args.level, part=args.component, last=args.last)
+    stream = context.requests.monitor(level=args.level, part=args.component, last=args.last)
     follow(context, stream, _log_view)
 
 

@@ -14,9 +14,9 @@ import termios
 import threading
 import time
 import tty
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from textwrap import wrap
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
@@ -61,24 +61,26 @@ HELP: Final = "q quit  up/down choose  enter details  sort: n name  c CPU  m mem
 BAR_WIDTH: Final = 6
 NAME_WIDTH: Final = 14
 
+R = TypeVar("R")
+
 
 def current_view(context: Context) -> LiveView:
     """Ask the daemon for all that `muster top` shows. Only the status is required. Errors: as
     `Client.call`, for the status."""
-    status = context.ask("status")
+    status = context.client.status()
 
-    def ask(method: str) -> Any:
+    def optional(query: Callable[[], R]) -> R | None:
         try:
-            return context.ask(method)
+            return query()
         except MusterError:
             return None
 
     return LiveView(
         wall=time.time(),
         status=status,
-        health=ask("health"),
-        programs=ask("programs.list"),
-        topology=ask("topology"),
+        health=optional(context.client.admin.health),
+        programs=optional(context.client.programs.list),
+        topology=optional(context.client.admin.topology),
     )
 
 

@@ -36,7 +36,7 @@ def arguments(parser: Parser) -> None:
 
 
 def run(_args: argparse.Namespace, context: Context) -> int:
-    settings = {item.key: item.value for item in context.ask("config").items}
+    settings = {item.key: item.value for item in context.client.admin.config().items}
     if not settings["http.enabled"]:
         raise LocalError("the page is switched off: set http.enabled = true")
     context.show(result_of(settings, _host_name()), _view)

@@ -47,7 +47,7 @@ def run(args: argparse.Namespace, context: Context) -> int:
 def _status(context: Context) -> StatusResult:
     """The daemon's answer. A daemon before 0.4.0 does not notice an upgrade of its files, so this
     adds that problem."""
-    result: StatusResult = context.ask("status")
+    result = context.client.status()
     if context.address or not result.build.startswith(("0.2.", "0.3.")):
         return result
     from msgspec.structs import replace

@@ -54,14 +54,14 @@ def _members(args: argparse.Namespace, context: Context) -> int:
 
 
 def _ask(args: argparse.Namespace, context: Context) -> Any:
-    result = context.ask("members")
+    result = context.requests.members()
     if not (args.state or args.wide):
         return result
     from msgspec.structs import replace
 
     rows = [row for row in result.members if row.state in (args.state or STATES)]
     if args.wide:
-        hosts = {host.name: host for host in context.ask("programs.list").hosts}
+        hosts = {host.name: host for host in context.client.programs.list().hosts}
         facts = "labels", "memory_bytes", "cores", "gpus", "gpus_in_use"
         rows = [
             replace(row, **{fact: getattr(hosts[row.name], fact) for fact in facts})
@@ -96,7 +96,7 @@ def _info_arguments(parser: Parser) -> None:
 
 def _info(args: argparse.Namespace, context: Context) -> int:
     view = _counters_view if args.counters else _info_view
-    context.show(context.ask("info", node=args.node), view)
+    context.show(context.client.info(args.node), view)
     return 0
 
 
@@ -110,7 +110,7 @@ def _forget_arguments(parser: Parser) -> None:
 
 
 def _forget(args: argparse.Namespace, context: Context) -> int:
-    context.show(context.ask("forget", node=args.node), render.done)
+    context.show(context.client.admin.forget(args.node), render.done)
     return 0
 
 
@@ -136,7 +136,7 @@ def _leave(args: argparse.Namespace, context: Context) -> int:
         question += _programs(context)
     if not args.yes and not context.is_confirmed(f"{question} Leave?"):
         return Exit.FAILED
-    context.show(context.ask("leave", force=args.force), render.done)
+    context.show(context.client.admin.leave(force=args.force), render.done)
     return Exit.OK
 
 
@@ -145,8 +145,8 @@ def _programs(context: Context) -> str:
     from muster.client.errors import RequestError
 
     try:
-        here = context.ask("info").member.name
-        programs = context.ask("programs.list").programs
+        here = context.client.info().member.name
+        programs = context.client.programs.list().programs
     except RequestError as error:  # a node may also leave without a quorum
         return f" Programs may run here ({error})."
     names = [row.name for row in programs if here in [instance.node for instance in row.copies]]

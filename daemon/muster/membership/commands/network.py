@@ -31,8 +31,8 @@ def _discovery_arguments(parser: Parser) -> None:
 
 def _discovery(args: argparse.Namespace, context: Context) -> int:
     if args.now:
-        context.ask("agents.call", name="discovery", action="DiscoverNodes")
-    context.show(context.ask("discovery"), _discovery_view)
+        context.client.admin.call_component("discovery", "DiscoverNodes")
+    context.show(context.client.admin.discovery(), _discovery_view)
     return 0
 
 
@@ -54,7 +54,7 @@ def _topology_arguments(parser: Parser) -> None:
 
 
 def _topology(_args: argparse.Namespace, context: Context) -> int:
-    context.show(context.ask("topology"), topology_view)
+    context.show(context.client.admin.topology(), topology_view)
     return 0
 
 

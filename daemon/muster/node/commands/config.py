@@ -81,13 +81,13 @@ def run(args: argparse.Namespace, context: Context) -> int:
         return Exit.OK
     if args.verb == "reload":
         secrets = [] if context.names_socket else _find_daemon(context)
-        result = context.ask("config.reload", secrets=secrets)
+        result = context.client.admin.reload_config(secrets)
         context.show(result, _reloaded_view)
         return Exit.OK
     if args.running:
         if args.file is not None:
             raise UsageError("--running shows the daemon's settings, so it takes no FILE")
-        context.show(context.ask("config"), _config_view)
+        context.show(context.client.admin.config(), _config_view)
         return Exit.OK
     from muster.base.config.load import is_set, load_config
     from muster_protocol.control.methods import ConfigItem, ConfigResult

@@ -25,6 +25,7 @@ from shlex import quote
 from typing import TYPE_CHECKING, Final
 
 from muster.base.config.text_files import parse_toml
+from muster.client.blocking import Client
 from muster.node.commands.demo import Demo
 from muster.node.commands.dev import NETWORK
 from muster.node.commands.dev_control import Server, claim
@@ -35,7 +36,6 @@ from muster.node.commands.local_cluster import (
     LocalCluster,
     LocalNode,
     OutOfTime,
-    ask,
     launch,
     wait_for,
 )
@@ -181,7 +181,7 @@ def _wait_for_workers(cluster: LocalCluster, leader: LocalNode) -> None:
     """Otherwise the first program could not start on the host that it prefers."""
 
     def all_are_there() -> bool:
-        listed = ask(leader, "programs.list")
+        listed = leader.query(lambda client: client.programs.list())
         return listed is not None and len(listed.hosts) >= cluster.size
 
     with contextlib.suppress(OutOfTime):  # a node's settings may have switched its worker off
@@ -278,7 +278,7 @@ def _watch(cluster: LocalCluster, hosts: Hosts, server: Server) -> None:
 
 def _view(cluster: LocalCluster) -> Iterator[str]:
     for node in cluster.nodes:
-        status = ask(node, "status", 0.5)
+        status = node.query(Client.status, 0.5)
         if status is None:
             again = f"muster dev revive {node.name} starts it again"
             yield f"{node.name}  {node.host:15}  not running; {again}"

@@ -6,9 +6,10 @@ import contextlib
 from pathlib import Path
 from typing import Final
 
+from muster.client.blocking import Client
 from muster.health.doctor.state_directory import holder_of
 from muster.node.commands.dev_control import Request
-from muster.node.commands.local_cluster import LocalCluster, LocalNode, OutOfTime, ask, wait_for
+from muster.node.commands.local_cluster import LocalCluster, LocalNode, OutOfTime, wait_for
 from muster_protocol.errors import LocalError, UsageError
 
 START_TIMEOUT_S: Final = 60.0
@@ -73,7 +74,9 @@ class Hosts:
     def _stop_workers(self) -> None:
         """Stop the workers while the daemons still renew their leases, so that programs get their
         whole stop timeout (`--stop-after`)."""
-        replies = (ask(node, "programs.list") for node in self._cluster.running())
+        replies = (
+            node.query(lambda client: client.programs.list()) for node in self._cluster.running()
+        )
         listed = next(filter(None, replies), None)
         if listed is None:  # without a quorum, no lease is renewed
             return
@@ -102,7 +105,7 @@ def _wait_until_up(node: LocalNode) -> None:
     def answers() -> bool:
         if not node.is_running:
             raise LocalError(f"{node.name} has ended: {node.last_log_line()}")
-        return ask(node, "status") is not None
+        return node.query(Client.status) is not None
 
     wait_for(answers, START_TIMEOUT_S, f"{node.name} does not answer")
     if node.cluster.has_api:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
     from muster.control.cli.render import Block
-    from muster_protocol.control.methods import JoinResult, StatusResult
+    from muster_protocol.control.methods import JoinResult
 
 EXAMPLES = """
 muster join web1                              # on a new host: asks for the cluster's secret
@@ -86,7 +86,7 @@ def _has_node(context: Context, *, is_remote: bool) -> bool:
     from muster.store.disk.superblock import SUPERBLOCK_NAME
 
     try:
-        running = context.ask("config")
+        running = context.client.admin.config()
     except Unreachable:  # its secret may be somewhere else
         return any(may_exist(f"{SYSTEM_STATE}/{name}") for name in (CLUSTER_NAME, SUPERBLOCK_NAME))
     origins = {item.key: item.origin for item in running.items}
@@ -94,9 +94,9 @@ def _has_node(context: Context, *, is_remote: bool) -> bool:
 
 
 def _add_addresses(addresses: Sequence[str], context: Context) -> JoinResult:
-    """Give the daemon addresses of members. Errors: as `Context.ask`."""
+    """Give the daemon addresses of members. Errors: as `Client.call`."""
     try:
-        result: JoinResult = context.ask("join", addresses=addresses)
+        result = context.client.admin.join(addresses)
     except (SocketForbidden, TurnedAway):
         raise
     except Unreachable as error:
@@ -114,7 +114,7 @@ def _stays_alone(context: Context) -> bool:
     `muster init` on each host."""
     deadline = time.monotonic() + PEER_TIMEOUT_S
     while True:
-        status: StatusResult = context.ask("status")
+        status = context.client.status()
         if status.verdict != "HEALTHY" or status.members_total > 1:
             return False
         if time.monotonic() > deadline:

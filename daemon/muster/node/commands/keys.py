@@ -159,7 +159,7 @@ def _change(args: argparse.Namespace, context: Context) -> None:
     else:
         changed = ring.remove(_named(args, ring))
     if args.verb != "add" and args.file is None and not args.force:
-        _check_not_early(args.verb, _named(args, ring), ring.ids, context.ask("keys"))
+        _check_not_early(args.verb, _named(args, ring), ring.ids, context.client.admin.keys())
     secrets = [key.secret for key in changed.keys]
     comment = "muster cluster secrets, the one in use first: the same file on every host"
     with lock_secret_file(file):
@@ -232,7 +232,7 @@ def _show(file: str, ring: Keyring, context: Context) -> None:
 def _status(args: argparse.Namespace, context: Context) -> int:
     """Show the members' secrets. Returns 1 if a step is not complete everywhere: the members
     differ, or this node does not use its current file."""
-    result: KeyStatusResult = context.ask("keys")
+    result = context.client.admin.keys()
     context.show(result, _status_view)
     behind = _behind_its_file(args, context, result)
     if behind:

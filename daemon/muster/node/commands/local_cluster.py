@@ -317,6 +317,14 @@ class LocalNode:
             self.process.wait()
             raise
 
+    def query(self, read: Callable[[Client], T], timeout_s: float = 2.0) -> T | None:
+        """The result of `read`; None if the node does not answer now."""
+        try:
+            with self.client(timeout_s) as client:
+                return read(client)
+        except MusterError:
+            return None
+
     def client(self, timeout_s: float = REPLY_TIMEOUT_S) -> Client:
         """A client of this node's control socket."""
         return Client(str(self.socket), timeout_s=timeout_s, token="")
@@ -412,14 +420,11 @@ class LocalCluster:
     def leader(self, among: list[LocalNode] | None = None) -> LocalNode | None:
         """The leader that all of `among` (default: all running nodes) agree on, or None."""
         nodes = self.running() if among is None else among
-        statuses = [ask(node, "status") for node in nodes]
-        if any(status is None for status in statuses):
-            return None
-        leaders = list(dict.fromkeys(status.leader for status in statuses))
-        if len(leaders) != 1:
+        statuses = [status for node in nodes if (status := node.query(Client.status))]
+        if len(statuses) < len(nodes) or len({status.leader for status in statuses}) != 1:
             return None
         for node, status in zip(nodes, statuses, strict=True):
-            if status is not None and status.node == status.leader and status.role == "leader":
+            if status.node == status.leader and status.role == "leader":
                 return node
         return None
 
@@ -446,12 +451,8 @@ def _toml(sections: Settings) -> str:
 
 
 def ask(node: LocalNode, method: str, timeout_s: float = 2.0) -> Any:
-    """The result of a method without parameters; None if the node does not answer now."""
-    try:
-        with node.client(timeout_s) as client:
-            return client.call(method)
-    except MusterError:
-        return None
+    """As `LocalNode.query`, for the tests and benchmarks that name a request."""
+    return node.query(lambda client: client.call(method), timeout_s)
 
 
 def wait_for(condition: Callable[[], T | None], timeout_s: float, what: str) -> T:

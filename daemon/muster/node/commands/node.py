@@ -45,11 +45,11 @@ def _components_arguments(parser: Parser) -> None:
 
 def _components(args: argparse.Namespace, context: Context) -> int:
     if args.verb == "unpark":
-        context.show(context.ask("agents.unpark", name=args.name), render.done)
+        context.show(context.client.admin.unpark_component(args.name), render.done)
     elif args.verb == "call":
-        context.show(context.ask("agents.call", name=args.name, action=args.action), render.done)
+        context.show(context.client.admin.call_component(args.name, args.action), render.done)
     else:
-        context.show(context.ask("agents"), _components_view)
+        context.show(context.client.admin.components(), _components_view)
     return 0
 
 
@@ -64,7 +64,7 @@ def _version(_args: argparse.Namespace, context: Context) -> int:
     from muster_protocol.control.methods import VersionReport
 
     try:
-        daemon = context.ask("version")
+        daemon = context.client.version()
     except (Unreachable, RequestError, RemoteError):
         daemon = None
     report = VersionReport(
@@ -90,9 +90,9 @@ def _upgrade_arguments(parser: Parser) -> None:
 
 def _upgrade(args: argparse.Namespace, context: Context) -> int:
     if args.finish:
-        context.show(context.ask("upgrade.finish"), render.done)
+        context.show(context.client.admin.finish_upgrade(), render.done)
     else:
-        context.show(context.ask("upgrade"), _upgrade_view)
+        context.show(context.client.admin.upgrade(), _upgrade_view)
     return 0
 
 
@@ -118,7 +118,7 @@ def _safe_to_stop_arguments(parser: Parser) -> None:
 
 def _safe_to_stop(args: argparse.Namespace, context: Context) -> int:
     if args.wait is None:
-        result: SafeToStopResult = context.ask("safe-to-stop", vote=not args.no_vote)
+        result = context.client.admin.safe_to_stop(vote=not args.no_vote)
     else:
         result = _wait(args.wait, context, vote=not args.no_vote)
     context.show(result, _safe_to_stop_view)
@@ -141,9 +141,9 @@ def _ask(context: Context, *, vote: bool) -> SafeToStopResult:
 
     result: SafeToStopResult
     try:
-        result = context.ask("safe-to-stop", will_stop=True, vote=vote)
+        result = context.client.admin.safe_to_stop(will_stop=True, vote=vote)
     except BadRequest:  # the daemon runs an older release, without `will_stop`
-        result = context.ask("safe-to-stop")
+        result = context.client.admin.safe_to_stop()
     return result
 
 

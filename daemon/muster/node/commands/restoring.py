@@ -82,13 +82,13 @@ def _origin(context: Context) -> str | None:
     """The backup that this host's cluster comes from; "" if from none. None if the host has no
     daemon, or one that belongs to no cluster yet."""
     try:
-        if not context.ask("status").cluster:
+        if not context.client.status().cluster:
             return None
     except SocketForbidden:
         raise
     except Unreachable:
         return None
-    return str(context.ask("backup.origin").backup)
+    return str(context.client.admin.backup_origin().backup)
 
 
 def _settings(args: argparse.Namespace, context: Context) -> Config:

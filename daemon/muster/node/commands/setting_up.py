@@ -227,7 +227,7 @@ class NewNode:
         that it had before is no reason to fail."""
         deadline = time.monotonic() + HEALTHY_TIMEOUT_S
         while True:
-            status: StatusResult = client.call("status")
+            status = client.status()
             is_late = time.monotonic() > deadline
             is_enough = (is_late or is_restored) and status.verdict == "DEGRADED"
             if status.verdict == "HEALTHY" or is_enough:

@@ -17,15 +17,14 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from muster.client.blocking import Client
 from muster.client.errors import NotQuorate
 from muster.client.settings import environment_for
-from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
-from muster_protocol.control.store import KvChangeParams, KvGetParams, KvPutParams, KvResult
+from muster.node.commands.local_cluster import LocalCluster, LocalNode, wait_for
 from muster_protocol.errors import LocalError, MusterError
 
 if TYPE_CHECKING:
-    from muster_protocol.control.methods import MembersResult
-    from muster_protocol.control.programs import ProgramsResult
+    pass
 
 KEY: Final = "greeting"
 VALUE: Final = b"hello from n1"
@@ -95,7 +94,7 @@ class Tour:
         node = self.cluster.nodes[1]
         if self.breaks("status"):
             node.signal(signal.SIGSTOP)
-        status = wait_for(lambda: ask(node, "status"), 5.0, "no status")
+        status = wait_for(lambda: node.query(Client.status), 5.0, "no status")
         if status.verdict != "HEALTHY":
             raise LocalError(f"the verdict is {status.verdict}: {status.reason}")
         return (
@@ -150,7 +149,7 @@ class Tour:
         others = [node for node in self.cluster.nodes if node is not self.killed]
         if self.breaks("value-survives"):
             with others[0].client() as client:
-                client.call("kv.delete", KvChangeParams(key=KEY))
+                client.kv.delete(KEY)
         entry = read(others[0])
         return f"{KEY} = {entry.decode()}"
 
@@ -163,8 +162,8 @@ class Tour:
         other = next(n for n in self.cluster.nodes if n is not node)
 
         def has_caught_up() -> bool:
-            here = ask(node, "raft")
-            there = ask(other, "raft")
+            here = node.query(lambda client: client.admin.raft())
+            there = other.query(lambda client: client.admin.raft())
             if here is None or there is None:
                 return False
             return bool(here.state_fingerprint == there.state_fingerprint and here.leader)
@@ -203,7 +202,7 @@ class Tour:
             node.start_worker()
 
         def all_are_able() -> bool:
-            result: ProgramsResult | None = ask(first, "programs.list")
+            result = first.query(lambda client: client.programs.list())
             return result is not None and len(result.hosts) == len(able)
 
         wait_for(all_are_able, 15.0, "not all hosts can run programs")
@@ -240,7 +239,7 @@ class Tour:
             raise LocalError("a write was acknowledged without a quorum")
 
         reason = wait_for(refused, 10.0, "the write is not refused")
-        status = wait_for(lambda: ask(last, "status"), 5.0, "no status")
+        status = wait_for(lambda: last.query(Client.status), 5.0, "no status")
         return f"{last.name}, alone: {status.verdict}; a write is refused: {reason}"
 
     def _all_see_all(self) -> None:
@@ -274,14 +273,14 @@ STEPS: Final = (
 def put(node: LocalNode, key: str, value: bytes, timeout_s: float = 10.0) -> None:
     """A strong write through `node`."""
     with node.client(timeout_s) as client:
-        client.call("kv.put", KvPutParams(key=key, value=value))
+        client.kv.put(key, value)
 
 
 def read(node: LocalNode) -> bytes:
     """Read `KEY` through `node`. Errors: LocalError if its value is not `VALUE`."""
     with node.client() as client:
-        result: KvResult = client.call("kv.get", KvGetParams(key=KEY))
-    value = result.entry.value if result.entry is not None else b""
+        entry = client.kv.get(KEY)
+    value = entry.value if entry is not None else b""
     if value != VALUE:
         raise LocalError(f"read {value!r}, expected {VALUE!r}")
     return value
@@ -308,19 +307,17 @@ def muster(node: LocalNode, *argv: str) -> str:
 
 def hosts_running(node: LocalNode) -> list[str]:
     """The names of the nodes that run a program, as `node` knows."""
-    result: ProgramsResult | None = ask(node, "programs.list")
+    result = node.query(lambda client: client.programs.list())
     instances = [instance for row in result.programs for instance in row.copies] if result else []
     return [instance.node for instance in instances if instance.state == "running"]
 
 
 def sees(node: LocalNode, state: str) -> int:
     """How many members `node` shows in that state."""
-    members: MembersResult | None = ask(node, "members")
-    return 0 if members is None else sum(m.state == state for m in members.members)
+    return sum(member.state == state for member in node.query(Client.members) or ())
 
 
 def state_of(node: LocalNode, name: str) -> str:
     """The state in which `node` lists the member `name`; "" if it does not list it."""
-    members: MembersResult | None = ask(node, "members")
-    rows = [] if members is None else [m for m in members.members if m.name == name]
+    rows = [member for member in node.query(Client.members) or () if member.name == name]
     return rows[0].state if rows else ""

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from muster.client.errors import Conflict, RequestError
+from muster.client.errors import Conflict, NotFound, RequestError
 from muster.control.cli import render
 from muster.control.cli.context import Exit
 from muster.control.cli.failover import Interrupted, repeated
@@ -112,12 +112,8 @@ def export(
 def _items(context: Context, name: str, timeout_s: float, *, stale: bool) -> Generator[StreamItem]:
     """The archive from any host; from this one's files if the hosts with the data are older."""
     try:
-        yield from context.client.stream(
-            "volumes.export",
-            item_timeout_s=timeout_s + REPLY_TIMEOUT_S,
-            name=name,
-            within_s=timeout_s,
-            stale=stale,
+        yield from context.requests.with_timeout(timeout_s + REPLY_TIMEOUT_S).volumes_export(
+            name=name, within_s=timeout_s, stale=stale
         )
     except RequestError as error:
         is_older = OLD_WORKER in str(error) or OLD_DAEMON in str(error)  # so no byte has come
@@ -159,20 +155,22 @@ def run_import(args: argparse.Namespace, context: Context) -> int:
     """Carry out `muster data import`. Returns the exit code."""
     context.require("volumes.import")
     name = args.name
-    result = context.ask("programs.data", name=args.name)
-    listed = context.ask("programs.list", name=name)
-    program = listed.programs[0].program
+    result = context.client.programs.volumes(args.name)
+    listed = context.client.programs.list(name)
+    program = listed.programs[0].program if listed.programs else None
+    if program is None:  # it was removed between the two requests
+        raise NotFound(f"there is no program {name!r}", "muster ps")
     if result.programs[0].node:
         raise UsageError(f"{name} runs: muster stop {name}")
     rest = parts_of(args.file)
     parts = itertools.chain([next(rest, b"")], rest)  # a missing file is reported before all else
-    answers = context.client.call("volumes.hosts", timeout_s=REPLY_TIMEOUT_S, name=name).hosts
+    answers = context.requests.with_timeout(REPLY_TIMEOUT_S).volumes_hosts(name=name).hosts
     hosts = {host.node: host for host in answers}
     is_local = hosts[result.here].why_not == OLD_WORKER and not context.target.is_remote
     metadata = local_volume(result) if is_local else None
     if metadata is not None:
         hosts[result.here] = VolumeHostRow(node=result.here, labels=dict(program.labels))
-    to = context.ask("info", node=args.to).member.name if args.to is not None else ""
+    to = context.client.info(args.to).member.name if args.to is not None else ""
     candidates = [host for host in hosts.values() if to in ("", host.node)]
     drained = [host.name for host in listed.hosts if host.is_drained]
     node = choose_host(name, program, candidates, first=(result.here,), last=drained).node
@@ -182,8 +180,8 @@ def run_import(args: argparse.Namespace, context: Context) -> int:
     else:
         send_archive(context, name, node, parts)
     context.terminal.note(f"{args.file} is unpacked on {node}; former files there are set aside")
-    context.ask("programs.explain", name=name)  # so that the hosts inspect their volumes again
-    context.ask("programs.use", name=name, node=node)
+    context.client.programs.explain(name)  # so that the hosts inspect their volumes again
+    context.client.programs.use_replica(name, node)
     if listed.is_held:
         context.show(DoneResult(message=f"{name} starts after: muster resume"), render.done)
         return Exit.OK
@@ -193,9 +191,7 @@ def run_import(args: argparse.Namespace, context: Context) -> int:
 def send_archive(context: Context, name: str, node: str, parts: Iterable[bytes]) -> None:
     """Replace the volume on this host. If `parts` raises an error, or the archive is incomplete,
     the volume stays as it was. Errors: MusterError, and those of `parts`."""
-    items = context.client.stream(
-        "volumes.import", item_timeout_s=REPLY_TIMEOUT_S, name=name, node=node
-    )
+    items = context.requests.with_timeout(REPLY_TIMEOUT_S).volumes_import(name=name, node=node)
     with contextlib.closing(items), contextlib.ExitStack() as stack:
         stack.callback(context.terminal.progress, "")
         if (opened := next(items, None)) is None:
@@ -203,12 +199,8 @@ def send_archive(context: Context, name: str, node: str, parts: Iterable[bytes])
         offset = 0
         for data in itertools.chain(filter(None, parts), [b""]):
             try:
-                context.client.call(
-                    "volumes.piece",
-                    timeout_s=REPLY_TIMEOUT_S,
-                    transfer=opened.transfer,
-                    at=offset,
-                    data=data,
+                context.requests.with_timeout(REPLY_TIMEOUT_S).volumes_piece(
+                    transfer=opened.transfer, at=offset, data=data
                 )
             except RequestError:
                 break  # the stream says why

@@ -37,7 +37,7 @@ class FollowedLogs:
         """A stream of the lines that were not shown yet."""
         shown = dict(self._newest)
         params = self._params | (self._rest() if is_resumed else {})
-        for item in self._context.client.stream("programs.logs", follow=True, **params):
+        for item in self._context.requests.programs_logs(follow=True, **params):
             run = (item.node, item.epoch, item.is_note)
             if item.wall <= shown.get(run, 0.0):
                 continue

@@ -169,9 +169,8 @@ class JobPrinter:
         return not instance.is_complete
 
     def _ask(self, instance: _InstanceOutput) -> OutputResult:
-        where = {"node": instance.node, "epoch": instance.epoch, "at": instance.at}
-        result: OutputResult = self._context.ask("programs.output", name=self._name, **where)
-        return result
+        programs = self._context.client.programs
+        return programs.output(self._name, node=instance.node, epoch=instance.epoch, at=instance.at)
 
     def _print(self, instance: _InstanceOutput, output: OutputResult) -> None:
         """Print output, and notify the host meanwhile that we still read: `less` may take hours."""
@@ -213,8 +212,8 @@ class JobPrinter:
     def _print_log(self, epochs: list[int]) -> None:
         """Print the newest lines of the logs, if the hosts have an older release."""
         view = views.log_text(self._context.terminal)
-        params = {"name": self._name, "last": LINES_MAX, "quiet": True}
-        for item in self._context.items("programs.logs", **params):
+        requests = self._context.requests
+        for item in requests.programs_logs(name=self._name, last=LINES_MAX, quiet=True):
             if item.epoch in epochs:
                 self._context.show_item(item, view)
 

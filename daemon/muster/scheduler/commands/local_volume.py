@@ -46,15 +46,15 @@ def local_export(
 ) -> Generator[StreamItem] | None:
     """The items of `volumes.export`, from this host's replica. None if it has none that this user
     may read. Errors: MusterError, OSError."""
-    result = context.ask("programs.data", name=name)
+    result = context.client.programs.volumes(name)
     deadline = time.monotonic() + timeout_s
     (row,) = result.programs
     metadata = local_volume(result)
     if metadata is None or result.here not in (host.node for host in current_replicas(row)):
         return None
     if row.node and not stale:
-        context.client.call("programs.sync", timeout_s=timeout_s, name=name)
-        (row,) = context.ask("programs.data", name=name).programs
+        context.client.programs.sync_volume(name, within_s=timeout_s)
+        (row,) = context.client.programs.volumes(name).programs
     newest = (
         NO_MARK if stale else max((host.mark for host in current_replicas(row)), default=NO_MARK)
     )

@@ -21,7 +21,7 @@ dig -p 7414 @127.0.0.1 _http._tcp.web.muster.internal SRV
 
 
 def _run(_args: argparse.Namespace, context: Context) -> int:
-    context.show(context.ask("programs.names"), _view)
+    context.show(context.client.programs.names(), _view)
     return Exit.OK
 
 

@@ -50,9 +50,9 @@ def _performance(args: argparse.Namespace, context: Context) -> int:
         nowhere = f"{args.name} does not run now: muster explain {args.name}"
         context.show(listed(context, args.name), lambda result: _figures(result) or [nowhere])
         return Exit.OK
-    result = context.ask("health.performance")
+    result = context.client.admin.performance()
     with contextlib.suppress(MusterError):  # without a leader, nobody knows the programs
-        result = replace(result, programs=context.ask("programs.list").programs)
+        result = replace(result, programs=context.client.programs.list().programs)
     context.show(result, lambda result: [*_performance_view(result), *_figures(result, BUSIEST)])
     return Exit.OK
 

@@ -80,7 +80,7 @@ def queues_of(fields: dict[str, Any], context: Context) -> dict[str, dict[str, A
         return {}
     name = pools.queue_name(fields["name"])
     context.require("programs.put", name)
-    for row in context.ask("programs.list").programs:
+    for row in context.client.programs.list().programs:
         if row.name == name and row.program and not pools.is_pool_queue(row.program.task):
             raise UsageError(f"the pool's queue needs the name {name}, which another program has")
     return {name: {"name": name, "program": pools.queue_program(fields["program"])}}

@@ -52,12 +52,15 @@ def _run(args: argparse.Namespace, context: Context) -> int:
     name = args.name if args.verb else ""
     if args.verb in ("sync", "verify"):
         timeout_s = args.timeout or SECONDS_MAX
-        done = context.client.call(f"programs.{args.verb}", timeout_s=timeout_s, name=name)
+        if args.verb == "sync":
+            done = context.client.programs.sync_volume(name, within_s=timeout_s)
+        else:
+            done = context.requests.with_timeout(timeout_s).programs_verify(name=name)
         context.show(done, render.done)
         return Exit.OK
     if args.verb == "use":
         context.require("programs.use")
-    result = context.ask("programs.data", name=name)
+    result = context.client.programs.volumes(name)
     if args.verb is None:
         scope = "" if result.programs else context.within_grants()
         context.show(result, lambda _: list_view(result, scope))
@@ -65,14 +68,14 @@ def _run(args: argparse.Namespace, context: Context) -> int:
     if args.verb == "show":
         context.show(result, details_view)
         return Exit.OK
-    node = context.ask("info", node=args.node).member.name
+    node = context.client.info(args.node).member.name
     for line in details_view(result):
         context.terminal.note(str(line))
     question = f"Start {name} with the data of {node}, and set newer ones aside?"
     if not args.yes and not context.is_confirmed(question):
         return Exit.FAILED
-    context.ask("programs.explain", name=name)  # so that the hosts inspect their volumes again
-    context.ask("programs.use", name=name, node=node)
+    context.client.programs.explain(name)  # so that the hosts inspect their volumes again
+    context.client.programs.use_replica(name, node)
     (row,) = ask_patiently(context, "programs.list", name=name).programs
     return await_start(context, name, row.program.task, number=row.program.number)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import time
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
 from muster.control.cli.context import Command, read_value
 from muster.control.cli.parser import Verbs
@@ -174,7 +174,7 @@ def _run_each(args: argparse.Namespace, context: Context) -> NoReturn:
 
 
 def _conflicts(args: argparse.Namespace, context: Context) -> None:
-    result = context.ask("shared.rivals", key=args.key, field=None)
+    result = context.requests.shared_rivals(key=args.key, field=None)
     context.show(result, _conflicts_view)
 
 
@@ -212,7 +212,7 @@ def _put(args: argparse.Namespace, context: Context) -> None:
 
 
 def _keep(args: argparse.Namespace, context: Context) -> None:
-    conflicts = context.ask("shared.rivals", key=args.key, field=args.field or "").rivals
+    conflicts = context.requests.shared_rivals(key=args.key, field=args.field or "").rivals
     value = next((conflict.value for conflict in conflicts if conflict.host == args.host), None)
     if value is None:
         hosts = ", ".join(dict.fromkeys(conflict.host for conflict in conflicts)) or "nobody"
@@ -223,15 +223,15 @@ def _keep(args: argparse.Namespace, context: Context) -> None:
 def _put_value(
     args: argparse.Namespace, context: Context, value: str, after: list[str] | None = None
 ) -> None:
-    kind = "value" if args.field is None else "map"
+    kind: Literal["value", "map"] = "value" if args.field is None else "map"
     parts = {args.field or "": value}
-    result = context.ask("shared.put", key=args.key, type=kind, parts=parts, after=after)
+    result = context.requests.shared_put(key=args.key, type=kind, parts=parts, after=after)
     _show(args, context, result)
 
 
 def _delete(args: argparse.Namespace, context: Context) -> None:
     parts = [] if args.field is None else [args.field]
-    result = context.ask("shared.remove", key=args.key, parts=parts)
+    result = context.requests.shared_remove(key=args.key, parts=parts)
     if not result.changes:
         raise _none(args)
     _show(args, context, result)
@@ -251,9 +251,9 @@ def _elements(args: argparse.Namespace, context: Context) -> None:
     for batch in batches(elements):
         with after_batches(written, len(elements)):
             if args.verb == "add":
-                result = context.ask("shared.put", key=args.key, type="set", parts=batch)
+                result = context.requests.shared_put(key=args.key, type="set", parts=batch)
             else:
-                result = context.ask("shared.remove", key=args.key, type="set", parts=list(batch))
+                result = context.requests.shared_remove(key=args.key, type="set", parts=list(batch))
         changes += result.changes
         written += len(batch)
     if elements:
@@ -268,7 +268,7 @@ def _lines_in(data: bytes) -> list[str]:
 
 
 def _count(args: argparse.Namespace, context: Context) -> None:
-    _show(args, context, context.ask("shared.count", key=args.key, amount=args.amount))
+    _show(args, context, context.requests.shared_count(key=args.key, amount=args.amount))
 
 
 def _text(value: bytes) -> str:

@@ -46,7 +46,7 @@ def run(args: argparse.Namespace, context: Context) -> int:
     if args.verb == "tail":
         return _tail(args.pattern, context)
     data = {name: typed(name, text) for name, text in args.data}
-    context.show(context.ask("signals.send", type=args.type, data=data), render.done)
+    context.show(context.requests.signals_send(type=args.type, data=data), render.done)
     return Exit.OK
 
 
@@ -60,7 +60,7 @@ def _tail(pattern: str, context: Context) -> int:
             f"did you mean '{pattern}.**'?",
         )
     gap = "signals in between are missing"
-    items = resumed(context, lambda _: context.client.stream("signals.tail", pattern=pattern), gap)
+    items = resumed(context, lambda _: context.requests.signals_tail(pattern=pattern), gap)
     follow(context, items, _signal_view)
 
 

@@ -7,8 +7,8 @@ repeats the request. If the outcome stays unknown, `--again SESSION:REQUEST:SINC
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
 
 from muster.control.cli import render
 from muster.control.cli.context import Command, key_text, read_value
@@ -31,6 +31,9 @@ if TYPE_CHECKING:
         KvResult,
     )
 
+
+P = ParamSpec("P")
+R = TypeVar("R")
 
 _AGAIN: Final = re.compile("([0-9a-f]{32}):([0-9]{1,18}):([0-9]{1,18})")
 
@@ -146,8 +149,8 @@ def _add_value(parser: argparse.ArgumentParser) -> None:
 
 
 def _get(args: argparse.Namespace, context: Context) -> None:
-    result = context.ask(
-        "kv.get", key=key_text(args.key), stale=args.stale, seen=_min_revision(args, context)
+    result = context.requests.kv_get(
+        key=key_text(args.key), stale=args.stale, seen=_min_revision(args, context)
     )
     terminal = context.terminal
     if context.as_json:
@@ -155,6 +158,7 @@ def _get(args: argparse.Namespace, context: Context) -> None:
         return
     if result.outcome == "stale":
         terminal.note(render.stale(result.age_s))
+    assert result.entry is not None  # a missing key raises NotFound
     if terminal.is_terminal:
         terminal.draw(_value_view(result.entry))
     else:
@@ -171,7 +175,9 @@ def _put(args: argparse.Namespace, context: Context) -> None:
     if args.verb == "put" and args.held:
         _put_held(args, context, value)
     else:
-        _change(args, context, "kv.put", args.key, value=value, expected=expected)
+        key = key_text(args.key)
+        result = _change(args, context.requests.kv_put, key=key, value=value, expected=expected)
+        context.show(result, lambda _: _change_view(result, key))
 
 
 def _put_held(args: argparse.Namespace, context: Context, value: bytes) -> None:
@@ -185,7 +191,7 @@ def _put_held(args: argparse.Namespace, context: Context, value: bytes) -> None:
     if not lease:
         raise UsageError("--held works in a command that `muster lock` or `muster elect` runs")
     changes = (Put(key, value),)
-    result = _ask(args, context, "kv.transact", conditions=(is_live(lease),), then=changes)
+    result = _change(args, context.requests.kv_transact, conditions=(is_live(lease),), then=changes)
     if not result.succeeded:
         raise Conflict(f"key {key!r} was not changed: the lock is lost")
     done = f"committed: {args.key} at revision {result.revision}{render.again(result.repeated)}"
@@ -196,7 +202,9 @@ def _delete(args: argparse.Namespace, context: Context) -> None:
     if (args.key is None) == (args.prefix is None):
         raise UsageError("muster kv del: give either KEY or --prefix PREFIX")
     if args.prefix is None:
-        _change(args, context, "kv.delete", f"{args.key} removed", expected=args.revision)
+        key = key_text(args.key)
+        result = _change(args, context.requests.kv_delete, key=key, expected=args.revision)
+        context.show(result, lambda _: _change_view(result, f"{key} removed"))
         return
     if args.revision is not None:
         raise UsageError("muster kv del: --revision works with a single key, not with --prefix")
@@ -212,7 +220,7 @@ def _delete_all(args: argparse.Namespace, context: Context) -> None:
     keys = 0
     repeated = False
     while True:
-        result = _ask(args, context, "kv.delete-prefix", prefix=prefix)
+        result = _change(args, context.requests.kv_delete_prefix, prefix=prefix)
         keys += result.keys
         repeated = repeated or result.repeated
         args.again = None
@@ -222,20 +230,15 @@ def _delete_all(args: argparse.Namespace, context: Context) -> None:
 
 
 def _change(
-    args: argparse.Namespace, context: Context, method: str, what: str, **fields: Any
-) -> None:
-    result = _ask(args, context, method, key=key_text(args.key), **fields)
-    context.show(result, lambda result: _change_view(result, what))
-
-
-def _ask(args: argparse.Namespace, context: Context, method: str, **fields: Any) -> Any:
-    """Errors: as `Context.ask`. If the outcome is unknown, the hint says how to find it out."""
+    args: argparse.Namespace, send: Callable[P, R], *given: P.args, **fields: P.kwargs
+) -> R:
+    """Send a change. If the outcome is unknown, the hint says how to find it out."""
     from muster.client.errors import Unknown
 
     if args.again is not None:
-        fields |= _same_change(args.again)
+        fields.update(_same_change(args.again))
     try:
-        return context.ask(method, **fields)
+        return send(*given, **fields)
     except Unknown as error:
         if not error.session:
             raise
@@ -281,8 +284,7 @@ def _pages(args: argparse.Namespace, context: Context) -> Iterator[KvListResult]
     after = ""
     left = args.limit or COUNT_MAX
     while True:
-        page: KvListResult = context.ask(
-            "kv.list",
+        page = context.requests.kv_list(
             prefix=key_text(args.prefix),
             after=after,
             limit=min(left, LIST_KEYS_MAX),

@@ -22,7 +22,7 @@ from typing import Final
 from muster.base.lease_timer import LeaseTimer
 from muster.base.subreaper import PASSED_ON
 from muster.base.subreaper_start import ENV, become_subreaper, under_subreaper
-from muster.client.holding import Holding, lease_lost, now
+from muster.client._lease_clock import Holding, lease_lost, now
 
 CHECK_INTERVAL_S: Final = 0.2
 """How often the lease is checked."""

@@ -146,7 +146,7 @@ def _locks_arguments(parser: Parser) -> None:
 
 
 def _locks(args: argparse.Namespace, context: Context) -> int:
-    result = context.ask("locks.list", name=args.name)
+    result = context.requests.locks_list(name=args.name)
     context.show(result, lambda result: _locks_view(result, args.name))
     return 0
 

@@ -63,7 +63,7 @@ def _run(args: argparse.Namespace, context: Context) -> int:
     if args.history:
         context.show(HistoryResult(splits=_history(context)), history_view)
         return Exit.OK
-    result = context.ask("partition")
+    result = context.client.admin.partition()
     context.show(result, partition_view)
     return Exit.OK if result.may_write else Exit.NOT_QUORATE
 
@@ -72,7 +72,7 @@ def _history(context: Context) -> list[Incident]:
     events = [
         item
         for pattern in PATTERNS
-        for item in context.items("events", pattern=pattern, limit=COUNT_MAX)
+        for item in context.requests.events(pattern=pattern, limit=COUNT_MAX)
     ]
     history = PartitionHistory()
     for item in sorted(events, key=lambda item: item.number):

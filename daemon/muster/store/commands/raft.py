@@ -45,13 +45,15 @@ def _raft(args: argparse.Namespace, context: Context) -> int:
     if args.verb == "recover":
         return recovery.run(args, context)
     if args.verb == "voters":
-        context.show(context.ask("raft.voters", size=args.size), render.done)
-    elif args.verb in ("add", "remove"):
-        context.show(context.ask(f"raft.{args.verb}", node=args.node), render.done)
+        context.show(context.client.admin.set_voters(args.size), render.done)
+    elif args.verb == "add":
+        context.show(context.client.admin.add_seat(args.node), render.done)
+    elif args.verb == "remove":
+        context.show(context.client.admin.remove_seat(args.node), render.done)
     elif args.verb == "transfer":
-        context.show(context.ask("raft.transfer"), render.done)
+        context.show(context.client.admin.transfer_leadership(), render.done)
     else:
-        context.show(context.ask("raft"), _raft_view)
+        context.show(context.client.admin.raft(), _raft_view)
     return 0
 
 
@@ -65,7 +67,7 @@ def _bootstrap_arguments(parser: Parser) -> None:
 
 
 def _bootstrap(_args: argparse.Namespace, context: Context) -> int:
-    context.show(context.ask("bootstrap.reset"), render.done)
+    context.show(context.client.admin.reset_bootstrap(), render.done)
     return 0
 
 

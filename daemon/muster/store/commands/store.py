@@ -150,7 +150,7 @@ def _backup(args: argparse.Namespace, context: Context) -> None:
         raise LocalError(f"{path} exists: use --force to replace it")
 
     def attempt() -> Backup:
-        return save_store(context.items("store.backup", stale=args.stale), path, replace=args.force)
+        return save_store(context.requests.store_backup(stale=args.stale), path, replace=args.force)
 
     backup = repeated(context, attempt)
     result = _described(path, backup)

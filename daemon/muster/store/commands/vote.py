@@ -53,9 +53,9 @@ def _vote(args: argparse.Namespace, context: Context) -> int:
     if not question and (args.end or args.hold or args.by):
         raise UsageError("name the question")
     if not question:
-        context.show(context.ask("votes"), _votes_view)
+        context.show(context.client.admin.votes(), _votes_view)
     elif args.end:
-        context.show(context.ask("votes.end", question=question, subject=subject), render.done)
+        context.show(context.client.admin.end_vote(question, subject=subject), render.done)
     else:
         result = context.client.vote(
             question, subject, within_s=args.wait, need=args.need, by=args.by, hold=args.hold

@@ -22,7 +22,7 @@ signal.signal(signal.SIGINT, signal.SIG_DFL)  # a shell lets background jobs ign
 sys.path[:0] = {sys.path!r}
 from muster.store.commands import leased
 from muster.client.errors import LeaseLost
-from muster.client.holding import Holding, now
+from muster.client._lease_clock import Holding, now
 
 holding = Holding()
 holding.renewed(now() - float(sys.argv[1]))
