@@ -137,10 +137,10 @@ class Client(BaseClient, Cluster):
 
     def _put_job(self, queue: Queue, job: dict[str, Any], timeout_s: float) -> str:
         """Let the puts of several threads share calls."""
-        return self._putter.put(queue, job, timeout_s)
+        return self._put_batcher.put(queue, job, timeout_s)
 
     @cached_property
-    def _putter(self) -> PutBatcher:
+    def _put_batcher(self) -> PutBatcher:
         from muster.client._put_batcher import PutBatcher  # most commands do without it
 
         return PutBatcher()

@@ -285,7 +285,7 @@ class ShardOpened(msgspec.Struct, frozen=True, array_like=True, tag=16):
     due: dict[str, float]
 
 
-class CallOver(msgspec.Struct, frozen=True, array_like=True, tag=17):
+class CancelCall(msgspec.Struct, frozen=True, array_like=True, tag=17):
     """The caller waits no longer for this call. An earlier release does not know this message.
     `agent`: as in the `AgentCall`."""
 
@@ -294,7 +294,7 @@ class CallOver(msgspec.Struct, frozen=True, array_like=True, tag=17):
     request: UInt
 
 
-CancelCall = CallOver
+CallOver = CancelCall
 
 
 class SaveState(msgspec.Struct, frozen=True, array_like=True, tag=8):

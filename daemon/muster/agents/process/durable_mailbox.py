@@ -25,14 +25,14 @@ Each part owns its state and keeps one invariant. It gets the parts that it uses
 
 `DurableMailbox` connects them, and does what concerns all. It passes the results of each event to
 the gate, holds back events while the next save is full, and rolls all parts back to the last saved
-state if the store refuses a save.
+state if the store refuses a save. The agent's host uses the parts directly.
 """
 
 from __future__ import annotations
 
 import collections
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import msgspec
@@ -48,10 +48,9 @@ from muster.agents.process.open_calls import (
     OVERLOADED,
     Called,
     OpenCalls,
-    Respond,
     SendAnswer,
 )
-from muster.agents.process.plans import ChangeTimers, Plans
+from muster.agents.process.plans import Plans
 from muster.agents.process.schedules import Schedules
 from muster.agents.process.transactions import Transactions
 from muster.agents.process.turn_lock import TurnLock
@@ -69,13 +68,12 @@ from muster.runtime.directives import (
 from muster.runtime.mailbox import TIMERS_MAX, TimerHeap
 from muster.runtime.tracing import as_cause
 from muster_protocol.agents.entries import ENTRIES_BYTES_MAX, ENTRIES_MAX, SaveBegins
-from muster_protocol.agents.gate import Gate, Output, Save
+from muster_protocol.agents.gate import Gate, Output
 from muster_protocol.agents.linger import Linger, LingerEnds
 from muster_protocol.agents.link import (
     AgentCall,
     CallAnswer,
     CallOutcome,
-    CancelCall,
     NotHere,
     failure,
     trace_of,
@@ -89,8 +87,6 @@ from muster_protocol.effects import DeadlineReached, Effect, Notify, earliest
 from muster_protocol.errors import OutcomeUnknown, Refused, RemoteError, UsageError
 from muster_protocol.health.signs import nearly_full
 from muster_protocol.types import Severity
-
-__all__ = ["CALLS_MAX", "OVERLOADED", "Called", "DurableMailbox", "Respond", "SendAnswer"]
 
 REFUSED_SAVE_BACKOFF_S: Final = 1.0
 """After the store has refused a save, planned actions wait for this time. Otherwise, each refusal
@@ -125,47 +121,47 @@ class DurableMailbox:
         """`timers`: the saved ones. `blank`: the initial state of each agent of this class; None if
         this one has it now. The agent must have its saved state already."""
         self.agent = agent
-        self._gate = gate
+        self.gate = gate
         self._large = large or LargeValues()
         self._wall = wall
         self._entries = agent.own_entries.encoded
         self._state = EncodedState(agent)
         self._blank = self._state.value if blank is None else blank
         self._timers = TimerHeap(agent)
-        calls = self._calls = OpenCalls()
+        calls = self.calls = OpenCalls()
         self.turn = TurnLock(agent, calls, gate.look_up)
-        self._in_flight = InFlightActions(agent, self.turn)
+        self.in_flight = InFlightActions(agent, self.turn)
         schedules = Schedules(agent, wall=wall)
-        self._plans = Plans(
+        self.plans = Plans(
             agent,
             saved=timers,
             timers=self._timers,
             schedules=schedules,
             state=self._state,
-            in_flight=self._in_flight,
+            in_flight=self.in_flight,
             wall=wall,
         )
         transactions = Transactions(
-            agent, calls, state=self._state, plans=self._plans, in_flight=self._in_flight, wall=wall
+            agent, calls, state=self._state, plans=self.plans, in_flight=self.in_flight, wall=wall
         )
-        self._runner = EventRunner(
+        self.runner = EventRunner(
             agent,
             transactions=transactions,
             timers=self._timers,
-            plans=self._plans,
+            plans=self.plans,
             schedules=schedules,
-            in_flight=self._in_flight,
-            calls=self._calls,
+            in_flight=self.in_flight,
+            calls=self.calls,
             wall=wall,
         )
-        self._admission = Admission(
+        self.admission = Admission(
             agent,
-            calls=self._calls,
+            calls=self.calls,
             calls_max=CALLS_MAX,
-            in_flight=self._in_flight,
-            planned_ids=self._plans,
+            in_flight=self.in_flight,
+            planned_ids=self.plans,
             look_up=gate.look_up,
-            join_step=self._runner.join_step,
+            join_step=self.runner.join_step,
         )
         self.linger = Linger()
         self.is_closing = False
@@ -180,39 +176,6 @@ class DurableMailbox:
         self._has_unsaved_plans = False
         """The store does not know yet what the agent has learned since a refused save: an action
         may have been done."""
-
-    # --- what the process sets ----------------------------------------------------------------
-
-    @property
-    def ended_in(self) -> str:
-        """As `Plans.ended_in`."""
-        return self._plans.ended_in
-
-    @ended_in.setter
-    def ended_in(self, action: str) -> None:
-        self._plans.ended_in = action
-
-    @property
-    def note(self) -> Callable[[str, str], object]:
-        """As `EventRunner.note`."""
-        return self._runner.note
-
-    @note.setter
-    def note(self, note: Callable[[str, str], object]) -> None:
-        self._runner.note = note
-
-    @property
-    def waited_s(self) -> Callable[[Respond], float]:
-        """As `Admission.waited_s`."""
-        return self._admission.waited_s
-
-    @waited_s.setter
-    def waited_s(self, waited_s: Callable[[Respond], float]) -> None:
-        self._admission.waited_s = waited_s
-
-    def count_kept_slots(self, kept_slots: Callable[[], int]) -> None:
-        """Set `InFlightActions.kept_slots`."""
-        self._in_flight.kept_slots = kept_slots
 
     # --- status -------------------------------------------------------------------------------
 
@@ -235,7 +198,7 @@ class DurableMailbox:
     def due_wall(self) -> float | None:
         """The wall time at which something is due."""
         deadline = self.deadline
-        return None if deadline is None else self._plans.wall_time(deadline)
+        return None if deadline is None else self.plans.wall_time(deadline)
 
     @property
     def problem(self) -> str:
@@ -246,8 +209,8 @@ class DurableMailbox:
     def _lasting_problem(self) -> str:
         """A problem that keeps a keyed agent awake. An unreadable entry does not, because all keys
         may have one, and they would fill the memory."""
-        problem = self._plans.problem or self.agent.own_trouble or nearly_full(self._usage())
-        until = self._plans.wall_time(self._backoff_until)
+        problem = self.plans.problem or self.agent.own_trouble or nearly_full(self._usage())
+        until = self.plans.wall_time(self._backoff_until)
         if self._wall() >= until or self._next_due() is None:
             return problem
         at = time.strftime("%H:%M:%S", time.localtime(until))
@@ -257,86 +220,39 @@ class DurableMailbox:
     def _usage(self) -> dict[str, tuple[int, int]]:
         """The use and the limit of all that has one, as in `nearly_full`."""
         return {
-            "its state": (len(self._state.value) + self._plans.size, STATE_BYTES_MAX),
+            "its state": (len(self._state.value) + self.plans.size, STATE_BYTES_MAX),
             "its list of planned actions": (self.timers, TIMERS_MAX),
             "its list of entries": (len(self._entries), ENTRIES_MAX),
             "its space for entries": (self._entries.size, ENTRIES_BYTES_MAX),
         }
 
     @property
-    def is_saved(self) -> bool:
-        """Whether all that the agent has done is saved."""
-        return self._gate.is_settled
-
-    @property
     def is_idle(self) -> bool:
         """The agent can go to sleep: all is saved, nobody waits for an answer, and no problem would
         be forgotten."""
-        return self.is_saved and not (
-            self._calls or self._in_flight.has_planned or self._lasting_problem
+        return self.gate.is_settled and not (
+            self.calls or self.in_flight.has_planned or self._lasting_problem
         )
 
-    @property
-    def is_blank(self) -> bool:
-        """As `Gate.is_blank`."""
-        return self._gate.is_blank
-
     # --- for the agent's host -----------------------------------------------------------------
-
-    def answered(self, effect: SendAnswer) -> None:
-        """Carry out a `SendAnswer`."""
-        self._calls.answer(effect)
-
-    def answers_after(self, save: Save) -> Iterator[tuple[Respond, bytes]]:
-        """The callers that wait only for this save, with their answers."""
-        return self._calls.leading_answers(save.releases)
-
-    def above(self, number: int | None) -> tuple[bytes, ...]:
-        """As `OpenCalls.above`."""
-        return self._calls.above(number)
-
-    def caller_left(self, over: CancelCall) -> int | None:
-        """The caller of this call waits no longer. Returns the number of its request; None if there
-        is none: the call has its answer already, or has not come yet."""
-        return self._calls.abandon(over)
-
-    def caller_of(self, run: RunAction) -> int | None:
-        """As `EventRunner.caller_of`."""
-        return self._runner.caller_of(run)
-
-    def is_awaited(self, number: int) -> bool:
-        """As `OpenCalls.is_awaited`."""
-        return self._calls.is_awaited(number)
 
     def own_id(self, call_id: str) -> str:
         """The id from which those of an action's calls to other agents are derived. All actions of
         a chain have the same `call_id`, and each makes calls of its own."""
-        planned = self._plans.get(call_id)
+        planned = self.plans.get(call_id)
         if planned is None or not planned.follows:
             return call_id
         return f"{call_id}/{planned.timer.action}/{planned.timer.due_wall}"
 
-    def follow_clock(self, now: float) -> ChangeTimers | None:
-        """As `Plans.follow_clock`."""
-        return self._plans.follow_clock(now)
-
-    def decide(self, ids: Iterable[str], *, is_again: bool, now: float) -> None:
-        """As `Plans.decide`."""
-        self._plans.decide(ids, is_again=is_again, now=now)
-
-    def rest(self, *, is_over: bool) -> tuple[Any, ...]:
-        """As `Gate.rest`."""
-        return self._gate.rest(wall=self._wall(), is_over=is_over)
-
     def end(self) -> None:
         """The agent has ended. Its callers retry the open calls, and the agent's next run knows
         which of them were done."""
-        self._gate.is_paused = False  # so the timer of a save that lingers does not begin it
+        self.gate.is_paused = False  # so the timer of a save that lingers does not begin it
         for event in self._backlog:
             if isinstance(event, Called):
                 event.caller(NotHere(0))
         self.turn.close()
-        self._calls.drop_all()
+        self.calls.drop_all()
 
     # --- events -------------------------------------------------------------------------------
 
@@ -346,7 +262,7 @@ class DurableMailbox:
             return self._resume_saving(max(now, event.at))  # a timer may fire a little early
         if self._entries.is_save_full and not isinstance(event, Saved | NotSaved | DeadlineReached):
             self._add_to_backlog(event)
-            return self._gate.save(wall=self._wall())
+            return self.gate.save(wall=self._wall())
         effects = self._dispatch(event, now)
         while not self._entries.is_save_full and (waiting := self.turn.pop()):
             for each in waiting:
@@ -368,37 +284,37 @@ class DurableMailbox:
             if isinstance(event, Called):
                 self._large.keep_while(event.call, self.turn.holds)
             return ()
-        clock_change = self._plans.follow_clock(now)
+        clock_change = self.plans.follow_clock(now)
         if clock_change is not None:
-            self._gate.clock_was_set(clock_change)
+            self.gate.clock_was_set(clock_change)
         if isinstance(event, Called):
             self.linger.called(now)
-            self._entries.is_save_pending = self._gate.is_paused or not self._gate.is_settled
+            self._entries.is_save_pending = self.gate.is_paused or not self.gate.is_settled
             return self._receive_call(event, now)
         if isinstance(event, Saved):
-            self._gate.is_paused = True
-            released = self._gate.done(event.revision, wall=self._wall(), is_alone=event.is_alone)
+            self.gate.is_paused = True
+            released = self.gate.done(event.revision, wall=self._wall(), is_alone=event.is_alone)
             self.linger.save_ended(sum(isinstance(effect, SendAnswer) for effect in released), now)
             return released if clock_change is None else (*released, *self._gated(()))
         if isinstance(event, Alone):
             return (
                 Notify("agent.alone", Severity.WARNING, ALONE_NOTICE),
-                *self._gate.continue_alone(),
+                *self.gate.continue_alone(),
             )
         if isinstance(event, NotSaved):
             return self._roll_back(event.why, now)
         if isinstance(event, ActionEnded):
-            self._in_flight.count_end(event.action)
-            self._calls.mark_done(event.request)
+            self.in_flight.count_end(event.action)
+            self.calls.mark_done(event.request)
         if isinstance(event, Started):
-            if self.ended_in:
+            if self.plans.ended_in:
                 self._backoff_until = now + CRASH_BACKOFF_S
-            self._plans.resume(now, is_start=True)
+            self.plans.resume(now, is_start=True)
         return self._run(event, now)
 
     def _run(self, event: Any, now: float) -> tuple[Effect, ...]:
         """Let the agent handle an event, and pass the results to the gate."""
-        effects = self._runner.handle(event, now)
+        effects = self.runner.handle(event, now)
         others = [effect for effect in effects if not isinstance(_bare(effect), Forget)]
         if len(others) < len(effects):
             self._reset(now)
@@ -408,7 +324,7 @@ class DurableMailbox:
         """Give the agent its initial state, without entries and planned actions."""
         self._state.restore(self._blank)
         self._entries.forget()
-        self._plans.rebuild((), now)
+        self.plans.rebuild((), now)
 
     # --- calls --------------------------------------------------------------------------------
 
@@ -417,7 +333,7 @@ class DurableMailbox:
         if self.is_closing or self.over.pop((call.session, call.request), False):
             called.caller(NotHere(0))
             return ()
-        admitted = self._admission.admit(call, called.caller)
+        admitted = self.admission.admit(call, called.caller)
         if admitted is None:
             return ()
         if admitted.recorded is None:
@@ -460,7 +376,7 @@ class DurableMailbox:
         """An operator has decided about planned actions."""
         try:
             ids = msgspec.convert(params.get("ids"), list[str])
-            self.decide(ids, is_again=action == RETRY, now=now)
+            self.plans.decide(ids, is_again=action == RETRY, now=now)
         except msgspec.ValidationError as error:
             return Fail(request, UsageError(f"{action} takes a list of ids: {error}"))
         except Refused as refused:
@@ -481,15 +397,15 @@ class DurableMailbox:
                 notices.append(effect)
             elif not isinstance(bare, _Answer):
                 outputs.append(self._effect_output(effect, bare))
-            elif bare.request in self._calls and bare.request not in answered:
+            elif bare.request in self.calls and bare.request not in answered:
                 answered.add(bare.request)
                 outputs.append(self._answer_output(bare))
-        timers = self._plans.saved()
+        timers = self.plans.saved()
         self._has_unsaved_plans = False
         # A new agent with a key is not in the store, and one that has ended leaves it.
         is_blank = self.agent.keyed and self._state.value == self._blank and not self._entries
         state = b"" if is_blank else self._state.value
-        return (*notices, *self._gate.handled(state, timers, outputs, wall=self._wall()))
+        return (*notices, *self.gate.handled(state, timers, outputs, wall=self._wall()))
 
     def _answer_output(self, answer: _Answer) -> Output:
         """An answer, with the call under which the gate records it."""
@@ -497,16 +413,16 @@ class DurableMailbox:
             outcome = _failure(answer.error)
             sent = with_tracebacks(outcome, self.agent.name, answer.error)
             return Output(
-                SendAnswer(answer.request, sent), self._calls.id_of(answer.request), outcome
+                SendAnswer(answer.request, sent), self.calls.id_of(answer.request), outcome
             )
         if is_large(answer.value):
-            agent, action = self._calls.target_of(answer.request)
+            agent, action = self.calls.target_of(answer.request)
             outcome = encode(self._large.reply(agent, self.agent.action(action), answer.value))
         else:
             outcome = encode(CallOutcome(answer.value))
         send = SendAnswer(answer.request, outcome)
         if answer.is_kept:
-            return Output(send, self._calls.id_of(answer.request), outcome)
+            return Output(send, self.calls.id_of(answer.request), outcome)
         return Output(send)
 
     def _effect_output(self, effect: Effect, bare: Effect) -> Output:
@@ -514,46 +430,46 @@ class DurableMailbox:
         if not isinstance(bare, RunAction) or bare.request is None:
             return Output(effect)
         # A step goes on by itself, so its call must not begin it again.
-        may_repeat = self.agent.action(bare.action).may_repeat and bare.call_id not in self._plans
-        return Output(effect, None if may_repeat else self._calls.id_of(bare.request))
+        may_repeat = self.agent.action(bare.action).may_repeat and bare.call_id not in self.plans
+        return Output(effect, None if may_repeat else self.calls.id_of(bare.request))
 
     def _resume_saving(self, now: float) -> tuple[Effect, ...]:
         """Let the next save begin, unless it should wait for more callers."""
-        if not self._gate.is_paused:
+        if not self.gate.is_paused:
             return ()
-        until = self.linger.until(is_awaited=self._gate.is_awaited)
+        until = self.linger.until(is_awaited=self.gate.is_awaited)
         if now < until and not (self.is_closing or self._entries.is_save_full):
-            return () if self._gate.is_settled else self.linger.timer(until)
+            return () if self.gate.is_settled else self.linger.timer(until)
         has_deferred_work = self._entries.deferred and not self._entries.is_save_full
         effects = self._dispatch(SaveBegins(), now) if has_deferred_work else ()
-        self._gate.is_paused = False
-        return effects + self._gate.save(wall=self._wall())
+        self.gate.is_paused = False
+        return effects + self.gate.save(wall=self._wall())
 
     def _roll_back(self, why: str, now: float) -> tuple[Effect, ...]:
         """The store has refused a save: go back to the last saved state. `why`: the reason."""
-        saved, outputs = self._gate.refused()
+        saved, outputs = self.gate.refused()
         dropped = [_bare(output.effect) for output in outputs]
         self._state.restore(saved.state or self._blank)
         for effect in dropped:
             if isinstance(effect, RunAction):
-                self._in_flight.cancel(effect)
+                self.in_flight.cancel(effect)
         self._backoff_until = now + REFUSED_SAVE_BACKOFF_S
-        self._plans.rebuild(saved.timers, now)
-        self._has_unsaved_plans = self._plans.saved() != saved.timers
+        self.plans.rebuild(saved.timers, now)
+        self._has_unsaved_plans = self.plans.saved() != saved.timers
         effects: list[Effect] = [Notify("agent.not-saved", Severity.ERROR, {"reason": why})]
         for effect in dropped:
             if not isinstance(effect, SendAnswer | RunAction) or effect.request is None:
                 continue
-            if effect.request in self._calls:
+            if effect.request in self.calls:
                 effects.append(SendAnswer(effect.request, self._unsaved(effect.request, why)))
         return tuple(effects)
 
     def _unsaved(self, request: int, why: str) -> bytes:
         """The answer to a call whose save was refused."""
-        recorded = self._gate.look_up(self._calls.id_of(request))
+        recorded = self.gate.look_up(self.calls.id_of(request))
         if recorded is not None:
             return _repeated_answer(recorded)
-        if self._calls.is_done(request):
+        if self.calls.is_done(request):
             return _failure(OutcomeUnknown("it was done, and its answer could not be saved"))
         return encode(CallOutcome(refusal="not-saved", why=why, is_forgotten=True))
 

@@ -11,8 +11,8 @@ from collections.abc import Callable
 
 import trio
 
-from muster.agents.process.durable_mailbox import Respond
 from muster.agents.process.lifecycle import AgentRun, DurableAgentHost, Ports
+from muster.agents.process.open_calls import Respond
 from muster.runtime.actions import Action
 from muster.runtime.agent import Agent
 from muster.runtime.directives import Cause, RunAction, Started
@@ -187,7 +187,7 @@ class KeyedRun(AgentRun):
     @property
     def is_blank(self) -> bool:
         """Only its answers are left in the store."""
-        return self._mailbox is not None and self._mailbox.is_blank
+        return self._mailbox is not None and self._mailbox.gate.is_blank
 
     @property
     def is_idle(self) -> bool:
@@ -205,15 +205,19 @@ class KeyedRun(AgentRun):
         mailbox = self._mailbox
         if self._lost or host is None or mailbox is None:
             return self._stopping.is_set()
-        if not self._stopping.is_set() or not mailbox.is_saved or (host.is_acting and not is_late):
+        if (
+            not self._stopping.is_set()
+            or not mailbox.gate.is_settled
+            or (host.is_acting and not is_late)
+        ):
             return False
         if not self._rests and mailbox.is_idle:
             self._rests = True
             is_over = self._clock.now() - self.quiet_since >= self.repeated_s
-            for save in mailbox.rest(is_over=is_over):
+            for save in mailbox.gate.rest(wall=self._clock.wall(), is_over=is_over):
                 assert self._ownership is not None
                 self._do(self._ownership.save(save))
-        return mailbox.is_saved
+        return mailbox.gate.is_settled
 
     def end(self) -> list[Delivery]:
         """Forget everything. Callers without an answer retry their calls. Returns what the agent

@@ -24,15 +24,10 @@ import msgspec
 import trio
 
 from muster.agents.process.agent_client import AgentClient, SendCall, StateHandover
-from muster.agents.process.durable_mailbox import (
-    OVERLOADED,
-    Called,
-    DurableMailbox,
-    Respond,
-    SendAnswer,
-)
+from muster.agents.process.durable_mailbox import DurableMailbox
 from muster.agents.process.event_traces import log_notice
 from muster.agents.process.large_values import LargeValues
+from muster.agents.process.open_calls import OVERLOADED, Called, Respond, SendAnswer
 from muster.agents.process.open_streams import OpenStreams
 from muster.agents.process.plans import may_have_begun
 from muster.agents.process.services import ServiceAgent
@@ -116,7 +111,7 @@ class Ports(msgspec.Struct):
     as `DurableMailbox.over`. `lost_changes`: by program, the warning of an `async` action that has
     changed its state. That is a fault of the code, so it lasts as long as the process. `steps`: the
     block in which the process handles a frame. `number_of`: the number of a caller's call on the
-    present connection; 0 if it came over an earlier one. `waited_s`: as in `DurableMailbox`."""
+    present connection; 0 if it came over an earlier one. `waited_s`: as in `Admission`."""
 
     send: Callable[[Message], None]
     ask: SendCall
@@ -200,7 +195,7 @@ class DurableAgentHost(AgentHost):
         self.ports.action_begins(NAME.get())
         if outlet := self.ports.streams.outlet(context.agent, NAME.get(), context.call_id):
             context = replace(context, outlet=outlet)
-        above = self._mailbox.above(context.request)
+        above = self._mailbox.calls.above(context.request)
         id_ = self._mailbox.own_id(context.call_id)
         entries = self.agent.own_entries.read_only(READ_ONLY)
         if NAME.get() in self.agent.exclusive_actions:
@@ -245,7 +240,7 @@ class AgentRun:
             await self._has_opened.wait()
         if self._opened is None or self._ownership is None:
             return
-        gate, mailbox, host = self._prepare(self._opened, self._ownership)
+        mailbox, host = self._prepare(self._opened, self._ownership)
         try:
             async with trio.open_nursery() as nursery:
                 await nursery.start(host.run)
@@ -256,7 +251,7 @@ class AgentRun:
                 deadline = self._clock.now() + actions_grace_s(self.start)
                 await self._finish(host, mailbox)
                 if self._lost and self._ownership.is_alone:
-                    raise TakenOver(await self._hand_over(gate, deadline))
+                    raise TakenOver(await self._hand_over(mailbox.gate, deadline))
                 host.request_stop()
         finally:
             self._host = None
@@ -264,7 +259,7 @@ class AgentRun:
 
     def _prepare(
         self, opened: AgentOpened, ownership: Ownership
-    ) -> tuple[Gate, DurableMailbox, DurableAgentHost]:
+    ) -> tuple[DurableMailbox, DurableAgentHost]:
         """Give the agent its saved state, and make all that runs it. Errors: LocalError, and any
         one of `migrate`."""
         agent = self._agent
@@ -277,13 +272,13 @@ class AgentRun:
             agent, gate, saved.timers, blank=blank, wall=wall, large=self._ports.large
         )
         self._mailbox = mailbox
-        mailbox.ended_in = self._ended_in(saved)
-        mailbox.note = self._ports.note
+        mailbox.plans.ended_in = self._ended_in(saved)
+        mailbox.runner.note = self._ports.note
         mailbox.over = self._ports.over
-        mailbox.waited_s = self._ports.waited_s
+        mailbox.admission.waited_s = self._ports.waited_s
         host = self._make_host(mailbox, ownership)
         self._host = host
-        return gate, mailbox, host
+        return mailbox, host
 
     def _make_gate(self, saved: SavedState, opened: AgentOpened) -> Gate:
         return Gate(saved, revision=opened.revision, entries=self._agent.own_entries.encoded)
@@ -308,16 +303,16 @@ class AgentRun:
 
         handlers: dict[type[Effect], Callable[[Any], None]] = {
             **self._agent.effect_handlers(),
-            SendAnswer: mailbox.answered,
+            SendAnswer: mailbox.calls.answer,
             Save: begin,
         }
         host = self._host_kind(self._agent, services, mailbox=mailbox, own_handlers=handlers)
         host.use(self._ports)
         table = self._ports.slots
         host.slots = Slots(table, self.start.agent, self._agent.async_actions_max, self._clock)
-        mailbox.count_kept_slots(functools.partial(table.kept, self.start.agent))
-        host.caller_of = mailbox.caller_of
-        host.is_awaited = mailbox.is_awaited
+        mailbox.in_flight.kept_slots = functools.partial(table.kept, self.start.agent)
+        host.caller_of = mailbox.runner.caller_of
+        host.is_awaited = mailbox.calls.is_awaited
         return host
 
     def stop(self) -> None:
@@ -343,10 +338,10 @@ class AgentRun:
             if isinstance(self._agent, ServiceAgent):
                 await self._agent.drain()
             await host.quiesce()
-            while not (mailbox.is_saved or self._lost):  # an action may wait for this save
+            while not (mailbox.gate.is_settled or self._lost):  # an action may wait for this save
                 await self._clock.sleep(SAVED_POLL_INTERVAL_S)
                 await host.quiesce()
-        while not (mailbox.is_saved or self._lost):
+        while not (mailbox.gate.is_settled or self._lost):
             await self._clock.sleep(SAVED_POLL_INTERVAL_S)
 
     async def _hand_over(self, gate: Gate, deadline: float) -> str:
@@ -382,7 +377,7 @@ class AgentRun:
         """The caller of this call waits no longer. Returns whether the agent has the call."""
         if self._mailbox is not None and self._mailbox.turn.drop(cancel.session, cancel.request):
             return True
-        request = self._mailbox.caller_left(cancel) if self._mailbox is not None else None
+        request = self._mailbox.calls.abandon(cancel) if self._mailbox is not None else None
         if request is not None and self._host is not None:
             self._host.end_action(request)
         return request is not None
@@ -452,7 +447,7 @@ class AgentRun:
         number_of = self._ports.number_of
         return tuple(
             CallAnswer(number, outcome)
-            for caller, outcome in mailbox.answers_after(save)
+            for caller, outcome in mailbox.calls.leading_answers(save.releases)
             if (number := number_of(caller))
         )
 

@@ -9,9 +9,9 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from muster.agents.process.durable_mailbox import Respond
 from muster.agents.process.large_values import LargeValues
 from muster.agents.process.lifecycle import AgentRun, Ports, actions_grace_s
+from muster.agents.process.open_calls import Respond
 from muster.agents.process.open_streams import OpenStreams
 from muster.agents.process.shard import ShardRun
 from muster.base.net.frames import FrameStream

@@ -19,9 +19,9 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from muster.agents.process.durable_mailbox import Respond
 from muster.agents.process.keyed import Delivery, KeyedRun
 from muster.agents.process.lifecycle import KEY, Ports, TakenOver, actions_grace_s
+from muster.agents.process.open_calls import Respond
 from muster.runtime.agent import Agent
 from muster_protocol.agents.link import (
     AgentCall,

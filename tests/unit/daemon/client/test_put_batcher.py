@@ -41,7 +41,7 @@ class Producer(Consumer):
             return super().call(method, action=action, **fields)
 
     def waiting(self):
-        return sum(len(batcher._waiting) for batcher in self._putter._batchers.values())
+        return sum(len(batcher._waiting) for batcher in self._put_batcher._batchers.values())
 
     def put_at_once(self, pool, jobs):
         """The first job goes alone, and the second begins the sender. The others wait."""

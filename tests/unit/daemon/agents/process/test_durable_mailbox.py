@@ -12,7 +12,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from muster.agents.process.durable_mailbox import Called, DurableMailbox, SendAnswer
+from muster.agents.process.durable_mailbox import DurableMailbox
+from muster.agents.process.open_calls import Called, SendAnswer
 from muster.runtime.actions import Backoff, action
 from muster.runtime.agent import Agent, Every
 from muster.runtime.directives import (
@@ -250,8 +251,8 @@ class Story:
         self._mailbox = DurableMailbox(
             agent, gate, saved.timers, wall=lambda: self._wall + self._at
         )
-        self._mailbox.ended_in = ended_in
-        self._mailbox.note = lambda action, _: setattr(self, "_at_work", action)
+        self._mailbox.plans.ended_in = ended_in
+        self._mailbox.runner.note = lambda action, _: setattr(self, "_at_work", action)
         return self._handle(Started(), at)
 
     def _event(self, word: str, rest: list[str]) -> object:
@@ -315,7 +316,7 @@ class Story:
 
     def _do(self, effect: Effect) -> None:
         if isinstance(effect, SendAnswer):
-            self._mailbox.answered(effect)
+            self._mailbox.calls.answer(effect)
         elif isinstance(effect, Save):
             self._saving = effect.value
             saved = SAVED_STATES.decode(effect.value)

@@ -11,7 +11,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from muster.agents.process.durable_mailbox import Called, DurableMailbox, SendAnswer
+from muster.agents.process.durable_mailbox import DurableMailbox
+from muster.agents.process.open_calls import Called, SendAnswer
 from muster.runtime.actions import action
 from muster.runtime.agent import Agent
 from muster.runtime.directives import (
@@ -128,7 +129,7 @@ class World:
             if isinstance(bare, Save):
                 self.saving = bare.value
             elif isinstance(bare, SendAnswer):
-                self.mailbox.answered(bare)
+                self.mailbox.calls.answer(bare)
             elif isinstance(bare, RunAction):
                 self.tries[bare.action] += 1
                 self.running.append(bare)
