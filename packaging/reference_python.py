@@ -20,7 +20,6 @@ import msgspec
 
 import muster
 from markup import anchor, code, prose
-from muster.runtime import unlisted
 
 LINE_CHARS_MAX: Final = 96
 
@@ -218,8 +217,7 @@ def _members(kind: type, item: Item) -> Iterator[str]:
 
 def _own_classes(kind: type) -> list[type]:
     """The class and those of its bases that are in muster's source."""
-    bases = (base for base in kind.__mro__ if base.__module__.startswith("muster"))
-    return [base for base in bases if base.__module__ != unlisted.__name__]
+    return [base for base in kind.__mro__ if base.__module__.startswith("muster")]
 
 
 def _callables(kind: type) -> dict[str, Any]:

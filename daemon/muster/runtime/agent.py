@@ -71,7 +71,7 @@ from muster.runtime.sensors import SensorMaker, Surroundings
 from muster.runtime.skills import SKILL_PRIORITY, Skill
 from muster.runtime.triggers import Every as Every
 from muster.runtime.triggers import Target, Targets
-from muster.runtime.unlisted import unlist
+from muster.runtime.unlisted import unlist as unlist
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE
 from muster_protocol.agents.values import as_sent
 from muster_protocol.base.wire.framing import encode
@@ -92,13 +92,8 @@ USER_MEMBERS: Final = frozenset({
     "keyed", "entry_schema", "outcomes", "failures", "routes", "schedules", "async_actions_max",
     "actions", "state_schema", "sensors", "readings", "skills",
 })  # fmt: skip
-"""The members of `Agent` that `dir()` lists. The other public ones serve the runtime and the
-daemon's components."""
-
-_SET_BY_RUNTIME: Final = frozenset(
-    {"method_actions", "exclusive_actions", "own_entries", "surroundings"}
-)
-"""Attributes that the runtime sets on each subclass or instance."""
+"""The members of `Agent` that are meant for users. The others serve the runtime and the daemon's
+components."""
 
 _NO_ROUTES: Final[Mapping[str, Targets]] = MappingProxyType({})
 _NO_ACTIONS: Final[Mapping[str, Target]] = MappingProxyType({})
@@ -179,8 +174,7 @@ class Agent(Acting):
     An action uses `self.state`, `self.entries`, `self.key`, `self.current` and `self.cluster`, and
     calls `plan`, `emit` and `forget`. A class may set `keyed`, `entry_schema`, `outcomes`,
     `failures`, `routes`, `schedules` and `async_actions_max`, and override `migrate` and
-    `migrate_entry`. `dir()` and `help()` omit the members that only the runtime and the daemon's
-    components need.
+    `migrate_entry`. The other members that `help()` lists are mostly for muster's own use.
 
     Errors: UsageError when the class is defined, if an action has the name of a member of `Agent`
     (such as `post` or `handle`), or annotations that cannot be serialized.
@@ -285,15 +279,6 @@ class Agent(Acting):
         raise UsageError(
             f"{kind}.__init__ must take **options, and call super().__init__(**options)"
         )
-
-    def __dir__(self) -> list[str]:
-        """The names of the attributes, without those that only the runtime needs."""
-        subclasses = (
-            cls for cls in type(self).__mro__ if not cls.__module__.startswith("muster.runtime.")
-        )
-        own = set(vars(self)).union(*map(vars, subclasses))
-        unlisted = (_RUNTIME_MEMBERS - own) | _SET_BY_RUNTIME
-        return [name for name in super().__dir__() if name not in unlisted]
 
     # --- what subclasses override -----------------------------------------------------------------
 
@@ -610,10 +595,6 @@ class Agent(Acting):
             return msgspec.convert(raw, self.state_schema)
         except msgspec.ValidationError as error:
             raise StateInvalid(f"state of agent {self.name}: {error}") from error
-
-
-_RUNTIME_MEMBERS: Final = {name for name in vars(Agent) if not name.startswith("_")} - USER_MEMBERS
-unlist(Agent, _RUNTIME_MEMBERS)
 
 
 @functools.lru_cache
