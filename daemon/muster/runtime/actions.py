@@ -30,7 +30,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import re
 import warnings
 from collections.abc import Callable, Mapping, MutableMapping
 from dataclasses import dataclass, field
@@ -83,16 +82,30 @@ class CallerLeft(OutcomeUnknown):
     """The action was cancelled, because it has `ends_with_call`, and its caller waits no longer."""
 
 
-class _HasName(type):
-    _NAMES = re.compile("Connect|Network|Timeout|Shutdown")
+def _is_service_away(error: object) -> bool:
+    """Whether the error's class, or a base of it, is named like a connection error. Most libraries
+    have errors of their own for an unreachable server: `redis.ConnectionError` is no `OSError`."""
+    words = ("Connect", "Network", "Timeout", "Shutdown")
+    return any(word in kind.__name__ for kind in type(error).__mro__ for word in words)
+
+
+class _MatchesByName(type):
+    """Keeps `isinstance(error, ServiceAway)` working for users. muster calls `is_one_of`."""
 
     def __instancecheck__(cls, error: object) -> bool:
-        return any(cls._NAMES.search(kind.__name__) for kind in type(error).__mro__)
+        return _is_service_away(error)
 
 
-class ServiceAway(Exception, metaclass=_HasName):
-    """Any error whose class, or a base of it, has such a name. Most libraries have errors of their
-    own for an unreachable server: `redis.ConnectionError` is no `OSError`."""
+class ServiceAway(Exception, metaclass=_MatchesByName):
+    """In `errors` and `retry_on`, this stands for the connection errors of all libraries."""
+
+
+def is_one_of(error: Exception, kinds: tuple[type[Exception], ...]) -> bool:
+    """Whether the error is of one of these kinds, which may include `ServiceAway`."""
+    return any(
+        _is_service_away(error) if kind is ServiceAway else isinstance(error, kind)
+        for kind in kinds
+    )
 
 
 ERRORS_OF_THE_WORLD: Final[tuple[type[Exception], ...]] = (
@@ -565,7 +578,7 @@ async def attempt(
             raise ActionTimedOut(f"action {declared.name}: took longer than {declared.timeout_s} s")
         except Exception as raised:  # noqa: BLE001 (`_declared_error` raises bugs again)
             error = _declared_error(raised, declared)
-            if number == declared.retries or not isinstance(error, declared.retry_on):
+            if number == declared.retries or not is_one_of(error, declared.retry_on):
                 return Outcome(None, error, number + 1)  # no attempt is left, or none would help
         await clock.sleep(declared.backoff.delay_s(number, rng))
         context.cluster.begin_again()
@@ -591,6 +604,6 @@ def _declared_error(raised: Exception, declared: Action) -> Exception:
     error = raised
     while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
-    if not isinstance(error, (*declared.errors, *declared.retry_on)):
+    if not is_one_of(error, (*declared.errors, *declared.retry_on)):
         raise raised
     return error

@@ -75,8 +75,21 @@ def ping() -> trio.Event:
 
 
 def at_work() -> contextvars.Context:
-    """The context of the code that the loop runs now. Only the stack shows it: a library may have
-    started the task."""
+    """The context of the code that the loop runs now, or an empty one if that is not known.
+
+    Only the stack shows it for plain callbacks, and for tasks before Python 3.12. If asyncio's
+    private names change, the running task is asked instead.
+    """
+    import asyncio
+
+    try:
+        return _context_on_stack()
+    except (AttributeError, LookupError):
+        task = asyncio.current_task(event_loop())
+        return getattr(task, "get_context", contextvars.Context)()
+
+
+def _context_on_stack() -> contextvars.Context:
     import asyncio
 
     callback_code = asyncio.Handle._run.__code__  # noqa: SLF001 (each callback of the loop runs in it)
@@ -87,7 +100,7 @@ def at_work() -> contextvars.Context:
         if at is not None:
             context: contextvars.Context = at.f_locals["self"]._context  # noqa: SLF001 (as above)
             return context
-    return contextvars.Context()
+    raise LookupError("no thread runs a callback of asyncio")
 
 
 def call_plain(function: Callable[..., T], *args: Any) -> T:

@@ -35,7 +35,7 @@ from muster.agents.process.open_calls import OpenCalls
 from muster.agents.process.plans import Plans, may_repeat, tries_of
 from muster.agents.process.schedules import Schedules
 from muster.agents.process.transactions import Transactions, action_name
-from muster.runtime.actions import PureActionInvalid, SerializationError, given_arguments
+from muster.runtime.actions import PureActionInvalid, SerializationError, given_arguments, is_one_of
 from muster.runtime.agent import Agent, Tick
 from muster.runtime.directives import (
     ActionFailed,
@@ -291,7 +291,7 @@ class EventRunner:
         else:  # what is saved stays, and counts as interrupted
             self._plans.postpone(planned, BACKOFF_MAX_S, cause, now)
         effects = Agent.handle_failure(self._agent, event, now=now)
-        if isinstance(event.error, EXPECTED_ERRORS):
+        if is_one_of(event.error, EXPECTED_ERRORS):
             return effects
         return (*effects, traceback_notice(event.error))
 

@@ -30,7 +30,7 @@ from muster.agents.process.event_checks import (
 from muster.agents.process.in_flight import InFlightActions
 from muster.agents.process.open_calls import OpenCalls
 from muster.agents.process.plans import Plans, may_repeat, tries_of
-from muster.runtime.actions import given_arguments
+from muster.runtime.actions import given_arguments, is_one_of
 from muster.runtime.agent import Agent, StateInvalid, Tick
 from muster.runtime.directives import (
     ActionFailed,
@@ -106,7 +106,7 @@ class Transactions:
         self._state.commit(after)
         if started_ids:
             self._in_flight.track(started_ids)
-        if isinstance(event, ActionFailed) and not isinstance(event.error, EXPECTED_ERRORS):
+        if isinstance(event, ActionFailed) and not is_one_of(event.error, EXPECTED_ERRORS):
             return (*effects, traceback_notice(event.error)), None
         return effects, None
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
+import sys
 import threading
 from typing import Any
 
@@ -242,3 +244,32 @@ async def test_a_plain_action_may_run_its_own_event_loop(autojump_clock: Any) ->
             await cluster.agent("chat").call(Chat.ask, is_cancelled=True)
         assert await cluster.agent("chat").call(Chat.ask) == "answer"
         await anyio.sleep(1)  # it finds trio again
+
+
+class UnusedHandle:
+    def _run(self) -> None:
+        """The loop never calls this, so it is on no stack."""
+
+
+@pytest.mark.parametrize("handle", [asyncio.Handle, object, UnusedHandle])
+def test_the_blocking_task_is_looked_up_even_if_private_names_change(
+    monkeypatch: pytest.MonkeyPatch, handle: type
+) -> None:
+    is_known = handle is asyncio.Handle or sys.version_info >= (3, 12)
+    monkeypatch.setattr(asyncio, "Handle", handle)
+    name = contextvars.ContextVar[str]("name")
+    blocks = threading.Event()
+    may_end = threading.Event()
+
+    async def block() -> None:
+        name.set("block")
+        blocks.set()
+        may_end.wait()
+
+    ended = asyncio.run_coroutine_threadsafe(block(), asyncio_actions.event_loop())
+    try:
+        blocks.wait()
+        assert asyncio_actions.at_work().get(name) == ("block" if is_known else None)
+    finally:
+        may_end.set()
+        ended.result()
