@@ -5,14 +5,16 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 import trio
 
+from muster.base.endpoints import ByteStream
+from muster.base.net.frames import FrameStream
 from muster.runtime._frame_batcher import FrameBatcher
 from muster_protocol.agents.link import AgentCall, CallAnswer, CallLost, CancelCall, Ending
-from muster_protocol.base.wire.framing import FrameDecoder, frame
+from muster_protocol.errors import RemoteError
 from muster_protocol.limits import FRAME_BYTES_MAX, HELLO_FRAME_BYTES_MAX
 
 LOST: Final = CallLost(0)
@@ -108,26 +110,32 @@ class Line:
 
 
 class Frames:
-    """Sends and receives frames. The first one that it receives must be short."""
+    """A `FrameStream` on a socket of trio, with the interface that releases have promised. The
+    first frame that it receives must be short."""
 
     def __init__(self, stream: trio.SocketStream) -> None:
         self.stream = stream
-        self._decoder = FrameDecoder(bytes_max=HELLO_FRAME_BYTES_MAX)
+        self._frames = FrameStream(
+            cast("ByteStream", stream),  # it has all that `send` and `receive` use
+            bytes_max=FRAME_BYTES_MAX,
+            hello_bytes_max=HELLO_FRAME_BYTES_MAX,
+        )
 
     async def receive(self) -> bytes | None:
-        """The next frame; None if there are no more. Errors: RemoteError."""
-        while (payload := self._decoder.next_frame()) is None:
-            data = await self.stream.receive_some()
-            if not data:
-                return None
-            self._decoder.receive(data)
+        """The next frame; None if the stream has ended, even inside one. Errors: RemoteError."""
+        try:
+            payload = await self._frames.receive()
+        except RemoteError as error:
+            if error.reason != "truncated":
+                raise
+            return None
         self.raise_limit()
-        return payload
+        return payload or None
 
     def raise_limit(self) -> None:
         """Take frames of any usual size from now on."""
-        self._decoder.raise_limit(FRAME_BYTES_MAX)
+        self._frames.raise_limit(FRAME_BYTES_MAX)
 
     async def send(self, payload: bytes) -> None:
         """Send one frame. Errors: trio.BrokenResourceError."""
-        await self.stream.send_all(frame(payload, bytes_max=FRAME_BYTES_MAX))
+        await self._frames.send(payload)

@@ -27,11 +27,12 @@ rest."""
 class FrameStream:
     """Sends and receives whole frames. Any number of tasks may send, one may receive."""
 
-    def __init__(self, stream: ByteStream, *, bytes_max: int) -> None:
-        """`bytes_max`: the limit of a frame's payload, in both directions."""
+    def __init__(self, stream: ByteStream, *, bytes_max: int, hello_bytes_max: int = 0) -> None:
+        """`bytes_max`: the limit of a frame's payload, in both directions. `hello_bytes_max`: a
+        lower limit for the frames that are received before `raise_limit`."""
         self._stream = stream
         self._bytes_max = bytes_max
-        self._decoder = FrameDecoder(bytes_max=bytes_max)
+        self._decoder = FrameDecoder(bytes_max=hello_bytes_max or bytes_max)
         self._send_lock = trio.Lock()
         self.is_cut = False
         """Whether a frame was sent only in part. Then the stream can send nothing more."""

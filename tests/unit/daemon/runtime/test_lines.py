@@ -5,11 +5,14 @@ from __future__ import annotations
 import msgspec
 import pytest
 import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock, memory_stream_pair, wait_all_tasks_blocked
 
 from muster.runtime._frame_batcher import FrameBatcher
-from muster.runtime.lines import Line
+from muster.runtime.lines import Frames, Line
 from muster_protocol.agents.link import FRAMES, AgentCall, CallLost, CancelCall, Ending, Message
+from muster_protocol.base.wire.framing import frame
+from muster_protocol.errors import RemoteError
+from muster_protocol.limits import HELLO_FRAME_BYTES_MAX
 
 CALL = AgentCall(0, "cart/17/anna", "Add", b"\x80", "s", 3)
 
@@ -53,3 +56,22 @@ async def test_a_call_with_an_answer_is_not_reported_as_cancelled(nursery: trio.
     end.line.leave(number)
     await wait_all_tasks_blocked()
     assert len(answers) == len(end.received) == 1
+
+
+async def test_only_the_first_frame_has_to_be_short() -> None:
+    long = bytes(HELLO_FRAME_BYTES_MAX + 1)
+    ours, theirs = map(Frames, memory_stream_pair())
+    await ours.send(b"hello")
+    await ours.send(long)
+    assert [await theirs.receive(), await theirs.receive()] == [b"hello", long]
+    await theirs.send(long)
+    with pytest.raises(RemoteError, match="at most"):
+        await ours.receive()
+
+
+@pytest.mark.parametrize("sent_bytes", [0, 1, 6])
+async def test_a_stream_that_ends_has_no_next_frame(sent_bytes: int) -> None:
+    ours, theirs = memory_stream_pair()
+    await ours.send_all(frame(b"hello", bytes_max=5)[:sent_bytes])
+    await ours.aclose()
+    assert await Frames(theirs).receive() is None
