@@ -1,7 +1,8 @@
 """The reference of the public Python API, from signatures and docstrings.
 
 `SECTIONS` says what users can reach, and by which name. A test checks that it has all of
-`muster.__all__` and `muster.testing`.
+`muster.__all__` and `muster.testing`. What this page shows becomes a promise with the next release
+(`tests/compat/promises.py`).
 """
 
 from __future__ import annotations
@@ -36,6 +37,8 @@ class Item(NamedTuple):
     """The names of its members for users; None: all public ones."""
     earlier_name_of: str = ""
     """The title of the item whose alias this is."""
+    bookkeeping: str = ""
+    """The fields of a struct that only the daemon sets. The page leaves them out."""
 
 
 def _handle(title: str, path: str, instance: str = "") -> Item:
@@ -49,7 +52,7 @@ def _is_error(value: object) -> bool:
 
 _AGENT: Final = """state entries key current cluster keyed async_actions_max
 entry_schema outcomes failures routes
-schedules plan emit forget migrate"""
+schedules plan emit forget migrate migrate_entry"""
 """The members of `Agent` that the manual teaches: a part of `runtime.agent.USER_MEMBERS`."""
 
 _ERRORS: Final = [name for name in muster.__all__ if _is_error(getattr(muster, name))]
@@ -80,7 +83,7 @@ SECTIONS: Final = {
     "Queues": (
         _handle("Queue handle", "typed.queue.AsyncQueue", "queue"),
         _handle("Consumer", "typed.queue.AsyncWork", "work"),
-        _handle("muster.AsyncJob", "typed.queue.AsyncJob", "job"),
+        Item("muster.AsyncJob", "muster.AsyncJob", "job"),
         Item("muster.Job", "muster.Job", members=""),
     ),
     "The store": (
@@ -89,7 +92,7 @@ SECTIONS: Final = {
         *(Item(f"muster.{name}") for name in ("KeyRow", "KeyChange", "Condition", "Put", "Delete")),
     ),
     "Locks and leases": (
-        Item("muster.Lock"),
+        Item("muster.Lock", "muster.Lock"),
         _handle("Lease", "typed.leases.AsyncLease", "lease"),
     ),
     "Shared data": (
@@ -104,12 +107,15 @@ SECTIONS: Final = {
     ),
     "Programs, signals and administration": (
         _handle("cluster.programs", "typed.programs.AsyncPrograms"),
-        Item("muster.Program"),
-        Item("muster.Task"),
-        Item("muster.Container"),
+        Item(
+            "muster.Program",
+            bookkeeping="version is_wanted declared_wall asked_wall alike_since number secrets_id",
+        ),
+        Item("muster.Task", bookkeeping="not_as_root"),
+        Item("muster.Container", bookkeeping="resolve"),
         Item("muster.ConfigFile"),
         Item("muster.Health"),
-        Item("muster.DataRules"),
+        Item("muster.DataRules", bookkeeping="use use_wall"),
         _handle("cluster.signals", "typed.cluster.AsyncSignals"),
         Item(
             "Variable handle", "muster.client.variable_handle.VariableHandle", "variable", "value"
@@ -150,7 +156,8 @@ def page() -> Iterator[str]:
     """The blocks of the page."""
     yield "# Python API"
     yield (
-        "Everything that `import muster` and `muster.testing` offer. The client is shown as "
+        "This page defines the [public API](../operating/upgrade.md#what-stays-compatible) of "
+        "`muster` and `muster.testing`. The client is shown as "
         "`muster.connect()` returns it, for asyncio and trio. `muster.Client` has the same members "
         "without `await` and `async`. To learn the API, begin with "
         "[agents](../python/write-an-agent.md) and "
@@ -164,6 +171,18 @@ def page() -> Iterator[str]:
         yield f"## {section}"
         for item in items:
             yield from _item(item)
+
+
+def documented_names() -> dict[str, set[str]]:
+    """For the import path of each class and function: the names that its entry shows as code."""
+    names = {}
+    for item in itertools.chain.from_iterable(SECTIONS.values()):
+        shown = re.findall(r"`+([^`]+)`+", "\n".join(_item(item)))
+        words = set(re.findall(r"\w+", " ".join(shown)))
+        names[item.path or item.title] = words - set(item.bookkeeping.split())
+    for blocking in ("Client", "Job"):  # their entries refer to the async ones
+        names[f"muster.{blocking}"] |= names[f"muster.Async{blocking}"]
+    return names
 
 
 def _item(item: Item) -> Iterator[str]:
@@ -180,7 +199,7 @@ def _item(item: Item) -> Iterator[str]:
         bases = [f"`{name}`" for name in names if name in _ERRORS]
         yield f"Subclass of {', '.join(bases) or '`Exception`'}."
     elif not item.path and "Agent" not in (base.__name__ for base in value.__mro__):
-        yield code(_call(item.title, value), "python")
+        yield code(_call(item.title, value, omitted=item.bookkeeping), "python")
     yield from _docstring(inspect.getdoc(value) or "")
     if inspect.isclass(value):
         yield from _members(value, item)
@@ -191,6 +210,9 @@ def _members(kind: type, item: Item) -> Iterator[str]:
     attributes = _attributes(kind)
     callables = _callables(kind)
     wanted = [*attributes, *callables] if item.members is None else item.members.split()
+    if item.members is None and issubclass(kind, msgspec.Struct):
+        # A struct is data to users. Its properties and methods serve the daemon.
+        wanted = [name for name in attributes if name not in item.bookkeeping.split()]
     prefix = f"{item.instance}." if item.instance else ""
     listed = []
     methods = []
@@ -250,12 +272,14 @@ def _attributes(kind: type) -> dict[str, str]:
     return docstrings
 
 
-def _call(name: str, function: Any, *, is_method: bool = False) -> str:
+def _call(name: str, function: Any, *, is_method: bool = False, omitted: str = "") -> str:
     """A call with its parameters and its result, after the keyword that it needs."""
     signature = inspect.signature(function)
     parameters = []
     previous = None
     for parameter in list(signature.parameters.values())[is_method:]:
+        if parameter.name in omitted.split():
+            continue
         if parameter.kind is parameter.KEYWORD_ONLY and previous not in (
             parameter.KEYWORD_ONLY,
             parameter.VAR_POSITIONAL,

@@ -7,6 +7,9 @@ own code:
     .venv/bin/python tests/compat/promises.py | LC_ALL=C sort -u -o tests/compat/promises.txt \
         - tests/compat/promises.txt
 
+Of the Python library, this adds only what the reference documents. The internal names that releases
+up to 0.4.0 promised stay in the list, and `test_surface.py` keeps that part frozen.
+
 How to read a line:
 
     muster.Client.call(method, *, timeout_s=)   a call; `=` marks an optional argument
@@ -29,9 +32,12 @@ import functools
 import importlib
 import inspect
 import pkgutil
+import re
+import sys
 from collections.abc import Iterator, Mapping, Sequence
-from types import ModuleType
-from typing import Any, TypeVar
+from pathlib import Path
+from typing import Any
+from unittest import mock
 
 import msgspec
 from msgspec import inspect as kinds
@@ -41,8 +47,7 @@ from muster_protocol.errors import LocalError, MusterError, OutcomeUnknown, Refu
 OURS = ("muster.", "muster_protocol.", "muster_simulator.")
 MODULES = ("muster", "muster.testing")
 PACKAGES = ("muster.runtime", "muster.client")
-UNPROMISED = ("muster.client._lease_clock", "muster.client._renewal")
-"""How the client keeps leases and watches. No program needs these modules."""
+"""Releases up to 0.4.0 promised nearly all names in the modules of these packages."""
 
 FOR_AGENTS = {
     "muster_protocol.effects": ("DeadlineReached", "Effect", "Emit", "Notify", "Persist"),
@@ -78,8 +83,8 @@ def internal(*places: str) -> Any:
 
 
 def promises(*, today: bool = False) -> list[str]:
-    """The sorted list. `today`: whether to compare it with the list of a release. It then also has
-    names that a module imports, because an earlier release may have defined them there."""
+    """The sorted list. With `today`, it also has the library's undocumented names, so that it can
+    be compared with what earlier releases promised."""
     daemon = internal("muster.node.daemon", "muster.__main__")
     options = internal("muster.node.arguments", "muster.__main__")
     metrics = internal(
@@ -87,7 +92,7 @@ def promises(*, today: bool = False) -> list[str]:
     )
     history = internal("muster_simulator.commands.check_history")
     found = [
-        *_library(today=today),
+        *(_whole_library() if today else public_library()),
         *_requests(internal("muster_protocol.control.methods").METHODS),
         *_json(),
         *_commands("muster", internal("muster.control.cli.main").complete_parser()),
@@ -107,41 +112,51 @@ def promises(*, today: bool = False) -> list[str]:
 # --- the library ----------------------------------------------------------------------------------
 
 
-def _library(*, today: bool) -> Iterator[str]:
+def documented_names() -> dict[str, set[str]]:
+    """The entries of the Python reference, each with the names that it shows."""
+    with mock.patch.object(sys, "path", [str(Path(__file__).parents[2] / "packaging"), *sys.path]):
+        return importlib.import_module("reference_python").documented_names()
+
+
+def public_library() -> Iterator[str]:
+    """What the next release promises: the names, members and parameters in the reference."""
+    for path, shown in documented_names().items():
+        yield path
+        for use in _uses(pkgutil.resolve_name(path)):
+            if member := re.match(r"\.(\w+)", use):
+                if member[1] in shown or member[1] in BY_SYNTAX:
+                    yield path + use
+            elif not use.startswith("("):
+                yield path + use
+            elif path.rpartition(".")[2] in shown and (call := _documented_call(use, shown)):
+                yield path + call
+
+
+def _documented_call(signature: str, shown: set[str]) -> str:
+    """The signature without undocumented optional keywords; "" if more is undocumented."""
+    positional, star, keywords = signature.partition("*")
+    keywords = re.sub(r", (\w+)=", lambda each: each[0] if each[1] in shown else "", keywords)
+    call = positional + star + keywords
+    return call if shown.issuperset(re.findall(r"\w+", call.removesuffix(" async"))) else ""
+
+
+def _whole_library() -> Iterator[str]:
+    """All that a release may have promised. That includes the names that a module imports, because
+    an earlier release may have defined them there."""
     inside = [
         f"{package}.{module.name}"
         for package in PACKAGES
         for module in pkgutil.iter_modules(importlib.import_module(package).__path__)
-        if f"{package}.{module.name}" not in UNPROMISED
     ]
-    described: dict[int, str] = {}
+    values = {path: pkgutil.resolve_name(path) for path in documented_names()}
     for home in (*MODULES, *FOR_AGENTS, *inside):
         module = importlib.import_module(home)
-        for name in FOR_AGENTS.get(home) or _public_names(module, today=today):
-            value = getattr(module, name)
-            yield f"{home}.{name}"
-            is_first = described.setdefault(id(value), home) == home
-            if (today or is_first) and _has_home(value):
-                yield from (f"{home}.{name}{rest}" for rest in _uses(value))
-
-
-def _public_names(module: ModuleType, *, today: bool) -> list[str]:
-    """The names in `__all__`. If that is missing, the names that the module defines, or imports
-    from its own package."""
-    if hasattr(module, "__all__"):
-        return list(module.__all__)
-    package = module.__name__.rpartition(".")[0]
-    homes = OURS if today else f"{package}." if package in PACKAGES else module.__name__
-    assigned = _assigned(module.__name__)
-
-    def is_public(name: str, value: object) -> bool:
-        if name.startswith("_") or inspect.ismodule(value) or isinstance(value, TypeVar):
-            return False
-        if _has_home(value):
-            return value.__module__ not in UNPROMISED and str(value.__module__).startswith(homes)
-        return today or name in assigned
-
-    return [name for name, value in vars(module).items() if is_public(name, value)]
+        for name in FOR_AGENTS.get(home) or getattr(module, "__all__", vars(module)):
+            values[f"{home}.{name}"] = getattr(module, name)
+    for path, value in values.items():
+        yield path
+        if _has_home(value) and value.__module__.startswith(OURS):
+            yield from (path + use for use in _uses(value))
 
 
 def _has_home(value: object) -> bool:
@@ -171,11 +186,9 @@ def _uses(value: Any) -> Sequence[str]:
 
 @functools.cache
 def _assigned(module: str) -> dict[str, list[str]]:
-    """The names that a module assigns, and its classes with what they assign to `self`."""
+    """The classes of a module, with what they assign to `self`."""
     found: dict[str, list[str]] = {}
     for node in ast.parse(inspect.getsource(importlib.import_module(module))).body:
-        targets = node.targets if isinstance(node, ast.Assign) else [getattr(node, "target", None)]
-        found.update({target.id: [] for target in targets if isinstance(target, ast.Name)})
         if isinstance(node, ast.ClassDef):
             found[node.name] = [
                 each.attr for each in ast.walk(node)

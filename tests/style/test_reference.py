@@ -8,8 +8,6 @@ from pathlib import Path
 
 import pytest
 
-import muster
-import muster.testing
 from muster.base.config.schema import RENAMED, SECTIONS
 from testkit.commandline import muster as run_muster
 
@@ -57,11 +55,13 @@ def test_each_setting_is_there() -> None:
             assert is_table or is_row or f"{section}.{name}" in RENAMED, (section, name)
 
 
-def test_each_public_name_is_there() -> None:
-    names = [f"muster.{name}" for name in muster.__all__ if name != "__version__"]
-    names += [f"muster.testing.{n}" for n, each in vars(muster.testing).items() if callable(each)]
-    described = [title.split()[0] for title in sections(page("python-api.md"), "###")]
-    assert [name for name in names if name not in described] == []
+def test_the_python_reference_shows_no_internals() -> None:
+    internals = (
+        r"\b(?=\d*[a-f])(?=[a-f]*\d)[\da-f]{7,8}\b",  # a commit
+        r"muster_protocol|muster\.(?:runtime|client)\.|AgentHost",
+        r"needs_new_worker|has_\w+_options|alike_since|asked_wall|use_wall",
+    )
+    assert re.findall("|".join(internals), page("python-api.md")) == []
 
 
 def test_each_public_member_is_explained() -> None:

@@ -220,7 +220,7 @@ class AsyncClient(AsyncCluster):
         """Send a raw request of the control protocol, and return its result. Prefer the typed
         methods; to call an agent, use `agent(...).call`.
 
-        `method` is a name in `muster_protocol.control.methods.METHODS`. Give its parameters as
+        `method` is the name of the request, such as "kv.get". Give its parameters as
         keywords, or as one struct. `timeout_s` overrides the client's timeout. Changes of the store
         are sent one at a time, in the order of the calls.
 

@@ -104,7 +104,7 @@ class BaseClient:
         """Send a raw request of the control protocol, and return its result. Prefer the typed
         methods; to call an agent, use `agent(...).call`.
 
-        `method` is a name in `muster_protocol.control.methods.METHODS`. Give its parameters as
+        `method` is the name of the request, such as "kv.get". Give its parameters as
         keywords, or as one struct. `timeout_s` overrides the client's timeout.
 
         Errors: UsageError for an unknown method or parameter, and those of any request.

@@ -167,6 +167,7 @@ class ChunkedCall:
             if self._lost and not isinstance(error, OutcomeUnknown):
                 raise self._given_up(str(error)) from error
             raise
+        # An earlier release has no code for an unknown action, and only names it in the text.
         reserved = (chunks.RESERVE, chunks.UPLOAD, chunks.ARGUMENT)
         if outcome.refusal == "usage" and any(repr(name) in outcome.why for name in reserved):
             why = f"its process has an earlier release, which takes {CALL_BYTES_MAX} bytes at most"

@@ -106,6 +106,7 @@ class StreamedCall:
             raise traces.attach(lost, self._trace_id, ())
         if self._reader.count and outcome.refusal in _UNANSWERED:
             raise self._broken(outcome.why)
+        # An earlier release has no code for an unknown action, and only names it in the text.
         if outcome.refusal == "usage" and streams.OPEN in outcome.why:
             why = f"{self._agent} cannot stream: its process has an earlier release"
             raise BadRequest(why, "upgrade muster on its host, and restart muster-worker")

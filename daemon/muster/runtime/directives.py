@@ -142,8 +142,7 @@ class Invoke:
     """Names an action and its arguments, for a `Schedule`. A method calls `self.plan` instead.
 
     `action` is the action's name, and `params` has its arguments by name. The runtime sets
-    `call_id`. As a command for `AgentHost.call`, it runs the action now, and unknown arguments are
-    an error.
+    `call_id`.
     """
 
     action: str

@@ -126,7 +126,7 @@ class Frames:
         try:
             payload = await self._frames.receive()
         except RemoteError as error:
-            if error.reason != "truncated":
+            if error.cause != "truncated":
                 raise
             return None
         self.raise_limit()

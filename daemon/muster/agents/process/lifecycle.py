@@ -240,7 +240,7 @@ class AgentRun:
             await self._has_opened.wait()
         if self._opened is None or self._ownership is None:
             return
-        mailbox, host = self._prepare(self._opened, self._ownership)
+        gate, mailbox, host = self._prepare(self._opened, self._ownership)
         try:
             async with trio.open_nursery() as nursery:
                 await nursery.start(host.run)
@@ -251,7 +251,7 @@ class AgentRun:
                 deadline = self._clock.now() + actions_grace_s(self.start)
                 await self._finish(host, mailbox)
                 if self._lost and self._ownership.is_alone:
-                    raise TakenOver(await self._hand_over(mailbox.gate, deadline))
+                    raise TakenOver(await self._hand_over(gate, deadline))
                 host.request_stop()
         finally:
             self._host = None
@@ -259,7 +259,7 @@ class AgentRun:
 
     def _prepare(
         self, opened: AgentOpened, ownership: Ownership
-    ) -> tuple[DurableMailbox, DurableAgentHost]:
+    ) -> tuple[Gate, DurableMailbox, DurableAgentHost]:
         """Give the agent its saved state, and make all that runs it. Errors: LocalError, and any
         one of `migrate`."""
         agent = self._agent
@@ -278,7 +278,7 @@ class AgentRun:
         mailbox.admission.waited_s = self._ports.waited_s
         host = self._make_host(mailbox, ownership)
         self._host = host
-        return mailbox, host
+        return gate, mailbox, host
 
     def _make_gate(self, saved: SavedState, opened: AgentOpened) -> Gate:
         return Gate(saved, revision=opened.revision, entries=self._agent.own_entries.encoded)
