@@ -35,6 +35,7 @@ from muster_protocol.agents import values
 from muster_protocol.agents.state import CLOCK_CHANGE_S, NEVER, SavedState, SavedTimer
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.base.wire.framing import encode
+from muster_protocol.errors import OutcomeUnknown
 
 TRIED: Final = "muster.tried"
 """The action of a timer that wraps one."""
@@ -68,6 +69,12 @@ LABEL_MAX: Final = 60
 
 INTERRUPTED: Final = "it was interrupted"
 ENDED: Final = "it has ended the agent's process, or never returned: muster logs has more"
+"""Never reword these two values of `PlannedAction.why`. The saved states of all releases have no
+other record of how an action was interrupted."""
+
+
+class Interrupted(OutcomeUnknown):
+    """The agent has ended during a try, through no fault of the action. So it needs no backoff."""
 
 
 class PlannedAction(msgspec.Struct, frozen=True):
@@ -97,6 +104,10 @@ class PlannedAction(msgspec.Struct, frozen=True):
     def is_unknown(self) -> bool:
         """Whether it was begun, has ended, and nobody knows whether it was done."""
         return self.has_begun and bool(self.why) and not self.tries
+
+    def interruption(self) -> OutcomeUnknown:
+        """The error of a try that has begun, and whose end was never saved."""
+        return Interrupted(self.why) if self.why == INTERRUPTED else OutcomeUnknown(self.why)
 
     def saved(self) -> SavedTimer:
         """How it is saved."""

@@ -53,9 +53,9 @@ from muster.runtime.directives import (
 from muster.runtime.mailbox import TimerHeap
 from muster_protocol.agents import values
 from muster_protocol.agents.link import failure
-from muster_protocol.agents.planned import BACKOFF_MAX_S, INTERRUPTED, PlannedAction
+from muster_protocol.agents.planned import BACKOFF_MAX_S, Interrupted, PlannedAction
 from muster_protocol.effects import DeadlineReached, Effect
-from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
+from muster_protocol.errors import Refused, UsageError
 
 SLOT_RETRY_INTERVAL_S: Final = 0.1
 """How long a planned action waits if too many `async` ones are in flight."""
@@ -166,7 +166,7 @@ class EventRunner:
             return ()  # somebody has decided about it meanwhile
         action = planned.timer.action
         if planned.has_begun:  # a step that was interrupted
-            unknown = OutcomeUnknown(planned.why)
+            unknown = planned.interruption()
             return self._run(ActionFailed(action, unknown, call_id=planned.id), cause, now)
         if self._in_flight.lacks_slot(action):
             self._plans.postpone(planned, SLOT_RETRY_INTERVAL_S, cause, now)
@@ -307,8 +307,10 @@ class EventRunner:
             handler = self._agent.after_failure(failed)
             follow_up = self._plans.draft(handler.action, handler.params, wall)
             return replace(follow_up, id=planned.id, next_wall=wall, follows=True)
+        if isinstance(failed.error, Interrupted):
+            return planned.failed(why, wall=wall, backoff_s=0.0)
         backoff_s = self._agent.action(failed.action).backoff.longest_s(planned.failures)
-        return planned.failed(why, wall=wall, backoff_s=0.0 if why == INTERRUPTED else backoff_s)
+        return planned.failed(why, wall=wall, backoff_s=backoff_s)
 
     def _outcome_lost(self, planned: PlannedAction, error: Exception, now: float) -> None:
         """A planned `async` action has ended, and its outcome cannot be saved."""

@@ -7,6 +7,7 @@ import pytest
 from muster_protocol.agents.planned import (
     ENDED,
     NEVER,
+    Interrupted,
     PlannedAction,
     PlannedActions,
     after_clock_change,
@@ -140,3 +141,10 @@ def test_changes_are_taken_back_with_their_size() -> None:
     planned.undo()
     assert (dict(planned), sorted(planned.saved(), key=str)) == before
     assert planned.size == sum(len(encode(timer)) - 1 for timer in planned.saved())
+
+
+def test_the_interruptions_that_earlier_releases_saved_are_recognised() -> None:
+    crash = "it has ended the agent's process, or never returned: muster logs has more"
+    assert isinstance(pay(1).unknown("it was interrupted").interruption(), Interrupted)
+    assert not isinstance(pay(1).unknown(crash).interruption(), Interrupted)
+    assert pay(1).failed(crash, wall=0.0, backoff_s=0.0).next_wall > 0.0
