@@ -42,6 +42,7 @@ from muster_protocol.scheduler.overview import InstanceView, Overview
 from muster_protocol.scheduler.problems import problems_of_programs
 from muster_protocol.store.quorum import Standing
 from muster_protocol.types import Address, NodeId
+from testkit.fake_node import FakeNode
 
 MINUTE = 60.0
 HOUR = 3_600.0
@@ -142,17 +143,14 @@ class Month:
             evidence=lambda: SimpleNamespace(voters=voters, reachable=self.present()),
         )
         refusals = SimpleNamespace(latest=lambda *_, **__: None)
-        return SimpleNamespace(
+        return FakeNode(
             name="db",
             members=self.members,
             names=lambda: {node: name for name, node in IDS.items()},
             clock=SimpleNamespace(now=lambda: self.at, wall=self.wall),
             verdict=lambda: SimpleNamespace(standing=Standing.QUORATE),
-            why_read_only=lambda: "",
             channel=SimpleNamespace(refusals=refusals),
             store=lambda: consistency,
-            discovery=lambda: None,
-            shared_data=lambda: None,
         )
 
     def wall(self) -> float:

@@ -6,7 +6,6 @@ import math
 import random
 from collections.abc import Mapping
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -25,6 +24,7 @@ from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.overview import HostView, Overview
 from muster_protocol.scheduler.worker_sessions import ReportedWorker
 from muster_protocol.types import NodeId
+from testkit.fake_node import FakeNode
 
 NODES = [NodeId(digit * 32) for digit in "123"]
 NAMES = dict(zip(NODES, ("n1", "n2", "n3"), strict=True))
@@ -57,7 +57,7 @@ class Month:
         self._history = MemoryHistory()
         self._states = dict.fromkeys(NODES, MemberState.ALIVE)
         clock = SimpleNamespace(now=lambda: self.now, wall=lambda: self.now)
-        node: Any = SimpleNamespace(
+        node = FakeNode(
             clock=clock,
             names=lambda: NAMES,
             members=lambda: [SimpleNamespace(state=state) for state in self._states.values()],

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any
 
 import trio
 
@@ -13,6 +12,7 @@ from muster.base.world import TrioClock
 from muster.membership.discovery.source import Presence
 from muster.membership.topology import Links, Topology
 from muster_protocol.types import Address, NodeId
+from testkit.fake_node import FakeNode
 
 
 def presence(host: str = "192.0.2.1", *, node: str = "a", label: str = "muster") -> Presence:
@@ -33,9 +33,7 @@ def topology(
         def traffic(self) -> Traffic | None:
             return traffic()
 
-    node: Any = SimpleNamespace(
-        streams=SimpleNamespace(handlers={}), clock=TrioClock(), members=tuple
-    )
+    node = FakeNode(streams=SimpleNamespace(handlers={}))
     return Network(node)
 
 

@@ -23,7 +23,7 @@ import trio
 from muster.agents.handlers.calls import AgentHandlers
 from muster.agents.handlers.states import StateHandlers
 from muster.backups.handlers.backups import BackupHandlers
-from muster.base.config.schema import Config
+from muster.context import ClusterIdentity
 from muster.control.requests import Caller, failure_of, handler_of
 from muster.scheduler.handlers.declarations import DeclarationHandlers
 from muster.scheduler.handlers.programs import ProgramHandlers
@@ -54,6 +54,7 @@ from muster_protocol.worker.messages import LogLine, LogsWanted, Output
 from muster_simulator.machines.programs import CLUSTER, ProgramCluster
 from muster_simulator.machines.worker_hosts import HostProcess, WorkerHost
 from testkit.fake_daemon import FakeDaemon, Stream, a_member
+from testkit.fake_node import FakeNode
 
 KEYS = Keyring([bytes(32)], label="lan")
 ME = Caller(pid=1, uid=0, gid=0)
@@ -144,19 +145,15 @@ class ProgramsDaemon:
         self.idle: dict[str, dict[str, str]] = {}
         """Members without a worker, each with its tags."""
         store = _Store(self)
-        self.node: Any = SimpleNamespace(
+        self.node = FakeNode(
             me=self.cluster.hosts[0].node,
             voting=SimpleNamespace(objection=self._object),
             store=lambda: store,
             worker_link=lambda: self,
-            move_history=lambda: None,
-            health_monitor=lambda: None,
-            alert_sender=lambda: None,
             clock=_Clock(self),
             entropy=_Entropy(),
-            cluster_identity=SimpleNamespace(cluster=CLUSTER),
+            cluster_identity=ClusterIdentity(cluster=CLUSTER),
             cluster_version=lambda: NEWEST,
-            config=Config(),
             world=SimpleNamespace(offload=SimpleNamespace(run=_run_here)),
             keys=lambda: KEYS,
             names=lambda: {member.id: member.name for member in self.members()},

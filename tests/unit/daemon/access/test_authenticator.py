@@ -14,7 +14,7 @@ import trio
 
 from muster.access.authenticator import Authenticator
 from muster.base.config.paths import tokens_socket, users_socket
-from muster.base.world import SystemEntropy, TrioClock
+from muster.base.world import SystemEntropy
 from muster.control.requests import Caller, greeting
 from muster.control.server import ControlServer
 from muster_protocol.access.rights import Grant
@@ -38,6 +38,7 @@ from muster_protocol.errors import Refused
 from muster_protocol.programs.records import PROGRAMS, Program, Task, secret_key
 from muster_protocol.scheduler.secret_files import seal
 from muster_protocol.store.commands import Done, KeyValue, List, Put
+from testkit.fake_node import FakeNode
 
 ROLES = ["view", "use", "deploy", "admin"]
 
@@ -82,8 +83,7 @@ class Cluster:
         self.keys = {}
         self.has_quorum = True
         self.notices = []
-        self.node = SimpleNamespace(
-            clock=TrioClock(),
+        self.node = FakeNode(
             entropy=SystemEntropy(),
             store=lambda: self,
             keys=lambda: Keyring([b"k" * 32], label="test"),

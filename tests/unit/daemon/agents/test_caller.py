@@ -12,10 +12,8 @@ import trio
 import trio.testing
 
 from muster.agents.caller import AgentCaller
-from muster.base.config.schema import Config
-from muster.base.world import SystemEntropy, TrioClock
+from muster.base.world import SystemEntropy
 from muster.runtime._frame_batcher import FrameBatcher
-from muster.runtime.bus import Bus
 from muster.runtime.lines import Line
 from muster_protocol.agents.link import NEW, AgentCall, CallAnswer, CallOutcome
 from muster_protocol.base.wire.framing import encode
@@ -33,6 +31,7 @@ from muster_protocol.programs.records import (
 from muster_protocol.store.commands import Command, Put
 from muster_protocol.store.registry import Registry
 from muster_protocol.types import Address, NodeId
+from testkit.fake_node import FakeNode
 
 
 class Store:
@@ -77,19 +76,13 @@ def caller(store: Store, streams: Streams) -> AgentCaller:
 
     network = SimpleNamespace(dial_here=no_worker)
     others = [SimpleNamespace(id=node, address=Address("10.0.0.1", 7411)) for node in ("n2", "n3")]
-    node: Any = SimpleNamespace(
-        clock=TrioClock(),
+    node = FakeNode(
         entropy=SystemEntropy(),
         dial_worker=lambda: network.dial_here(""),
         me="n1",
         streams=streams,
-        bus=Bus(),
         store=lambda: store,
-        worker_link=lambda: None,
-        config=Config(),
         others=lambda: others,
-        members=tuple,
-        verdict=lambda: SimpleNamespace(may_act=True),
         names=lambda: {"n1": "one", "n2": "two"},
     )
     return AgentCaller(node)

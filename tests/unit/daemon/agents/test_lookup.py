@@ -25,6 +25,7 @@ from muster_protocol.programs.records import (
 )
 from muster_protocol.store.commands import Command, Put
 from muster_protocol.store.registry import Registry
+from testkit.fake_node import FakeNode
 
 NAMES = {"n1": "one", "n2": "two", "n3": "three"}
 
@@ -34,9 +35,7 @@ class Cluster:
 
     def __init__(self) -> None:
         self.applied = Registry()
-        node: Any = SimpleNamespace(
-            me="n1", worker_link=lambda: None, names=lambda: NAMES, store=lambda: self
-        )
+        node = FakeNode(me="n1", names=lambda: NAMES, store=lambda: self)
         self.now = 0.0
         node.clock = SimpleNamespace(now=lambda: self.now)
         self.finder = AgentFinder(node, StoreClient(node))

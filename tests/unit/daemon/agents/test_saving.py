@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from muster.agents.saving import StateWriter
-from muster.base.world import SystemEntropy, TrioClock
+from muster.base.world import SystemEntropy
 from muster.runtime.inline import InlineSteps
 from muster_protocol.agents.link import SaveState, StateSaved
 from muster_protocol.errors import OutcomeUnknown, UsageError
@@ -18,6 +18,7 @@ from muster_protocol.programs.records import STATES, entries_of
 from muster_protocol.store.commands import Get, Put, check_operation, checked_command
 from muster_protocol.store.registry import Registry
 from muster_protocol.store.versions import NEWEST
+from testkit.fake_node import FakeNode
 
 
 class Store:
@@ -39,7 +40,7 @@ class Store:
 
 
 def writer_of(store, nursery, version=NEWEST):
-    node = SimpleNamespace(clock=TrioClock(), entropy=SystemEntropy())
+    node = FakeNode(entropy=SystemEntropy())
     client = SimpleNamespace(current=lambda: store, has_version=lambda wanted: version >= wanted)
     return StateWriter(node, client, InlineSteps(node.clock), nursery)
 

@@ -14,16 +14,13 @@ from muster_protocol.programs.exchange import (
     Phase,
     WorkerRenewal,
 )
+from testkit.fake_node import FakeNode
 
 
 def test_a_start_after_a_failure_is_a_restart_and_counts_once() -> None:
     calls = RecentCalls()
     calls.observe(0.05, has_failed=True, now=1.0)
-    node: Any = SimpleNamespace(
-        topology=lambda: None,
-        recent_calls=lambda: {"web": calls},
-        clock=SimpleNamespace(now=lambda: 2.0),
-    )
+    node = FakeNode(recent_calls=lambda: {"web": calls}, clock=SimpleNamespace(now=lambda: 2.0))
     figures = HostMetrics(node)
 
     def restarts(*states: InstanceState) -> int:

@@ -8,8 +8,7 @@ from typing import Any
 
 import trio
 
-from muster.base.config.schema import Config
-from muster.base.world import SeededEntropy
+from muster.context import ClusterIdentity
 from muster.scheduler.leader import COMMIT_TIMEOUT_S, ProgramLeader
 from muster.testing import AgentHarness, VirtualClock
 from muster_protocol.base.crypto.keyring import Keyring
@@ -43,6 +42,7 @@ from muster_protocol.scheduler.stored import items
 from muster_protocol.store.commands import Command, Operation, Put, StoreResult
 from muster_protocol.store.registry import Registry
 from muster_protocol.types import NodeId, Scope
+from testkit.fake_node import FakeNode
 
 KEYS = Keyring([bytes(32)], label="lan")
 N1, N2 = NodeId("1" * 32), NodeId("2" * 32)
@@ -102,19 +102,16 @@ class Site:
     def agent(self) -> ProgramLeader:
         alerts = SimpleNamespace(on_program_signal=lambda signal: self.alerted.append(signal.type))
         store = SimpleNamespace(leads=lambda: self.term is not None)
-        node: Any = SimpleNamespace(
+        node = FakeNode(
             clock=VirtualClock(),
-            entropy=SeededEntropy("1"),
             streams=SimpleNamespace(handlers={}),
             leadership=lambda: self.term,
             alert_program=alerts.on_program_signal,
             store=lambda: store,
             cluster_version=lambda: 0,
-            verdict=lambda: SimpleNamespace(may_act=True),
-            cluster_identity=SimpleNamespace(cluster="c" * 32),
+            cluster_identity=ClusterIdentity(cluster="c" * 32),
             names=lambda: NAMES,
             keys=lambda: KEYS,
-            config=Config(),
             log=lambda _, notice: self.notices.append(notice.event),
         )
         return ProgramLeader(node)

@@ -15,7 +15,7 @@ import trio.testing
 from msgspec.structs import replace
 
 from muster.base.config.schema import Config, WorkerSection
-from muster.base.world import SeededEntropy, TrioClock
+from muster.base.world import TrioClock
 from muster.scheduler.worker_link import (
     LAST_RENEWAL_LINGER_S,
     REDIAL_INTERVAL_S,
@@ -38,6 +38,7 @@ from muster_protocol.programs.exchange import (
 )
 from muster_protocol.scheduler.overview import Overview
 from muster_protocol.types import Address, NodeId
+from testkit.fake_node import FakeNode
 
 SESSION = "5" * 32
 A, B = NodeId("a" * 32), NodeId("b" * 32)
@@ -242,9 +243,7 @@ async def test_a_worker_that_sends_something_else_is_refused(autojump_clock: obj
 
 def _link(state_dir: str = "", dial: Any = None, verdict: Any = None, here: Any = None) -> Any:
     """An agent whose node has only this."""
-    node: Any = SimpleNamespace(
-        clock=TrioClock(),
-        entropy=SeededEntropy("1"),
+    node = FakeNode(
         world=SimpleNamespace(network=SimpleNamespace(dial_here=dial)),
         me=A,
         streams=SimpleNamespace(handlers={}),

@@ -11,6 +11,7 @@ from muster.agents.handlers.calls import AgentHandlers
 from muster_protocol.access.rights import ADMIN
 from muster_protocol.control.programs import AgentCallParams, CallResult
 from muster_protocol.errors import OutcomeUnknown
+from testkit.fake_node import FakeNode
 
 
 async def test_a_call_without_an_answer_in_time_ends_for_its_client_too() -> None:
@@ -22,7 +23,7 @@ async def test_a_call_without_an_answer_in_time_ends_for_its_client_too() -> Non
     answers: list[Any] = []
     calling = SimpleNamespace(begin=lambda call, answer, *, deadline: answer(no_answer))
     calling.steps = contextlib.nullcontext()
-    node: Any = SimpleNamespace(clock=SimpleNamespace(now=lambda: 0.0))
+    node = FakeNode(clock=SimpleNamespace(now=lambda: 0.0))
     node.caller = lambda: calling
     params = AgentCallParams(name="it", action="Slow", session="5" * 32, request=1, within_s=1.0)
     ask: Any = SimpleNamespace(

@@ -30,6 +30,7 @@ from muster_protocol.shared.values import VALUE, Writer
 from muster_protocol.signals import signal
 from testkit.commandline import muster
 from testkit.fake_daemon import FakeDaemon
+from testkit.fake_node import FakeNode
 
 TOO_DEEP = f"nested more than {DEPTH_MAX} levels deep"
 
@@ -47,7 +48,7 @@ def call(value: Any) -> None:
     answers = []
     calling = SimpleNamespace(begin=lambda call, answer, *, deadline: None)
     calling.steps = contextlib.nullcontext()
-    node = SimpleNamespace(clock=SimpleNamespace(now=lambda: 0.0), caller=lambda: calling)
+    node = FakeNode(clock=SimpleNamespace(now=lambda: 0.0), caller=lambda: calling)
     params = AgentCallParams(name="it", action="put", session="5" * 32, params={"data": value})
     AgentHandlers(node, Any).programs_call(
         [

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -19,6 +18,7 @@ from muster.health.doctor.peer_check import (
 from muster_protocol.base.wire.membership import MemberState, NodeMeta
 from muster_protocol.membership.member import MemberView
 from muster_protocol.types import Address, NodeId
+from testkit.fake_node import FakeNode
 
 ME = NodeId("0" * 32)
 OWN = Address("10.0.0.1", 7411)
@@ -43,7 +43,7 @@ def targets(*members: MemberView, joins: tuple[Address, ...] = ()) -> list[Targe
         address=lambda: OWN,
         settings=dict,
     )
-    node: Any = SimpleNamespace(me=ME, members=lambda: members)
+    node = FakeNode(me=ME, members=lambda: members)
     doctor = MemberDoctor(at, node)
     return doctor.targets(joins, [])
 

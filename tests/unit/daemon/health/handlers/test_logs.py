@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -26,6 +25,7 @@ from muster_protocol.control.connection import (
     to_bytes,
 )
 from muster_protocol.control.methods import NoParams
+from testkit.fake_node import FakeNode
 
 LINES = 20_000
 """More than the queue and both sockets hold."""
@@ -37,7 +37,7 @@ def a_line(number: int) -> DaemonLogLine:
 
 
 async def served(path: Path, feed: LogFeed, nursery: trio.Nursery) -> ClientSession:
-    node: Any = SimpleNamespace(clock=TrioClock())  # the log needs nothing else
+    node = FakeNode()  # the log needs nothing else
     seeing = LogHandlers(node, feed)
     server = ControlServer(
         path=path,
@@ -101,7 +101,7 @@ async def test_metrics_that_are_asked_for_all_the_time_are_not_made_each_time(
 
     clock = LateClock()
     monkeypatch.setattr("muster.health.handlers.logs.metrics_text", make)
-    node: Any = SimpleNamespace(clock=clock)
+    node = FakeNode(clock=clock)
     ask: Any = LogHandlers(node, None).debug_metrics
     caller = Caller(pid=1, uid=1, gid=1)
     assert {(await ask(NoParams(), caller)).text for _ in range(256)} == {"1"}

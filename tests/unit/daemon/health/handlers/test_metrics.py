@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
-from typing import Any
 
 from muster.health.handlers.metrics import FAMILIES
 from muster_protocol.agents.recent_calls import RecentCalls
 from muster_protocol.programs.exchange import InstanceState, Phase
+from testkit.fake_node import FakeNode
 
 
 def test_a_class_with_keys_has_one_value_for_all_its_shares() -> None:
@@ -22,7 +22,7 @@ def test_a_class_with_keys_has_one_value_for_all_its_shares() -> None:
     ]
     link = SimpleNamespace(states=states)
     clock = SimpleNamespace(now=lambda: 1.0)
-    node: Any = SimpleNamespace(worker_link=lambda: link, recent_calls=lambda: recent, clock=clock)
+    node = FakeNode(worker_link=lambda: link, recent_calls=lambda: recent, clock=clock)
     found = {family.name: family for family in FAMILIES}
 
     def of(name: str) -> dict[tuple[str, ...], float]:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
-from typing import Any
 
 from muster.health.monitor.capacity import SHORTAGE_MIN_S, CapacityProblems
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.scheduler.capacity import Shortage
 from muster_protocol.scheduler.overview import HostView, Overview
 from muster_protocol.types import NodeId
+from testkit.fake_node import FakeNode
 
 N1, N2, N3 = (NodeId(digit * 32) for digit in "123")
 GIB = 2**30
@@ -24,7 +24,7 @@ class Site:
         self.drained = ""
         self.short: Shortage | None = Shortage(("shop",), 2 * GIB, N3, GIB // 2)
         clock = SimpleNamespace(now=lambda: self.now, wall=lambda: 1e9 + self.now)
-        node: Any = SimpleNamespace(
+        node = FakeNode(
             clock=clock,
             names=lambda: {N1: "n1", N2: "n2", N3: "n3"},
             members=lambda: [SimpleNamespace(state=state) for state in self.states.values()],

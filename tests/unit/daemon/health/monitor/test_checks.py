@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any
 
 import trio
 
 from muster.base.config.schema import Config, HealthSection
-from muster.base.world import TrioClock
 from muster.health.monitor import checks
 from muster_protocol.health.checks import HealthCheck
+from testkit.fake_node import FakeNode
 from testkit.peer_nodes import until
 
 
@@ -27,9 +26,7 @@ async def test_each_check_has_its_result_until_it_is_changed_or_removed(monkeypa
         "hangs": check("sleep 100"),
         "gone": HealthCheck(command=("/nowhere/check",), failures=1),
     }
-    node: Any = SimpleNamespace(
-        name="web2", clock=TrioClock(), config=Config(health=HealthSection(checks=own))
-    )
+    node = FakeNode(name="web2", config=Config(health=HealthSection(checks=own)))
     running = checks.Checks(node)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(running.serve)

@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
-from typing import Any
 
 from muster.health.monitor.node_problems import _of_host
+from testkit.fake_node import FakeNode
 
 
 def test_refused_settings_name_the_file_to_check() -> None:
     """Without it, `muster config check` looks for the file of the system's node."""
-    node: Any = SimpleNamespace(
+    node = FakeNode(
         name="n2",
         disk_space=SimpleNamespace(problem=""),
-        dns_fault="",
         refused_reload="/srv/n2/muster.toml:5: node.prot: unknown setting\nand another line",
         config_path="/srv/n2/muster.toml",
-        swim=lambda: None,
-        worker_link=lambda: None,
-        alert_sender=lambda: None,
         clock=SimpleNamespace(wall=lambda: 5.0),
     )
     (problem,) = _of_host(node)

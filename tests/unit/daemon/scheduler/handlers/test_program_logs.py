@@ -11,13 +11,13 @@ import pytest
 import trio
 import trio.testing
 
-from muster.base.world import TrioClock
 from muster.scheduler.handlers.program_logs import HOSTS_POLL_INTERVAL_S, ProgramLogs
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.control.programs import ProgramLogItem, ProgramLogsParams
 from muster_protocol.errors import Refused, RemoteError
 from muster_protocol.types import NodeId
 from muster_protocol.worker.messages import LogLine, LogsWanted
+from testkit.fake_node import FakeNode
 
 BROKEN = "if it has lines, they are missing here: the stream broke"
 
@@ -29,14 +29,11 @@ class Hosts:
         self.lines: dict[str, list[LogLine]] = {"n1": [], "n2": []}
         self.away: set[str] = set()
         self.written = trio.Event()
-        self.node: Any = SimpleNamespace(
+        self.node = FakeNode(
             me="n1",
-            store=lambda: None,
             members=lambda: [
                 SimpleNamespace(id=f"n{n}", state=MemberState.ALIVE) for n in (1, 2, 3)
             ],
-            names=dict,
-            clock=TrioClock(),
         )
 
     def write(self, node: str, wall: float, *, is_note: bool = False) -> None:

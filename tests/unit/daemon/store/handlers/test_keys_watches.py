@@ -6,7 +6,6 @@ import random
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from types import SimpleNamespace
-from typing import Any
 
 import msgspec
 import pytest
@@ -20,6 +19,7 @@ from muster.store.handlers.keys import WatchHandlers
 from muster_protocol.control.store import KvWatchItem, KvWatchParams
 from muster_protocol.errors import Refused
 from muster_protocol.store.history import History, Page, WatchKeys
+from testkit.fake_node import FakeNode
 
 ME = Caller(1, 0, 0)
 
@@ -32,7 +32,7 @@ class Daemon:
         self.feed = Feed(lambda: self.history, TrioClock(), lambda: None)
         self.watches = 0
         self.consistency = SimpleNamespace(watch=self.watch)
-        node: Any = SimpleNamespace(store=lambda: self.consistency)
+        node = FakeNode(store=lambda: self.consistency)
         self.methods = WatchHandlers(node, nursery)
 
     async def watch(self, watch: WatchKeys) -> AsyncGenerator[Page]:
