@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import importlib
 import os
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Final
 
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import count
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
 
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
-    from muster_simulator.experiments.experiment import Findings
+    from muster_simulator.experiments.experiment import Experiment, Findings
 
 EXAMPLES = """
 muster experiment                                       # list the experiments
@@ -30,6 +31,16 @@ These commands produce the tables of docs/internals/experiments.md. Some take se
 hours; fewer --members and --seeds make them faster. The seeds decide all random choices, so the
 same command always gives the same table, on any number of processes.
 """
+
+NAMES: Final = ("lifeguard", "starved", "rapid", "failover")
+"""Each name is a module, loaded when it is needed."""
+
+
+def experiment_named(name: str) -> Experiment[Any, Any]:
+    """Load an experiment. `name`: one of `NAMES`."""
+    module = importlib.import_module(f"muster_simulator.experiments.{name}")
+    experiment: Experiment[Any, Any] = module.EXPERIMENT
+    return experiment
 
 
 def arguments(parser: Parser) -> None:
@@ -50,12 +61,7 @@ def arguments(parser: Parser) -> None:
 
 
 def run(args: argparse.Namespace, context: Context) -> int:
-    from muster_simulator.experiments.experiment import (
-        NAMES,
-        Options,
-        experiment_named,
-        measure_all,
-    )
+    from muster_simulator.experiments.experiment import Options, measure_all
 
     if args.name is None:
         questions = {name: experiment_named(name).question for name in NAMES}

@@ -6,7 +6,6 @@ measure the setups, and the table is the same. `NAMES` lists all experiments.
 
 from __future__ import annotations
 
-import importlib
 import math
 import multiprocessing
 import signal
@@ -151,14 +150,3 @@ def measure_all(
 
 def _leave_interrupts_to_the_parent() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-
-
-NAMES: Final = ("lifeguard", "starved", "rapid", "failover")
-"""Each name is a module, loaded when it is needed."""
-
-
-def experiment_named(name: str) -> Experiment[Any, Any]:
-    """Load an experiment. `name`: one of `NAMES`."""
-    module = importlib.import_module(f"muster_simulator.experiments.{name}")
-    experiment: Experiment[Any, Any] = module.EXPERIMENT
-    return experiment

@@ -86,7 +86,9 @@ def exit_of(error: BaseException) -> Exit:
 
 def hint_of(error: BaseException) -> str:
     """The next step after the error that ended a command; "" if it has none."""
-    is_unknown = str(error).startswith(("there is no agent ", "there is no program "))
+    from muster.control.cli.causes import Cause, causes_of
+
+    is_unknown = Cause.UNKNOWN_NAME in causes_of(str(error))
     return getattr(error, "hint", "") or ("muster ps" if is_unknown else "")
 
 
@@ -173,11 +175,14 @@ class Context:
         as_json: bool,
         socket: str | None,
         timeout_s: float | None,
+        complete_parser: Callable[[], Parser],
         environ: Mapping[str, str] | None = None,
         stdin: BinaryIO | None = None,
     ) -> None:
         self.terminal = terminal
         self.as_json = as_json
+        self.complete_parser = complete_parser
+        """Builds the grammar of all commands."""
         self.environ = os.environ if environ is None else environ
         self.socket = socket
         """The daemon's control socket, or addresses; None for the default. A command may set it, if

@@ -136,6 +136,7 @@ def run(argv: Sequence[str], terminal: Terminal, **context_options: Any) -> int:
             as_json=args.json,
             socket=args.socket,
             timeout_s=args.timeout,
+            complete_parser=complete_parser,
             **context_options,
         )
         context.warn_of_repeats(args)

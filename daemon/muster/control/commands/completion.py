@@ -27,9 +27,7 @@ def arguments(parser: Parser) -> None:
 def run(args: argparse.Namespace, context: Context) -> int:
     import shtab
 
-    from muster.control.cli.main import complete_parser
-
-    script = shtab.complete(complete_parser(), shell=args.shell)
+    script = shtab.complete(context.complete_parser(), shell=args.shell)
     # Complete file names where no word fits. shtab's script for bash does not do that.
     script = script.replace("complete -o bashdefault ", "complete -o bashdefault -o default ")
     context.terminal.write_data(script + "\n")

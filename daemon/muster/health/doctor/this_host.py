@@ -15,7 +15,7 @@ from muster.base.config.load import HANDED_OVER, ConfigHost, ConfigInvalid, Load
 from muster.base.config.secret_file import is_credential, read_secret_file
 from muster.base.hosts import addresses_of, is_own_host
 from muster.health.doctor.findings import Finding, fail, ok, skip, warn
-from muster.membership.discovery.source import SOURCES
+from muster.membership.discovery.configured import SOURCES
 from muster_protocol.base.crypto.keyring import Keyring
 from muster_protocol.errors import IdentityError
 from muster_protocol.health.sign_rules import NEXT_STEPS

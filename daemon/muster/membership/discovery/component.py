@@ -18,7 +18,8 @@ import trio
 from muster.base.config.schema import NODE_PORT
 from muster.base.flight.inits import PeersInit
 from muster.base.flight.tape import Replayable, Tape
-from muster.membership.discovery.source import AddressSource, Presence, SourceFailed, configured
+from muster.membership.discovery.configured import configured
+from muster.membership.discovery.source import AddressSource, Presence, SourceFailed
 from muster.membership.discovery.sources.names import NameSource, name_of
 from muster.membership.topology import Topology
 from muster.runtime.actions import ActionContext, NoParams, action

@@ -1,41 +1,21 @@
-"""Sources of addresses: the interface of all, and how the configured ones are made.
+"""The interface of all sources of addresses. `configured` makes them.
 
 A source knows where other nodes may be. It only hints: whoever answers at an address must prove
 that it belongs to the cluster. A `SourceRunner` searches each source in a task of its own, so one
 that hangs or fails delays no other.
-
-`SOURCES` lists the classes. A class is imported and made only if its setting is set. Its
-constructor declares by name what it needs, as keyword arguments, and gets just that:
-
-    clock: Clock
-    entropy: Entropy
-    offload: Offload
-    label: str                       the cluster's label
-    port: int                        of addresses that come without one
-    keys: Callable[[], PacketKeys]   the keys in force now; a reload may replace them
-    refuse: Callable[[RemoteError, Address], None]   counts a packet that was refused
-    dns: str                         each setting of `[discovery]`, by its own name
-
-Parameters with other names need defaults; tests may use them. The constructor runs in the event
-loop, so it must not block. It may raise `SourceFailed` for a setting that cannot work.
 """
 
 from __future__ import annotations
 
-import importlib
 import socket
-from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Sequence
+from typing import Protocol
 
 import msgspec
 
 from muster.base.host_load import interface_with
-from muster.base.introspection import parameters_of
 from muster_protocol.errors import LocalError
 from muster_protocol.types import Address, NodeId
-
-if TYPE_CHECKING:
-    from muster.base.config.schema import DiscoverySection
 
 
 class Presence(msgspec.Struct, frozen=True):
@@ -75,52 +55,6 @@ class AddressSource(Protocol):
 
     async def close(self) -> None:
         """Withdraw what was announced, and free everything. It may take 1 s."""
-
-
-SOURCES: Final[Mapping[str, str]] = {
-    "exec": "ExecSource",
-    "mdns": "MdnsSource",
-    "multicast": "MulticastSource",
-    "dns": "DnsSource",
-    "consul": "ConsulSource",
-    "kubernetes": "KubernetesSource",
-}
-"""The class for each setting that switches a source on. Its module in `sources` has the setting's
-name, and is imported only if the setting is set, because some of them load large libraries."""
-
-
-def configured(settings: DiscoverySection, given: Mapping[str, Any]) -> Iterator[AddressSource]:
-    """The sources that are switched on. Each gets those of the settings and of `given` that its
-    constructor names."""
-    values = {**given, **msgspec.structs.asdict(settings)}
-    for setting, name in SOURCES.items():
-        if values[setting]:
-            try:
-                module = importlib.import_module(f"muster.membership.discovery.sources.{setting}")
-                source_class = getattr(module, name)
-                parameters = parameters_of(source_class)
-                yield source_class(
-                    **{key: value for key, value in values.items() if key in parameters}
-                )
-            except (ImportError, SourceFailed) as error:
-                yield Unusable(setting, str(error))
-
-
-class Unusable:
-    """Stands for a source that cannot be made, so that `muster discovery` shows the reason."""
-
-    timeout_s = 1.0
-    interval_s = 60.0
-
-    def __init__(self, name: str, why: str) -> None:
-        self.name = name
-        self._why = why
-
-    async def find(self, me: Presence) -> Sequence[Address]:  # noqa: ARG002 (the interface)
-        raise SourceFailed(self._why)
-
-    async def close(self) -> None:
-        """There is nothing to withdraw."""
 
 
 def interface_of(host: str) -> int:

@@ -6,13 +6,13 @@
 from __future__ import annotations
 
 import argparse
-import importlib
 import os
 import re
 from typing import TYPE_CHECKING, Final
 
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Verbs, count
+from muster.node.commands.dev_control import NETWORK
 from muster_protocol.errors import UsageError
 
 if TYPE_CHECKING:
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 NODES_MAX: Final = 30
 """The largest cluster for which muster is made. Each node takes about 100 MB."""
 
-NETWORK: Final = "127.0.0"
 _OCTET: Final = r"(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
 
 EXAMPLES = """
@@ -102,8 +101,9 @@ def run(args: argparse.Namespace, context: Context) -> int:
         raise UsageError("--demo starts three new nodes of its own: leave out -n and --dir")
     if args.api and (args.demo or args.tour):
         raise UsageError("--demo and --tour do not use the API: leave out --api")
-    result: int = importlib.import_module("muster.node.commands.dev_cluster").run(args)
-    return result
+    from muster.node.commands import dev_cluster  # the verbs and --help do without it
+
+    return dev_cluster.run(args)
 
 
 def _control(args: argparse.Namespace, context: Context) -> int:

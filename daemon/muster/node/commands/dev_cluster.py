@@ -27,8 +27,7 @@ from typing import TYPE_CHECKING, Final
 from muster.base.config.text_files import parse_toml
 from muster.client.blocking import Client
 from muster.node.commands.demo import Demo
-from muster.node.commands.dev import NETWORK
-from muster.node.commands.dev_control import Server, claim
+from muster.node.commands.dev_control import NETWORK, Server, claim
 from muster.node.commands.dev_hosts import Hosts, is_dead
 from muster.node.commands.local_cluster import (
     DAEMON,

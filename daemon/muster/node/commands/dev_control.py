@@ -19,6 +19,9 @@ import msgspec
 
 from muster_protocol.errors import LocalError, MusterError, UsageError
 
+NETWORK: Final = "127.0.0"
+"""The first three parts of the nodes' addresses, unless `--network` names others."""
+
 SOCKET_NAME: Final = "dev.sock"
 LINE_BYTES_MAX: Final = 65_536
 

@@ -18,6 +18,7 @@ import msgspec
 
 from muster.client.errors import Conflict, NotFound, RequestError
 from muster.control.cli import render
+from muster.control.cli.causes import Cause, causes_of
 from muster.control.cli.context import Exit
 from muster.control.cli.failover import Interrupted, repeated
 from muster.scheduler.commands.archive_files import is_stream, parts_of, writing
@@ -29,13 +30,7 @@ from muster_protocol.control.backups import SYNC_S, StreamItem, VolumeHostRow
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import UsageError
 from muster_protocol.units import short_size
-from muster_protocol.volumes.archives import (
-    BROKEN,
-    OLD_DAEMON,
-    OLD_WORKER,
-    RUNS_THERE,
-    TRANSFER_TIMEOUT_S,
-)
+from muster_protocol.volumes.archives import TRANSFER_TIMEOUT_S
 from muster_protocol.volumes.import_hosts import choose_host
 
 if TYPE_CHECKING:
@@ -103,7 +98,7 @@ def export(
         try:
             return repeated(context, attempt)
         except RequestError as error:
-            if not str(error).endswith((BROKEN, RUNS_THERE)):
+            if Cause.TRANSFER_INTERRUPTED not in causes_of(str(error)):
                 raise
             context.terminal.note(f"{name}: {error}; trying again")
     return attempt()
@@ -116,7 +111,8 @@ def _items(context: Context, name: str, timeout_s: float, *, stale: bool) -> Gen
             name=name, within_s=timeout_s, stale=stale
         )
     except RequestError as error:
-        is_older = OLD_WORKER in str(error) or OLD_DAEMON in str(error)  # so no byte has come
+        # With these causes, no byte has come.
+        is_older = bool(causes_of(str(error)) & {Cause.OLD_WORKER, Cause.OLD_DAEMON})
         is_older &= not context.target.is_remote
         if not is_older or (items := local_export(context, name, timeout_s, stale=stale)) is None:
             raise
@@ -166,7 +162,8 @@ def run_import(args: argparse.Namespace, context: Context) -> int:
     parts = itertools.chain([next(rest, b"")], rest)  # a missing file is reported before all else
     answers = context.requests.with_timeout(REPLY_TIMEOUT_S).volumes_hosts(name=name).hosts
     hosts = {host.node: host for host in answers}
-    is_local = hosts[result.here].why_not == OLD_WORKER and not context.target.is_remote
+    has_old_worker = Cause.OLD_WORKER in causes_of(hosts[result.here].why_not)
+    is_local = has_old_worker and not context.target.is_remote
     metadata = local_volume(result) if is_local else None
     if metadata is not None:
         hosts[result.here] = VolumeHostRow(node=result.here, labels=dict(program.labels))

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from muster_simulator.commands.experiment import NAMES, experiment_named
 from muster_simulator.experiments import lifeguard, rapid, starved
 from muster_simulator.experiments.experiment import (
-    NAMES,
     Options,
-    experiment_named,
     measure_all,
     quantile,
     wilson,

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from muster.control.cli.follow import watch
+from muster.control.cli.main import complete_parser
 from muster_protocol.control.methods import (
     METHODS,
     AgentRow,
@@ -213,6 +214,7 @@ def test_watch_asks_again_and_reports_when_the_daemon_is_gone(daemon: FakeDaemon
         as_json=True,
         socket=str(daemon.path),
         timeout_s=2.0,  # for the answers that come, too
+        complete_parser=complete_parser,
         environ={},
     )
     pauses = 0

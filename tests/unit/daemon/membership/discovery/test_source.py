@@ -10,7 +10,8 @@ import sys
 import pytest
 
 from muster.base.config.schema import DiscoverySection
-from muster.membership.discovery.source import SOURCES, SourceFailed, configured
+from muster.membership.discovery.configured import SOURCES, configured
+from muster.membership.discovery.source import SourceFailed
 from muster.membership.discovery.sources.exec import ExecSource
 from testkit.discovery import presence
 
