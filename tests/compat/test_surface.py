@@ -43,10 +43,7 @@ def test_a_module_that_no_release_promised_begins_with_an_underscore() -> None:
         for module in pkgutil.iter_modules(importlib.import_module(package).__path__)
         if not module.name.startswith("_")
     }
-    assert modules - promised - NAMED_IN_PICKLES == {
-        "muster.client.holding",
-        "muster.client.remote",
-    }
+    assert modules - promised - NAMED_IN_PICKLES == set()
 
 
 def test_the_reference_has_the_exported_names_and_the_handles_of_the_client() -> None:

@@ -1,1 +1,0 @@
-"""Forwards to `_remote`, until the commands import that."""
