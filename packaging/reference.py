@@ -9,13 +9,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import reference_python
+from built_in_signals import FAMILIES, INTERNAL
 from grammar import ROOT, Option, example_settings, options, short_usage, verbs
 from markup import anchor, code, prose, sentence, table
 from muster.base.config.schema import RENAMED
 from muster.control.cli.catalog import ALIASES, GROUPS
 from muster.control.cli.main import command_of, complete_parser
 from muster.node.arguments import argument_parser
-from muster_protocol.signals.built_in import FAMILIES, INTERNAL
 
 FOLDER: Final = ROOT / "docs/reference"
 NOTICE: Final = "<!-- Generated from the code by `make docs`. Do not edit. -->"

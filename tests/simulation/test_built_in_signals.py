@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import re
+import runpy
 from pathlib import Path
 
 import pytest
 import trio
 
 from muster.runtime.bus import Bus
-from muster_protocol.signals.built_in import FAMILIES, INTERNAL
 from muster_protocol.signals.signal import Signal
 from simulation.test_fencing import fenced, hang
 
 ROOT = Path(__file__).parents[2]
+DOCUMENTED = runpy.run_path(str(ROOT / "packaging/built_in_signals.py"))
+FAMILIES = DOCUMENTED["FAMILIES"]
+INTERNAL = DOCUMENTED["INTERNAL"]
 TABLE = {each.type: (family, each) for family in FAMILIES for each in family.signals}
 
 TYPE = re.compile(r"\"((?:cluster|shared|variable)\.[a-z]+\.[a-z]+ed|cluster\.node\.left)\"")
@@ -23,7 +26,7 @@ NO_SIGNAL = re.compile(r'(?s)""".*?"""|\b(Notify|_notify|_?logger\.\w+|Rule)\(\s
 
 def test_each_type_that_the_source_names_is_in_the_table() -> None:
     files = [path for tree in ("daemon", "protocol") for path in (ROOT / tree).rglob("*.py")]
-    texts = [path.read_text() for path in files if path.name != "built_in.py"]
+    texts = [path.read_text() for path in files]
     named = {name for text in texts for name in TYPE.findall(NO_SIGNAL.sub("", text))}
     assert len(named) > 20
     assert named - {*TABLE, *INTERNAL} == set()

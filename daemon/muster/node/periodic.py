@@ -41,8 +41,6 @@ class TimeWatch:
         self._clock = clock
         self._last_boot_offset_s = self._boot_offset_s()
         self._last_wall_offset_s = self._wall_offset_s()
-        self.suspended_s = 0.0
-        """The total length of all suspensions since the start."""
 
     def check(self) -> tuple[Notify, ...]:
         """Suspensions and jumps since the last call."""
@@ -55,7 +53,6 @@ class TimeWatch:
         self._last_boot_offset_s = boot_offset_s
         self._last_wall_offset_s = wall_offset_s
         if suspended_s >= SUSPENSION_MIN_S:
-            self.suspended_s += suspended_s
             fields = {"seconds": round(suspended_s, 1)}
             notices.append(Notify("host.suspended", Severity.WARNING, fields))
         if abs(stepped_s) >= CLOCK_STEP_MIN_S:

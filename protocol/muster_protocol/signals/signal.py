@@ -6,11 +6,7 @@ Any number of receivers may hear a fact, and none must answer. We are strict in 
 (`check_type`) and tolerant in what we accept: a signal from a newer member needs only a well-formed
 dotted name.
 
-Signals have two encodings. Between members they are MessagePack arrays (`encode`, `decode`). For
-users and other programs they are CloudEvents 1.0 JSON objects (`to_json`) with these extension
-attributes, which CloudEvents requires to be lower case without separators or maps:
-
-    scope  priority  metadata (JSON text)  causationid  traceid  originsequence
+Between members, signals are MessagePack arrays (`encode`, `decode`).
 
 We write `specversion` "1.0" and also accept "1.0.2", which Jido writes. `data` is
 always an object here, though CloudEvents allows any value.
@@ -21,7 +17,6 @@ pass time and random bytes; this module reads no clock and generates no random n
 
 from __future__ import annotations
 
-import datetime
 import itertools
 import re
 from collections.abc import Iterator, Mapping
@@ -112,7 +107,6 @@ class Signal(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 _DECODER: Final[Decoder[Signal]] = Decoder(Signal)
-_JSON_ENCODER: Final = msgspec.json.Encoder()
 
 
 def check_type(signal_type: str) -> str:
@@ -208,38 +202,6 @@ def decode(data: bytes | memoryview) -> Signal:
     signal = _DECODER.decode(data)
     _check_plain(signal.data, signal.metadata)
     return signal
-
-
-def to_json(signal: Signal) -> bytes:
-    """Encode a signal as a CloudEvents 1.0 JSON object, without empty attributes.
-
-    Binary values in the data become base64 text, as JSON has no bytes.
-    Errors: UsageError if the data is not plain.
-    """
-    moment = datetime.datetime.fromtimestamp(signal.time, tz=datetime.UTC)
-    attributes: dict[str, Any] = {
-        "specversion": SPECVERSION,
-        "id": signal.id,
-        "source": signal.source,
-        "type": signal.type,
-        "time": moment.isoformat().replace("+00:00", "Z"),
-        "scope": signal.scope.value,
-        "priority": signal.priority.name.lower(),
-    }
-    optional = {
-        "subject": signal.subject,
-        "causationid": signal.causation,
-        "traceid": signal.trace,
-        "originsequence": signal.sequence,
-    }
-    attributes.update({name: value for name, value in optional.items() if value})
-    try:
-        if signal.metadata:
-            attributes["metadata"] = _JSON_ENCODER.encode(signal.metadata).decode()
-        attributes |= {"datacontenttype": "application/json", "data": signal.data}
-        return _JSON_ENCODER.encode(attributes)
-    except (TypeError, ValueError, OverflowError, RecursionError) as error:
-        raise UsageError(f"signal {signal.type}: its data is not plain: {error}") from error
 
 
 def _check_size(data: bytes | memoryview) -> None:

@@ -47,7 +47,6 @@ def test_a_suspended_host_is_reported_once_and_its_wall_clock_did_not_step() -> 
     (notice,) = watch.check()
     assert (notice.event, notice.fields) == ("host.suspended", {"seconds": 3600.0})
     assert watch.check() == ()
-    assert watch.suspended_s == 3_600.0
 
 
 def test_a_step_of_the_wall_clock_is_reported_once_in_either_direction() -> None:

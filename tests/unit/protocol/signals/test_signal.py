@@ -20,7 +20,6 @@ from muster_protocol.signals.signal import (
     decode,
     encode,
     make_id,
-    to_json,
 )
 from muster_protocol.types import Priority, Scope
 
@@ -207,35 +206,3 @@ def test_data_that_is_nested_too_deep_is_the_senders_fault() -> None:
 def test_any_bytes_decode_to_a_signal_or_a_remote_error(data: bytes) -> None:
     with contextlib.suppress(RemoteError):
         decode(data)
-
-
-def test_the_json_form_is_a_cloud_event() -> None:
-    assert msgspec.json.decode(to_json(a_signal())) == {
-        "specversion": "1.0",
-        "id": "1",
-        "source": "n1/failure",
-        "type": "cluster.node.failed",
-        "time": "2026-01-01T00:00:00.500000Z",
-        "subject": "n2",
-        "datacontenttype": "application/json",
-        "data": {"node": "n2", "evidence": [1, 2.5, None, True]},
-        "scope": "cluster",
-        "priority": "high",
-        "metadata": '{"cluster_event":true}',
-        "causationid": "0",
-        "traceid": "t",
-        "originsequence": 7,
-    }
-
-
-def test_extension_attributes_have_the_names_and_types_that_cloud_events_allows() -> None:
-    attributes = msgspec.json.decode(to_json(a_signal()))
-    for name, value in attributes.items():
-        assert name.isalnum()
-        assert name == name.lower()
-        assert name == "data" or isinstance(value, str | int | bool)
-
-
-def test_data_that_json_cannot_hold_is_the_senders_error() -> None:
-    with pytest.raises(UsageError):
-        to_json(a_signal(data={"what": object()}))
