@@ -10,16 +10,14 @@ from typing import TYPE_CHECKING, Final, Literal
 from msgspec.structs import replace
 
 from muster.control.cli import render
-from muster.control.cli.context import Command, Exit
-from muster.control.cli.parser import Verbs, seconds
+from muster.control.cli.context import Command, Context, Exit
+from muster.control.cli.parser import Parser, Verbs, seconds
 from muster.control.cli.render import Block, Styled, Table
 from muster_protocol.access.rights import GRANTS_MAX, ROLES
 from muster_protocol.errors import UsageError
 from muster_protocol.limits import TOKEN_LIFETIME_S, TOKEN_LIFETIME_S_MAX
 
 if TYPE_CHECKING:
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
     from muster_protocol.control.access import AccessResult, WhoamiResult
 
 ROLES_HELP: Final = """

@@ -11,7 +11,7 @@ import msgspec
 
 from muster.base.atomic_files import replacing
 from muster.control.cli import render
-from muster.control.cli.context import Command, Exit
+from muster.control.cli.context import Command, Context, Exit
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.text import NotUtf8, decode_text
 
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     import argparse
     import socket
 
-    from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
 
 # --- muster login ---------------------------------------------------------------------------------

@@ -8,9 +8,11 @@ import shlex
 import time
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec.structs import replace
+
 from muster.control.cli import render
-from muster.control.cli.context import Command, Exit, parse_json
-from muster.control.cli.parser import Verbs, pair
+from muster.control.cli.context import Command, Context, Exit, parse_json
+from muster.control.cli.parser import Parser, Verbs, pair
 from muster.control.cli.render import Block, Table
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.units import short_size
@@ -18,8 +20,6 @@ from muster_protocol.units import short_size
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
     from muster_protocol.control.programs import AgentsResult, CallResult, PlannedRow, StateResult
 
 AN_AGENT: Final = "an agent: counter, counter/2 for one of its instances, cart/anna for a key"
@@ -153,7 +153,6 @@ def _value(name: str, text: str) -> Any:
 
 def _readable(result: CallResult) -> CallResult:
     """The result with nested lists in place of arrays."""
-    from msgspec.structs import replace
 
     from muster_protocol.agents.arrays import readable
 

@@ -7,13 +7,12 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from muster.agents.commands import packing
-from muster.control.cli.context import Command, Exit
+from muster.control.cli.context import Command, Context, Exit
 from muster_protocol.errors import UsageError
 
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
 
 EXAMPLES = """

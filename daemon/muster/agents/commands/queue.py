@@ -9,16 +9,14 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from muster.control.cli import render
-from muster.control.cli.context import Command, Exit
-from muster.control.cli.parser import count
+from muster.control.cli.context import Command, Context, Exit
+from muster.control.cli.parser import Parser, count
 from muster.control.cli.render import Block, Styled, Table
 from muster_protocol.units import short_duration
 
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
     from muster_protocol.agents.jobs import JobRow, QueueView
 
 EXAMPLES = """

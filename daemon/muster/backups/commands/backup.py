@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from muster.control.cli.context import Command
-from muster.control.cli.parser import Verbs, count
+from muster.control.cli.context import Command, Context
+from muster.control.cli.parser import Parser, Verbs, count
 
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
 
 EXAMPLES = """
 muster backup /var/backups/muster             # on any host: a new backup in this directory

@@ -20,7 +20,7 @@ from muster.backups.commands.open_rollouts import open_rollouts
 from muster.backups.commands.saving import read_store
 from muster.client.errors import RequestError
 from muster.control.cli import render
-from muster.control.cli.context import Exit
+from muster.control.cli.context import Context, Exit
 from muster.scheduler.commands import program_views, waiting
 from muster.scheduler.commands.data_transfer import REPLY_TIMEOUT_S, send_archive
 from muster.store.commands.contents import listed, programs_of
@@ -34,7 +34,6 @@ from muster_protocol.volumes.import_hosts import choose_host
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
     from muster_protocol.control.programs import InstanceRow, ProgramRow, ProgramsResult
     from muster_protocol.programs.records import Program
     from muster_protocol.store.registry import Registry

@@ -16,7 +16,7 @@ import msgspec
 from muster.backups.commands import manifest as m
 from muster.backups.commands.open_rollouts import predates_trial
 from muster.control.cli import render
-from muster.control.cli.context import Exit
+from muster.control.cli.context import Context, Exit
 from muster.control.cli.failover import repeated
 from muster.control.cli.render import Block, Styled, Table
 from muster.scheduler.commands.archive_files import replacing
@@ -30,7 +30,7 @@ from muster.volumes.archives.unpack import unpack
 from muster.volumes.links import outside_archive
 from muster_protocol.errors import LocalError, MusterError, StorageCorrupt, UsageError
 from muster_protocol.programs.images import reference
-from muster_protocol.programs.records import SECRETS
+from muster_protocol.programs.records import SECRETS, Program
 from muster_protocol.scheduler.secret_files import sealed_with
 from muster_protocol.scheduler.stored import StoredReader, items
 from muster_protocol.units import short_size
@@ -38,8 +38,6 @@ from muster_protocol.units import short_size
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
-    from muster_protocol.programs.records import Program
     from muster_protocol.store.registry import Registry
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 import msgspec
 
-from muster.control.cli.parser import take_warnings
+from muster.control.cli.parser import Parser, take_warnings
 from muster_protocol.base.wire.framing import TOO_DEEP, check_depth
 from muster_protocol.control.connection import Code
 from muster_protocol.errors import ConfigError, IdentityError, OutcomeUnknown, UsageError
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
     from muster.client.blocking import Client
     from muster.client.target import Target
-    from muster.control.cli.parser import Parser
     from muster.control.cli.render import Block, Terminal
     from muster.control.cli.requests import Requests
     from muster_protocol.access.rights import Rights

@@ -25,7 +25,7 @@ from muster.control.cli.catalog import (
     OLD_NAMES,
     ON_HOST_ONLY,
 )
-from muster.control.cli.context import Context, Exit, exit_of, hint_of
+from muster.control.cli.context import Command, Context, Exit, exit_of, hint_of
 from muster.control.cli.parser import HelpWanted, Misused, Parser, add_global_options, command_index
 from muster.control.cli.render import Terminal, standard_terminal
 from muster_protocol.errors import MusterError, UsageError
@@ -33,7 +33,6 @@ from muster_protocol.errors import MusterError, UsageError
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Command
 
 _HELP_FOOTER = """\
 `muster COMMAND --help` shows a command's options and examples.

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from muster.control.cli.context import Command
+from muster.control.cli.context import Command, Context
 
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
 
 SHELLS = ("bash", "zsh", "tcsh")

@@ -6,16 +6,14 @@ import functools
 from typing import TYPE_CHECKING, Final
 
 from muster.control.cli import render
-from muster.control.cli.context import Command, Exit
-from muster.control.cli.parser import Verbs, seconds
+from muster.control.cli.context import Command, Context, Exit
+from muster.control.cli.parser import Parser, Verbs, seconds
 from muster.control.cli.render import Block, Styled, Table, age
 from muster_protocol.units import short_duration
 
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
     from muster_protocol.control.alerts import AlertsResult, AlertsTestResult, ProblemRow
 
 EXAMPLES = """

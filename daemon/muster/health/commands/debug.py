@@ -29,8 +29,8 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from muster.client.errors import SocketForbidden, TimedOut, Unreachable
-from muster.control.cli.context import Command, Exit, exit_of
-from muster.control.cli.parser import Verbs
+from muster.control.cli.context import Command, Context, Exit, exit_of
+from muster.control.cli.parser import Parser, Verbs
 from muster.control.cli.render import Block, to_json
 from muster_protocol.access.tokens import without_tokens
 from muster_protocol.errors import MusterError, UsageError
@@ -39,8 +39,6 @@ from muster_protocol.units import short_size
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
 
 EXAMPLES = """
 muster debug bundle                              # creates muster-debug-HOST-TIME.tar.gz

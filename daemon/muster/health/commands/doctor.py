@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from muster.control.cli.context import Command, Exit
+from muster.control.cli.context import Command, Context, Exit
 from muster.control.cli.render import Block, Styled
 
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
     from muster.health.commands.diagnosis import DoctorReport
 

@@ -6,8 +6,16 @@ import contextlib
 import time
 from typing import TYPE_CHECKING, Any
 
-from muster.control.cli.context import Command, Exit
-from muster.control.cli.parser import COUNT_MAX, UNITS_S, Misused, count, seconds, suggestion
+from muster.control.cli.context import Command, Context, Exit
+from muster.control.cli.parser import (
+    COUNT_MAX,
+    UNITS_S,
+    Misused,
+    Parser,
+    count,
+    seconds,
+    suggestion,
+)
 from muster.control.cli.render import Block, Styled, local_time
 from muster_protocol.errors import UsageError
 
@@ -15,8 +23,6 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Generator
 
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
     from muster_protocol.control.methods import EventItem, EventsResult, LogItem
 
 LIMIT = 50

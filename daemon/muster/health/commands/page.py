@@ -6,13 +6,12 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from muster.control.cli.context import Command
+from muster.control.cli.context import Command, Context
 from muster_protocol.errors import LocalError
 
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
     from muster.control.cli.render import Block
 

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from muster.control.cli.context import Command, Exit
+from msgspec.structs import replace
+
+from muster.control.cli.context import Command, Context, Exit
 from muster.control.cli.render import Block, Styled, aligned, short, with_fix
 from muster_protocol.units import short_duration
 
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
     from muster_protocol.control.methods import StatusResult
 
@@ -50,7 +51,6 @@ def _status(context: Context) -> StatusResult:
     result = context.client.status()
     if context.address or not result.build.startswith(("0.2.", "0.3.")):
         return result
-    from msgspec.structs import replace
 
     from muster.version import __version__
     from muster_protocol.control.methods import Problem

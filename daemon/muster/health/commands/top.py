@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from muster.control.cli.context import Command
+from muster.control.cli.context import Command, Context
 from muster_protocol.errors import UsageError
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Sequence
 
-    from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
     from muster.control.cli.render import Block
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
 from muster.control.cli import render
-from muster.control.cli.context import Command, Exit
+from muster.control.cli.context import Command, Context, Exit
 from muster.control.cli.render import Block, Table, age, aligned, short, state, with_fix
 from muster_protocol.units import short_duration
 
@@ -14,7 +16,6 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Iterator
 
-    from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
     from muster_protocol.control.methods import InfoResult, MemberRow, MembersResult
 
@@ -57,8 +58,6 @@ def _ask(args: argparse.Namespace, context: Context) -> Any:
     result = context.requests.members()
     if not (args.state or args.wide):
         return result
-    from msgspec.structs import replace
-
     rows = [row for row in result.members if row.state in (args.state or STATES)]
     if args.wide:
         hosts = {host.name: host for host in context.client.programs.list().hosts}

@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from muster.control.cli.context import Command
+from muster.control.cli.context import Command, Context
 from muster.control.cli.render import Block, Styled, Table, age
 from muster_protocol.units import short_duration, short_size
 
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
     from muster_protocol.control.methods import DiscoveryResult
     from muster_protocol.control.topology import BrokenLink, LinkRow, OutlookRow, TopologyResult

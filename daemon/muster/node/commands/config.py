@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from muster.control.cli.context import Command, Exit
-from muster.control.cli.parser import Verbs
+from muster.control.cli.context import Command, Context, Exit
+from muster.control.cli.parser import Parser, Verbs
 from muster.control.cli.render import Block, Styled, Table
 from muster_protocol.base.addresses import bracketed
 from muster_protocol.errors import UsageError
@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     import argparse
 
     from muster.base.config.load import ConfigHost, Loaded
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
     from muster_protocol.control.methods import ConfigItem, ConfigResult, ReloadResult
 
 EXAMPLES = """

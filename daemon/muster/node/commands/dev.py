@@ -8,16 +8,12 @@ from __future__ import annotations
 import argparse
 import os
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from muster.control.cli.context import Command, Exit
-from muster.control.cli.parser import Verbs, count
-from muster.node.commands.dev_control import NETWORK
+from muster.control.cli.context import Command, Context, Exit
+from muster.control.cli.parser import Parser, Verbs, count
+from muster.node.commands.dev_control import NETWORK, REPLY_TIMEOUT_S, Request, is_claimed, send
 from muster_protocol.errors import UsageError
-
-if TYPE_CHECKING:
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
 
 NODES_MAX: Final = 30
 """The largest cluster for which muster is made. Each node takes about 100 MB."""
@@ -108,7 +104,6 @@ def run(args: argparse.Namespace, context: Context) -> int:
 
 def _control(args: argparse.Namespace, context: Context) -> int:
     """Send a verb to the `muster dev` that runs the cluster."""
-    from muster.node.commands.dev_control import REPLY_TIMEOUT_S, Request, is_claimed, send
     from muster.node.commands.local_cluster import wait_for
     from muster_protocol.control.bases import DoneResult
 

@@ -6,12 +6,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from muster.control.cli.context import Command, Exit
+from muster.control.cli.context import Command, Context, Exit
 
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
     from muster.control.cli.render import Block
 

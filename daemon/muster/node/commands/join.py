@@ -10,18 +10,16 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from muster.client.errors import Conflict, SocketForbidden, TurnedAway, Unreachable
-from muster.control.cli.context import Command, Exit
-from muster.control.cli.render import Styled
+from muster.control.cli.context import Command, Context, Exit
+from muster.control.cli.render import Block, Styled
 from muster_protocol.base.addresses import parse_endpoint
-from muster_protocol.errors import UsageError
+from muster_protocol.errors import IdentityError, UsageError
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Sequence
 
-    from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
-    from muster.control.cli.render import Block
     from muster_protocol.control.methods import JoinResult
 
 EXAMPLES = """
@@ -150,7 +148,6 @@ def _secrets(file: str | None, context: Context) -> Sequence[bytes]:
     from muster.node.commands.setting_up import WHERE_TO_FIND_IT
     from muster.scheduler.commands.waiting import NotDone
     from muster_protocol.base.crypto.keyring import parse_secrets
-    from muster_protocol.errors import IdentityError
     from muster_protocol.text import decode_text
 
     if file is not None:

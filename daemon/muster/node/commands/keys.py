@@ -15,16 +15,14 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from muster.control.cli.context import Command, Exit
-from muster.control.cli.parser import Verbs
+from muster.control.cli.context import Command, Context, Exit
+from muster.control.cli.parser import Parser, Verbs
 from muster.control.cli.render import Block, Styled, Table
 from muster_protocol.errors import ConfigError, IdentityError, UsageError
 
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
     from muster_protocol.base.crypto.keyring import Keyring
     from muster_protocol.control.methods import KeyStatusResult
 

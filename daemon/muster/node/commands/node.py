@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Final
 
-from muster.client.errors import RequestError, Unreachable
+from muster.client.errors import BadRequest, RequestError, Unreachable
 from muster.control.cli import render
-from muster.control.cli.context import Command, Exit
-from muster.control.cli.parser import Verbs, seconds
+from muster.control.cli.context import Command, Context, Exit
+from muster.control.cli.parser import Parser, Verbs, seconds
 from muster.control.cli.render import Block, Styled, Table, state
 from muster_protocol.control.connection import PROTOCOL_MAJOR, PROTOCOL_MINOR
 from muster_protocol.errors import RemoteError
@@ -17,8 +17,6 @@ from muster_protocol.units import short_duration
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
     from muster_protocol.control.methods import (
         AgentsResult,
         SafeToStopResult,
@@ -137,8 +135,6 @@ def _wait(wait_s: float, context: Context, *, vote: bool) -> SafeToStopResult:
 def _ask(context: Context, *, vote: bool) -> SafeToStopResult:
     """Ask, and say that this node will stop after a yes. So if two nodes ask at the same time, only
     one of them gets a yes."""
-    from muster.client.errors import BadRequest
-
     result: SafeToStopResult
     try:
         result = context.client.admin.safe_to_stop(will_stop=True, vote=vote)

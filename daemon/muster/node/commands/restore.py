@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from muster.control.cli.context import Command
-from muster.control.cli.parser import pair
+from muster.control.cli.context import Command, Context
+from muster.control.cli.parser import Parser, pair
 
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
 
 EXAMPLES = """
 muster restore /var/backups/muster --secret-file secret   # on a new host, in place of muster init

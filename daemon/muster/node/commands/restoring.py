@@ -23,13 +23,13 @@ from muster.backups.commands.founding import found_cluster, read_parts, restored
 from muster.backups.commands.restore_programs import restore_programs
 from muster.backups.commands.saving import check, read_store
 from muster.base.config.load import ConfigHost, load_paths_only
-from muster.base.config.schema import NODE_PORT
+from muster.base.config.schema import NODE_PORT, Config
 from muster.base.config.secret_file import read_secret_file
 from muster.base.identity import read_machine_id
 from muster.base.world import SystemEntropy
 from muster.client.errors import Conflict, SocketForbidden, Unreachable
 from muster.control.cli import render
-from muster.control.cli.context import Exit
+from muster.control.cli.context import Context, Exit
 from muster.node.commands.setting_up import NewNode
 from muster.store.commands.contents import counted, listed
 from muster.store.commands.recovery import opened_state
@@ -43,9 +43,6 @@ from muster_protocol.scheduler.stored import items
 
 if TYPE_CHECKING:
     import argparse
-
-    from muster.base.config.schema import Config
-    from muster.control.cli.context import Context
 
 
 class FoundedResult(msgspec.Struct, frozen=True, kw_only=True):

@@ -19,7 +19,7 @@ import msgspec
 from muster.client.errors import Conflict, NotFound, RequestError
 from muster.control.cli import render
 from muster.control.cli.causes import Cause, causes_of
-from muster.control.cli.context import Exit
+from muster.control.cli.context import Context, Exit
 from muster.control.cli.failover import Interrupted, repeated
 from muster.scheduler.commands.archive_files import is_stream, parts_of, writing
 from muster.scheduler.commands.local_volume import local_export, local_volume
@@ -36,7 +36,6 @@ from muster_protocol.volumes.import_hosts import choose_host
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
 
 TRIES: Final = 3
 """An export is retried if a move or a failover has taken its replica."""

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from muster.control.cli.context import Command, Exit
+from muster.control.cli.context import Command, Context, Exit
 from muster.control.cli.render import Block, Table
 
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
     from muster_protocol.control.programs import NamesResult
 
 EXAMPLES = """

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from muster.control.cli.context import Command, Exit
+from muster.control.cli.context import Command, Context, Exit
 from muster.control.cli.render import Block, Styled, Table, age
 from muster.scheduler.commands.program_status import listed
 from muster_protocol.errors import MusterError
@@ -17,7 +17,6 @@ from muster_protocol.units import format_duration
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
     from muster_protocol.control.health import PerformanceResult
     from muster_protocol.control.programs import ProgramsResult, TargetRow

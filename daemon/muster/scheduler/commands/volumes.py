@@ -5,16 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from muster.control.cli import render
-from muster.control.cli.context import Command, Exit
-from muster.control.cli.parser import SECONDS_MAX, Verbs
+from muster.control.cli.context import Command, Context, Exit
+from muster.control.cli.parser import SECONDS_MAX, Parser, Verbs
 from muster.scheduler.commands import data_files
 from muster.scheduler.commands.volume_status import details_view, list_view
 
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
 
 EXAMPLES = """
 muster data                        # all programs with --data: their replicas, and how old these are

@@ -7,8 +7,8 @@ import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
-from muster.control.cli.context import Command, read_value
-from muster.control.cli.parser import Verbs
+from muster.control.cli.context import Command, Context, read_value
+from muster.control.cli.parser import Parser, Verbs
 from muster.control.cli.render import Block, Table, beginning, local_time, with_fix
 from muster_protocol.errors import UsageError
 from muster_protocol.units import short_duration
@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from muster.client.typed.blocking.shared import SharedWatch
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
     from muster_protocol.control.shared import (
         SharedConflictsResult,
         SharedListResult,

@@ -6,15 +6,13 @@ import time
 from typing import TYPE_CHECKING
 
 from muster.control.cli import render
-from muster.control.cli.context import Command, Exit, typed
-from muster.control.cli.parser import Misused, Verbs, pair
+from muster.control.cli.context import Command, Context, Exit, typed
+from muster.control.cli.parser import Misused, Parser, Verbs, pair
 from muster.control.cli.render import Block
 
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
     from muster_protocol.control.signals import SignalItem
 
 EXAMPLES = """

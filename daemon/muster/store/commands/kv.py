@@ -10,19 +10,20 @@ import re
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
 
+from msgspec.structs import replace
+
 from muster.control.cli import render
-from muster.control.cli.context import Command, key_text, read_value
-from muster.control.cli.parser import COUNT_MAX, Verbs, count
+from muster.control.cli.context import Command, Context, key_text, read_value
+from muster.control.cli.parser import COUNT_MAX, Parser, Verbs, count
 from muster.control.cli.render import Block, Table, again, preview, stale
 from muster_protocol.errors import UsageError
+from muster_protocol.limits import LIST_KEYS_MAX
 from muster_protocol.units import short_size
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Iterable
 
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
     from muster_protocol.control.store import (
         KeyChange,
         KeyRow,
@@ -214,8 +215,6 @@ def _delete(args: argparse.Namespace, context: Context) -> None:
 def _delete_all(args: argparse.Namespace, context: Context) -> None:
     """Delete page by page. Each page is a change of its own, so if one fails, the keys of earlier
     pages stay deleted."""
-    from msgspec.structs import replace
-
     prefix = key_text(args.prefix)
     keys = 0
     repeated = False
@@ -277,10 +276,6 @@ def _watch(args: argparse.Namespace, context: Context) -> None:
 
 def _pages(args: argparse.Namespace, context: Context) -> Iterator[KvListResult]:
     """The pages, one by one. Each page is a read of its own. `--limit 0` is no limit."""
-    from msgspec.structs import replace
-
-    from muster_protocol.limits import LIST_KEYS_MAX
-
     after = ""
     left = args.limit or COUNT_MAX
     while True:
@@ -301,8 +296,6 @@ def _pages(args: argparse.Namespace, context: Context) -> Iterator[KvListResult]
 def _joined(pages: Iterator[KvListResult]) -> KvListResult:
     """One result with all keys. `revision` is that of the first page; the result may or may not
     contain later changes."""
-    from msgspec.structs import replace
-
     first = last = next(pages)
     entries = list(first.entries)
     for last in pages:

@@ -6,16 +6,14 @@ import time
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
-from muster.control.cli.context import Command
-from muster.control.cli.parser import count, seconds
+from muster.control.cli.context import Command, Context
+from muster.control.cli.parser import Parser, count, seconds
 from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age
 from muster_protocol.errors import UsageError
 
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
     from muster_protocol.control.store import LocksResult
 
 # --- muster lock ----------------------------------------------------------------------------------

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from muster.control.cli import render
-from muster.control.cli.context import Command, Exit
-from muster.control.cli.parser import COUNT_MAX, Verbs
+from muster.control.cli.context import Command, Context, Exit
+from muster.control.cli.parser import COUNT_MAX, Parser, Verbs
 from muster.store.commands import recovery, recovery_views
 from muster_protocol.errors import UsageError
 from muster_protocol.health.outages import PATTERNS, Incident, PartitionHistory
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Mapping, Sequence
 
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
     from muster_protocol.control.store import PartitionResult, SplitResult
     from muster_protocol.membership.peers import Peer
     from muster_protocol.store.raft.survivors import SurvivorRanking

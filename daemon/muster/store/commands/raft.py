@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from muster.control.cli import render
-from muster.control.cli.context import Command
-from muster.control.cli.parser import Verbs
+from muster.control.cli.context import Command, Context
+from muster.control.cli.parser import Parser, Verbs
 from muster.control.cli.render import Block, Styled, Table, age, aligned, short
 from muster.store.commands import recovery
 from muster_protocol.limits import VOTER_NUMBERS
@@ -15,8 +15,6 @@ from muster_protocol.units import short_size
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
     from muster_protocol.control.store import RaftResult
 
 RAFT_EXAMPLES = """

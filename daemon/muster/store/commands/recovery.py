@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from muster.control.cli.context import Exit
+from muster.control.cli.context import Context, Exit
+from muster.control.cli.context import exit_of as usual
 from muster.store.commands import recovery_views as views
 from muster_protocol.errors import LocalError, StorageError, UsageError
 
@@ -26,7 +27,6 @@ if TYPE_CHECKING:
     import argparse
 
     from muster.base.files import DiskFiles
-    from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
     from muster.store.disaster_recovery import StoredVoter
     from muster_protocol.store.raft.survivors import Survey, SurvivorRanking
@@ -456,6 +456,4 @@ class NoSeat(LocalError):
 
 def exit_of(error: BaseException) -> Exit:
     """The exit code for an error. Missing state has a code of its own."""
-    from muster.control.cli.context import exit_of as usual
-
     return Exit.NOT_FOUND if isinstance(error, NoSeat | FileNotFoundError) else usual(error)

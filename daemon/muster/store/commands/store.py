@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from muster.control.cli.context import Command, Exit
-from muster.control.cli.parser import Verbs
+from muster.control.cli.context import Command, Context, Exit
+from muster.control.cli.parser import Parser, Verbs
 from muster.control.cli.render import Block, Styled
 from muster.store.commands import recovery
 from muster.store.commands.contents import Contents, contents_of, counted
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     import argparse
 
     from muster.base.files import Files
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
     from muster.store.disk.backups import Backup
     from muster_protocol.control.store import BackupHeader, BackupItem
 

@@ -6,16 +6,14 @@ import time
 from typing import TYPE_CHECKING
 
 from muster.control.cli import render
-from muster.control.cli.context import Command, Exit
-from muster.control.cli.parser import count, seconds
+from muster.control.cli.context import Command, Context, Exit
+from muster.control.cli.parser import Parser, count, seconds
 from muster.control.cli.render import Block, Styled, Table
 from muster_protocol.errors import UsageError
 
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
-    from muster.control.cli.parser import Parser
     from muster_protocol.control.store import VoteResult, VotesResult
 
 VOTE_EXAMPLES = """
