@@ -202,11 +202,6 @@ class ServerSession:
         """The received bytes of an incomplete message."""
         return self._frames.waiting_bytes
 
-    @property
-    def missing_bytes(self) -> int:
-        """The missing bytes of an incomplete message."""
-        return self._frames.missing_bytes
-
     def close(self) -> None:
         """Check the end of the stream. Errors: RemoteError("truncated") if it is inside a frame."""
         if not self._frames.is_between_frames:

@@ -70,7 +70,6 @@ class Requests:
         self.monitor = stream("monitor", methods.MonitorParams, methods.LogItem)
         self.debug_flight = stream("debug.flight", NoParams, methods.FileSlice)
         self.signals_tail = stream("signals.tail", signals.TailParams, signals.SignalItem)
-        self.kv_watch = stream("kv.watch", store.KvWatchParams, store.KvWatchItem)
         self.programs_logs = stream(
             "programs.logs", programs.ProgramLogsParams, programs.ProgramLogItem
         )

@@ -173,14 +173,6 @@ class FrameDecoder:
         """Received bytes of frames that `next_frame` has not returned."""
         return len(self._buffer) - self._offset
 
-    @property
-    def missing_bytes(self) -> int:
-        """Bytes still missing from a frame that has begun; 0 if its length is not known yet."""
-        if self.waiting_bytes < PREFIX_BYTES:
-            return 0
-        (length,) = _PREFIX.unpack_from(self._buffer, self._offset)
-        return int(length) - (self.waiting_bytes - PREFIX_BYTES)
-
     def receive(self, data: bytes) -> None:
         self._buffer += data
 
