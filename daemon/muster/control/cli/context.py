@@ -85,10 +85,11 @@ def exit_of(error: BaseException) -> Exit:
 
 def hint_of(error: BaseException) -> str:
     """The next step after the error that ended a command; "" if it has none."""
+    if hint := getattr(error, "hint", ""):
+        return hint
     from muster.control.cli.causes import Cause, causes_of
 
-    is_unknown = Cause.UNKNOWN_NAME in causes_of(str(error))
-    return getattr(error, "hint", "") or ("muster ps" if is_unknown else "")
+    return "muster ps" if Cause.UNKNOWN_NAME in causes_of(str(error)) else ""
 
 
 # --- values ---------------------------------------------------------------------------------------

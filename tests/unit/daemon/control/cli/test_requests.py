@@ -37,8 +37,10 @@ def test_only_a_stream_that_ends_by_itself_has_a_timeout_for_its_items():
         ("there is no key 'web'", set()),
         ("n2: the program runs there", {Cause.TRANSFER_INTERRUPTED}),
         (
-            "n2: its musterd is older: upgrade that host; n3: its muster-worker is older: "
-            "drain that host, and restart muster-worker there",
+            (
+                "n2: its musterd is older: upgrade that host; n3: its muster-worker is older: "
+                "drain that host, and restart muster-worker there"
+            ),
             {Cause.OLD_DAEMON, Cause.OLD_WORKER},
         ),
     ],
