@@ -115,6 +115,7 @@ nav:
       - Built-in signals: docs/reference/signals.md
       - Limits: docs/reference/limits.md
       - Problems: docs/reference/problems.md
+      - Reason codes: docs/reference/reasons.md
       - Doctor checks: docs/reference/doctor-checks.md
       - Events: docs/reference/events.md
       - Metrics: docs/reference/metrics.md

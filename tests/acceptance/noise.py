@@ -23,20 +23,15 @@ from typing import Any, Final, NamedTuple
 from muster.health.monitor.cluster_problems import cluster_problems
 from muster_protocol.base.wire.membership import MemberState, NodeMeta
 from muster_protocol.effects import DeadlineReached
-from muster_protocol.health.alert_policy import (
-    AlertPolicy,
-    AlertSettings,
-    Happened,
-    Send,
-    Sent,
-)
+from muster_protocol.health.alert_policy import AlertPolicy, AlertSettings, Happened, Send, Sent
 from muster_protocol.health.cluster_health import ClusterHealth, Problems, changes
 from muster_protocol.health.problem_list import merged
 from muster_protocol.health.problems import Message, moved
 from muster_protocol.membership.member import MemberView
+from muster_protocol.programs.reasons import Code
 from muster_protocol.programs.records import InstanceEnd, Place, Program, Task
 from muster_protocol.programs.schedule import run_due
-from muster_protocol.scheduler.instances import HOST_LOST
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.kinds import kind_of
 from muster_protocol.scheduler.overview import InstanceView, Overview
 from muster_protocol.scheduler.problems import problems_of_programs
@@ -220,7 +215,7 @@ class Month:
                 code = int(name == "backup" and int(self.at / DAY) in FAILING_NIGHTS)
                 ended = InstanceEnd(node="", epoch=1, wall=wall, code=code, was_interrupted=is_lost)
                 if state is FAILED and not hours:
-                    why = {"why": HOST_LOST, "away_s": 12.0, "wall": wall}
+                    why = {"why": say(Code.HOST_LOST).text, "away_s": 12.0, "wall": wall}
                     self.moves.append(Happened(moved(name, previous=place.node, node="nas", **why)))
                 place = kind_of(program).freed(place, ended, lived_s=HOUR)
             if not place.session and (not hours or run_due(program, place, wall)):

@@ -22,7 +22,6 @@ from muster.node.commands.local_cluster import wait_for
 from muster.worker.leftovers import remove_containers
 from muster_protocol.programs.exchange import (
     EXPIRY_TIMEOUT_S,
-    PULLING,
     CheckProgram,
     Phase,
     RunInstance,
@@ -314,8 +313,12 @@ def test_a_host_says_why_it_cannot_run_an_image(worker: Worker) -> None:
     lacks = "docker.io/nginx is not in [worker] images (registry.example.org/*, localhost:1/*): "
     assert why_not("docker.io/nginx").startswith(lacks)
     missing = "localhost:1/shop:7"  # no registry listens there
-    assert why_not(missing) == PULLING
-    why = wait_for(lambda: why_not(missing).removeprefix(PULLING), WAIT_TIMEOUT_S, "the pull fails")
+    assert why_not(missing) == "it pulls the image"
+    why = wait_for(
+        lambda: why_not(missing).removeprefix("it pulls the image"),
+        WAIT_TIMEOUT_S,
+        "the pull fails",
+    )
     assert why.startswith(f"cannot pull {missing}: ")
     assert "refused" in why
 

@@ -8,11 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from muster_protocol.programs import declare, records
+from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.scheduler.overview import OverviewRequest
 from muster_protocol.scheduler.problems import problems_of_programs
 from muster_protocol.store.commands import Put
 from muster_protocol.types import Severity
-from muster_protocol.volumes.start_rules import KEEPS_SNAPSHOT, LOST_MAX
+from muster_protocol.volumes.start_rules import LOST_MAX
 from muster_simulator.machines.programs import CLUSTER
 from muster_simulator.machines.rollouts_swarm import (
     PROGRAMS,
@@ -167,7 +168,7 @@ def test_a_rollback_waits_for_the_only_host_with_the_snapshot():
     story.cluster.reboot(story.keeper, 60.0)
     story.run(50.0)
     assert story.code is None
-    assert story.cluster.leader.director.notes["wiki", "0"].endswith(KEEPS_SNAPSHOT)
+    assert code_of(story.cluster.leader.director.notes["wiki", "0"]) is Code.AWAITS_SNAPSHOT
     problems = problems_of_programs(story.overview(), wall=story.cluster.heap.now)
     assert Severity.ERROR in [each.severity for each in problems]
     story.run(30.0)

@@ -36,7 +36,6 @@ from muster_protocol.control.rollouts import ROLLOUT_METHODS
 from muster_protocol.effects import Effect
 from muster_protocol.errors import MusterError, Refused, RemoteError
 from muster_protocol.programs.exchange import (
-    PULLING,
     Fit,
     HealthChecked,
     HostLoad,
@@ -45,6 +44,8 @@ from muster_protocol.programs.exchange import (
     Measured,
     TryFit,
 )
+from muster_protocol.programs.reasons import Code
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.overview import Overview, OverviewRequest
 from muster_protocol.store.commands import Command, StoreResult, is_read
 from muster_protocol.store.versions import NEWEST
@@ -108,7 +109,7 @@ class ObedientCluster(ProgramCluster):
             key = self.names[host.node], "build" if check.only_build else "full"
             self.deps_checks.add(key)
             why = self.deps_answers.get(key, "")
-            checked = Fit(check.name, check.version, why, False, check.asked, check.only_build)
+            checked = check.reply(why)
             self.heap.at(0.5, self._deliver, host, machine, checked)
         elif argv == ("missing",) or (argv[:1] == ("only",) and argv[1] != self.names[host.node]):
             why = f"there is no program `{argv[0]}`"
@@ -117,7 +118,7 @@ class ObedientCluster(ProgramCluster):
             self.heap.at(0.01, self._deliver, host, machine, checked)
         elif argv[:1] == ("pulled",) and self.heap.now < float(argv[1]):
             check = effect.check
-            checked = Fit(check.name, check.version, PULLING, asked=check.asked)
+            checked = check.reply(say(Code.PULLING))
             self.heap.at(0.01, self._deliver, host, machine, checked)
         elif argv[:1] == ("slow",) and argv[2:] in ((), (self.names[host.node],)):
             check = effect.check

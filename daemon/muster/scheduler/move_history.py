@@ -23,6 +23,7 @@ from muster.runtime.supervisor import AgentSpec
 from muster_protocol.effects import Effect, Notify
 from muster_protocol.errors import MusterError
 from muster_protocol.programs.exchange import Phase
+from muster_protocol.programs.reasons import Code, Reason
 from muster_protocol.types import Severity
 
 if TYPE_CHECKING:
@@ -50,6 +51,7 @@ class Moving(msgspec.Struct, frozen=True):
     to: str = ""
     wall: float = 0.0
     is_reported: bool = False
+    reason_code: str = Code.OTHER.value
 
 
 class Moved(msgspec.Struct, frozen=True):
@@ -65,6 +67,7 @@ class Moved(msgspec.Struct, frozen=True):
     wall: float
     lost_since: float = 0.0
     lost_until: float = 0.0
+    reason_code: str = Code.OTHER.value
 
 
 class Migrations(msgspec.Struct, frozen=True):
@@ -73,7 +76,7 @@ class Migrations(msgspec.Struct, frozen=True):
 
     active: tuple[Moving, ...] = ()
     history: tuple[Moved, ...] = ()
-    waiting: dict[str, str] = {}
+    waiting: dict[str, Reason] = {}
     slow: tuple[str, ...] = ()
     """Hosts to which moves take long. `muster move` without `--to` prefers others."""
 
@@ -90,12 +93,13 @@ class MoveStep(msgspec.Struct, frozen=True):
     lost: str = ""
     lost_since: float = 0.0
     lost_until: float = 0.0
+    reason_code: str = Code.OTHER.value
 
 
 class Waiting(msgspec.Struct, frozen=True):
     """A reading of `MigrationOpportunitySensor`. `running`: names and slots of instances."""
 
-    programs: dict[str, str]
+    programs: dict[str, Reason]
     running: tuple[tuple[str, str], ...]
 
 
@@ -190,7 +194,14 @@ class MoveHistory(Agent):
     # --- the steps of a move ------------------------------------------------------------------
 
     def _planned(self, state: Migrations, step: MoveStep, _context: ActionContext) -> ActionResult:
-        moving = Moving(step.name, step.slot, step.node, step.why, wall=self._wall())
+        moving = Moving(
+            step.name,
+            step.slot,
+            step.node,
+            step.why,
+            wall=self._wall(),
+            reason_code=step.reason_code,
+        )
         return replace(state, active=(*_without(state, step), moving)), ()
 
     def _assigned(self, state: Migrations, step: MoveStep, _context: ActionContext) -> ActionResult:
@@ -205,14 +216,13 @@ class MoveHistory(Agent):
         why = f"{step.why}; {step.lost}" if step.lost else step.why
         moved = Moved(
             step.name, step.slot, step.previous, step.node, why, step.took_s, self._wall(),
-            step.lost_since, step.lost_until,
+            step.lost_since, step.lost_until, step.reason_code,
         )  # fmt: skip
         return _ended(state, step, moved)
 
     def _stayed(self, state: Migrations, step: MoveStep, _context: ActionContext) -> ActionResult:
-        return _ended(
-            state, step, Moved(step.name, step.slot, step.node, "", step.why, 0.0, self._wall())
-        )
+        stayed = Moved(step.name, step.slot, step.node, "", step.why, 0.0, self._wall())
+        return _ended(state, step, replace(stayed, reason_code=step.reason_code))
 
     # --- sensors --------------------------------------------------------------------------------
 
@@ -223,7 +233,7 @@ class MoveHistory(Agent):
             return None
         return Waiting(
             {
-                instance.name: instance.note
+                instance.name: instance.reason
                 for instance in overview.instances
                 if instance.epoch and instance.note
             },

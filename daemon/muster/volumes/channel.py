@@ -33,7 +33,9 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.errors import Refused as RefusedError
 from muster_protocol.errors import RemoteError
+from muster_protocol.programs.reasons import Cause, code_of
 from muster_protocol.programs.records import NO_MARK, VolumeVersion
+from muster_protocol.programs.released_reasons import OF_RECEIVER, received
 
 BLOCK: Final = 16 * 1024
 """Files are compared in blocks of this size. Smaller ones take more time, larger ones send more."""
@@ -74,6 +76,11 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag="refused"):
     """There is no snapshot, or it is not taken."""
 
     why: str
+    cause: Cause | None = None
+
+    def as_error(self) -> RefusedError:
+        """The error to raise. Its `reason` is a `Code`."""
+        return RefusedError(code_of(received(self.why, self.cause, OF_RECEIVER)), self.why)
 
 
 class End(msgspec.Struct, frozen=True, array_like=True, tag="end"):
@@ -262,7 +269,7 @@ class Channel:
         except RemoteError:
             return False
         if isinstance(message, Refused):
-            raise RefusedError("refused", message.why)
+            raise message.as_error()
         return isinstance(message, Entries)
 
     def request(self) -> Request | None:
@@ -288,7 +295,7 @@ class Channel:
                 self.end = message
                 return
             elif isinstance(message, Refused):
-                raise RefusedError("refused", message.why)
+                raise message.as_error()
             else:
                 raise RemoteError("garbage", "the other host sent a request within a snapshot")
             on_progress()

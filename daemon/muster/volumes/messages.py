@@ -32,12 +32,6 @@ SCRUB_BYTES_PER_S: Final = 20e6
 PATH_MAX: Final = 200
 """Characters of a path in a message. Each renewal of the worker carries these messages."""
 
-CHANGED: Final = "somebody has changed the replica"
-"""The beginning of a receiver's refusal. The next connection compares all files."""
-
-OTHER_DIRECTORIES: Final = "the program is about to get another directory"
-"""Another refusal that ends by itself."""
-
 
 class Begin(msgspec.Struct, frozen=True, omit_defaults=True):
     """The first message. `term`: the epoch of the instance that runs, or starts. `lost`, `base`: as

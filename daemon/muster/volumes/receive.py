@@ -25,14 +25,16 @@ from muster.volumes import channel as wire
 from muster.volumes.channel import Channel, End, Record, Refused
 from muster.volumes.files import Volume, acl_value
 from muster.volumes.manifest import Manifest
-from muster.volumes.messages import CHANGED, OTHER_DIRECTORIES, Begin, Report, reason
+from muster.volumes.messages import Begin, Report, reason
 from muster.volumes.metadata import VolumeMetadata, VolumeState
 from muster.volumes.replica import owner_of, replay_journal, store_snapshot, write
 from muster.volumes.scrub import Scrub
 from muster.volumes.seal import Seal
 from muster.volumes.snapshot import set_priority
 from muster_protocol.errors import LocalError, RemoteError, StorageCorrupt, UsageError
+from muster_protocol.programs.reasons import Code, TaggedError, cause_of, reason_of
 from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
+from muster_protocol.programs.wording import say
 from muster_protocol.volumes.start_rules import arrival
 
 HEARTBEAT_INTERVAL_S: Final = 1.0
@@ -98,7 +100,7 @@ def receive(
             with contextlib.suppress(RemoteError):  # the first error says more
                 for _ in receiver.turn:  # the sender listens after its turn
                     pass
-                channel.put(Refused(reason(error)))
+                channel.put(Refused(reason(error), cause_of(reason_of(error))))
             raise
 
 
@@ -177,7 +179,7 @@ class Receiver:
         metadata = self._metadata
         offer = self._offer
         if offer.directories != len(metadata.directories):
-            raise LocalError(OTHER_DIRECTORIES)
+            raise TaggedError(say(Code.OTHER_DIRECTORIES))
         try:
             replay_journal(metadata, self._heartbeat)
         except (OSError, RemoteError, StorageCorrupt) as error:
@@ -247,7 +249,7 @@ class Receiver:
         if self._last_ctime is not None:
             changed, path = self._last_change()
             if changed != self._last_ctime:
-                raise LocalError(f"{CHANGED}: {self._volume.display_path(path)}")
+                raise TaggedError(say(Code.REPLICA_CHANGED, path=self._volume.display_path(path)))
         records = self._accepted(self.turn)
         if metadata.read().is_complete:
             store_snapshot(metadata, records, lambda: channel.end)

@@ -31,21 +31,14 @@ from muster.volumes.channel import Channel, End, Offer
 from muster.volumes.files import Volume
 from muster.volumes.links import outside
 from muster.volumes.manifest import Manifest, difference
-from muster.volumes.messages import (
-    CHANGED,
-    MESSAGE_BYTES_MAX,
-    OTHER_DIRECTORIES,
-    Begin,
-    Report,
-    TakeSnapshot,
-    reason,
-)
+from muster.volumes.messages import MESSAGE_BYTES_MAX, Begin, Report, TakeSnapshot, reason
 from muster.volumes.metadata import VolumeMetadata
 from muster.volumes.replica import replay_journal
 from muster.volumes.scrub import Scrub
 from muster.volumes.seal import Seal
 from muster.volumes.snapshot import Snapshots
 from muster_protocol.errors import Refused, UsageError
+from muster_protocol.programs.reasons import Code
 from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
 
 HEARTBEAT_INTERVAL_S: Final = 1.0
@@ -53,8 +46,6 @@ HEARTBEAT_INTERVAL_S: Final = 1.0
 
 FIRST_SCRUB_DELAY_S: Final = 60.0
 """The first scrub of a connection begins after this time, when the program has started up."""
-
-TRANSIENT_REFUSALS: Final = (CHANGED, OTHER_DIRECTORIES)
 
 
 def send(
@@ -74,7 +65,7 @@ def send(
         try:
             sender.run(orders)
         except Refused as error:
-            sender.refused(str(error))
+            sender.refused(error)
 
 
 class Sender:
@@ -149,13 +140,12 @@ class Sender:
             )
             raise UsageError(f"{why}: check that disk, and choose a host with muster data use")
 
-    def refused(self, why: str) -> None:
+    def refused(self, error: Refused) -> None:
         """The receiver has ended the connection."""
-        if why.startswith(CHANGED):  # the next connection repairs it
-            self._count_repair(why)
-        self._on_report(
-            replace(self._latest, why_not=why, is_lasting=not why.startswith(TRANSIENT_REFUSALS))
-        )
+        if error.reason == Code.REPLICA_CHANGED:  # the next connection repairs it
+            self._count_repair(str(error))
+        is_lasting = error.reason not in (Code.REPLICA_CHANGED, Code.OTHER_DIRECTORIES)
+        self._on_report(replace(self._latest, why_not=str(error), is_lasting=is_lasting))
 
     def _next_order(self, orders: int) -> TakeSnapshot | None:
         """Scrub until the worker wants a snapshot. None: it or the connection has ended."""

@@ -19,14 +19,14 @@ from muster.base.world import Clock, Offload
 from muster.worker.addresses import Addresses
 from muster.worker.health import RunCommand, try_once
 from muster.worker.host_command import Commands
-from muster.worker.instances import CannotStart
+from muster.worker.instances import CannotStart, CommandTimedOut
 from muster.worker.processes import Processes
 from muster.worker.units import runs_unasked, why_not_unit, why_not_volume
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.exchange import CheckProgram, Fit
-from muster_protocol.programs.images import is_unresolved
-from muster_protocol.programs.loading import STILL_HANGS
+from muster_protocol.programs.reasons import Code, Reason, with_text
 from muster_protocol.programs.records import Task
+from muster_protocol.programs.wording import say
 from muster_protocol.units import mib
 
 CHECK_TIMEOUT_S: Final = 5.0
@@ -67,10 +67,10 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
     """Returns why this host takes no replica; "" if it does."""
     is_inspecting: Callable[[str], bool]
     """Whether `inspect_volume` still makes progress for this program."""
-    why_not_podman: Callable[[Task, WorkerSection], Awaitable[str]]
+    why_not_podman: Callable[[Task, WorkerSection], Awaitable[Reason]]
     """Takes a container, or a group with a network."""
-    why_not_agent: Callable[[CheckProgram], Awaitable[str]]
-    why_no_environment: Callable[[str, int, Task], Awaitable[str]]
+    why_not_agent: Callable[[CheckProgram], Awaitable[Reason]]
+    why_no_environment: Callable[[str, int, Task], Awaitable[Reason]]
     """Takes the name, the version and the task of a program with `deps`."""
     find_runner: Callable[[CheckProgram], RunCommand | None]
     """For the commands of a new health check, if an instance runs here that only needs that."""
@@ -91,8 +91,7 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
         began = self._began.get(program)
         if began is not None:
             is_stuck = now - began > 2 * CHECK_TIMEOUT_S and not self.is_inspecting(check.name)
-            stuck = Fit(*program, STILL_HANGS, asked=check.asked, only_build=check.only_build)
-            return stuck if is_stuck else None
+            return check.reply(say(Code.CHECK_HANGS)) if is_stuck else None
         self._began[program] = now
         try:
             while True:
@@ -103,15 +102,14 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
                         break
         finally:
             del self._began[program]
-        fit = Fit(*program, why_not[:REASON_CHARS_MAX], runs_unit, check.asked, check.only_build)
-        return replace(fit, is_unresolved=is_unresolved(check.task))
+        return check.reply(with_text(why_not, str(why_not)[:REASON_CHARS_MAX]), runs_unit=runs_unit)
 
-    async def _evaluate(self, check: CheckProgram) -> tuple[str, bool]:
+    async def _evaluate(self, check: CheckProgram) -> tuple[Reason, bool]:
         """Why this host cannot run a program, and whether the program's unit runs here already."""
         task = check.task
         if check.only_build:
             return await self.why_no_environment(check.name, check.version, task), False
-        why = ""
+        why: Reason = ""
         runs_unit = False
         for member in map(task.member, range(len(task.members))):
             if any(each.is_mount for each in task.members) and not member.unit:
@@ -142,10 +140,10 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
             why = f"{which} fails: {failed}" if failed else ""
         return why, runs_unit
 
-    async def _why_not_found(self, check: CheckProgram) -> str:
+    async def _why_not_found(self, check: CheckProgram) -> Reason:
         """Why this host lacks the image, the network, the commands or the code of a task."""
         task = check.task
-        why = ""
+        why: Reason = ""
         if task.container is not None or task.has_network:
             return await self.why_not_podman(task, self.section)
         if task.deps is not None:
@@ -158,7 +156,7 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
             why = await self.why_not_agent(check)
         return why
 
-    async def _why_no_command(self, check: CheckProgram, command: str) -> str:
+    async def _why_no_command(self, check: CheckProgram, command: str) -> Reason:
         """Programs with the same command and environment share one lookup, if it succeeds."""
         task = check.task
         now = self.clock.now()
@@ -169,10 +167,11 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
         async with lookup.running:
             if lookup.is_found:
                 return ""
-            why = await self._why_fails(check, ("/bin/sh", "-c", FIND_COMMAND, command))
+            argv = ("/bin/sh", "-c", FIND_COMMAND, command)
+            # A busy host has not refused the command.
+            why = await self._why_fails(check, argv, if_slow=say(Code.CHECK_HANGS))
             lookup.is_found = not why
-            is_slow = why.endswith(f"did not end within {CHECK_TIMEOUT_S:g} s")
-            return STILL_HANGS if is_slow else why  # a busy host has not refused the command
+            return why
 
     def _check_unit(self, unit: str, volume: Sequence[str]) -> tuple[str, bool]:
         """Why this host cannot run a unit, and whether it runs it already. Blocks."""
@@ -198,10 +197,14 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
         missing = [path for path in task.mounts if path.rstrip("/") not in mounted]
         return f"{missing[0]} is not mounted" if missing else ""
 
-    async def _why_fails(self, check: CheckProgram, argv: Sequence[str]) -> str:
+    async def _why_fails(
+        self, check: CheckProgram, argv: Sequence[str], *, if_slow: Reason = ""
+    ) -> Reason:
         """The error message of a command; "" if it succeeds."""
         try:
             code, output = await self._run_command(check, argv, CHECK_TIMEOUT_S)
+        except CommandTimedOut as error:
+            return if_slow or str(error)
         except CannotStart as error:
             return str(error)
         if not code:

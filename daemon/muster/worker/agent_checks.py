@@ -17,6 +17,8 @@ from muster.worker.agent_processes import AgentProcesses
 from muster.worker.instances import CannotStart
 from muster_protocol.programs import loading
 from muster_protocol.programs.exchange import CheckProgram
+from muster_protocol.programs.reasons import Code, Reason
+from muster_protocol.programs.wording import say
 
 REPLY_TIMEOUT_S: Final = 1.0
 """After this time without a verdict, the answer is `loading`."""
@@ -68,7 +70,7 @@ class AgentChecks:
         self._asked = {key: asked for key, asked in self._asked.items() if key in self._attempts}
         self._agents.keep(versions)
 
-    async def check(self, check: CheckProgram) -> str:
+    async def check(self, check: CheckProgram) -> Reason:
         """Why this host cannot run an agent, or not yet; "" if it can."""
         attempt = self._attempt(check)
         with self._clock.move_on_after(
@@ -79,11 +81,12 @@ class AgentChecks:
                 self._attempts.pop((check.name, check.version), None)
             return attempt.why_not
         if attempt.is_blocked:
-            return loading.BLOCKED
+            return say(Code.LOAD_BLOCKED)
         if attempt.why_not:
             return attempt.why_not
-        elapsed_s = self._clock.now() - attempt.began
-        return loading.loading(elapsed_s) if check.may_load else loading.TOO_SLOW
+        if not check.may_load:
+            return say(Code.LOAD_TOO_SLOW, limit_s=loading.EARLIER_LIMIT_S)
+        return loading.loading(self._clock.now() - attempt.began)
 
     def _attempt(self, check: CheckProgram) -> Attempt:
         """The attempt that answers this check. It begins now if there is none, or only an old

@@ -16,11 +16,7 @@ import trio
 from muster.agents.process import last_step
 from muster.agents.process.output import EPOCH_TAG
 from muster.base.world import Clock, SystemEntropy
-from muster.worker.host_command import (
-    Account,
-    token_files,
-    write_secrets,
-)
+from muster.worker.host_command import Account, token_files, write_secrets
 from muster.worker.instances import ExitStatus
 from muster.worker.logs import InstanceLog
 from muster.worker.processes import RunningCommand
@@ -28,8 +24,10 @@ from muster_protocol.agents import process_control as control
 from muster_protocol.agents.link import ProcessScope
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.programs.exchange import RunInstance
-from muster_protocol.programs.loading import loading, not_loaded
+from muster_protocol.programs.loading import loading
+from muster_protocol.programs.reasons import Code, Reason
 from muster_protocol.programs.records import IMPORT_TIMEOUT_S, Task
+from muster_protocol.programs.wording import say
 
 SECRETS: Final = ".secrets"
 TOKEN: Final = ".token"  # noqa: S105 (the end of a directory's name)
@@ -55,7 +53,6 @@ FAILED: Final = 1
 UNDECODABLE: Final = b"undecodable message"
 """In the last output of a process that does not know a message."""
 
-STOPPED_WHILE_LOADING: Final = "it had to stop while it was loading"
 
 TOO_OLD: Final = "its interpreter has an older muster, without instances and agents with keys"
 
@@ -67,16 +64,16 @@ class AgentInstance:
         self.run = run
         self.log = log
         self.is_up = trio.Event()
-        self.on_problem: Callable[[str], object] = lambda _: None
+        self.on_problem: Callable[[Reason], object] = lambda _: None
         """Gets the problems of the running agent."""
-        self.problem = ""  # the newest one that its process has reported
+        self.problem: Reason = ""  # the newest one that its process has reported
         self.process = process
         self.is_stopping = False
         self.source = process.command.source
         self._status: ExitStatus | None = None
         self._has_ended = trio.Event()
 
-    async def until_up(self, report: Callable[[str], object], clock: Clock) -> None:
+    async def until_up(self, report: Callable[[Reason], object], clock: Clock) -> None:
         """Wait until the agent runs or has ended. Its process may still have to import it, if the
         one of the check has ended, and to load its resources. `report` gets the progress, and an
         action that hangs: one that is overdue runs before the process says that the agent is up."""
@@ -91,7 +88,7 @@ class AgentInstance:
                 what = "resources" if self.process.has_resources else "import"
                 self.process.kill(too_slow(self.run.task, what))
 
-        def report_hang(why: str) -> None:
+        def report_hang(why: Reason) -> None:
             if why:  # "" would mean that the agent is up
                 report(why)
 
@@ -103,7 +100,8 @@ class AgentInstance:
         self.process.send(control.EndAgent(self.run.epoch))
         instances = self.process.instances.values()
         if not self.process.has_loaded and all(instance.is_stopping for instance in instances):
-            self.process.kill(STOPPED_WHILE_LOADING)
+            self.process.is_load_cancelled |= not self.process.why_killed
+            self.process.kill("it had to stop while it was loading")
 
     def kill(self) -> None:
         """Kill the process with all its agents, because this agent does not stop."""
@@ -149,6 +147,7 @@ class AgentProcess:
         """The same for those whose agents may still start here after a check."""
         self.has_loaded = False
         """The import has ended, and so has the load of the resources."""
+        self.is_load_cancelled = False
         self.has_resources = False
         self.why_killed = ""
         self.culprit: AgentInstance | None = None
@@ -276,10 +275,10 @@ class AgentProcess:
         elif isinstance(message, control.AgentRunning):
             self.has_loaded = True
             instance.is_up.set()
-            instance.problem = message.problem
-            instance.on_problem(message.problem)
+            instance.problem = message.reason
+            instance.on_problem(message.reason)
         else:
-            instance.end(ExitStatus(FAILED if message.why else 0, message.why))
+            instance.end(ExitStatus(FAILED if message.why else 0, message.reason))
         return False
 
     def end(self, status: ExitStatus) -> last_step.LastStep:
@@ -295,8 +294,8 @@ class AgentProcess:
         why = self.why_killed or status.why or last.why
         if not why and self._is_too_old:
             why = TOO_OLD
-        elif not (self.has_loaded or last.action) and why != STOPPED_WHILE_LOADING:
-            why = not_loaded(why)
+        elif not (self.has_loaded or last.action or self.is_load_cancelled):
+            why = say(Code.LOAD_FAILED, error=why) if why else say(Code.LOAD_CRASHED)
         if self.culprit is None:
             for instance in self.instances.values():
                 instance.end(ExitStatus(code, why))

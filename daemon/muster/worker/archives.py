@@ -22,8 +22,8 @@ from muster.worker.snapshots import START_POLL_INTERVAL_S, started
 from muster.worker.volumes import Volumes
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import LocalError
-from muster_protocol.programs.exchange import PULLING, CheckProgram
-from muster_protocol.programs.loading import is_building
+from muster_protocol.programs.exchange import CheckProgram
+from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.volumes.archives import (
     ARCHIVES_WANTED,
     RUNS_THERE,
@@ -94,7 +94,7 @@ class Archives:
         check = CheckProgram(request.name, request.version, request.task)
         fit = await self._new_admission().check(check)
         assert fit is not None, "no other check is under way"
-        if fit.why_not not in ("", PULLING) and not is_building(fit.why_not):
+        if fit.why_not and code_of(fit.reason) not in (Code.PULLING, Code.BUILDING):
             raise LocalError(fit.why_not)
         free_bytes, device = await trio.to_thread.run_sync(_free_space, paths)
         return Capacity(free_bytes, device, dict(self._volumes.section.labels_by_name))

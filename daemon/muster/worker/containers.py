@@ -40,8 +40,10 @@ from muster.worker.instances import NOT_STARTED, CannotStart
 from muster.worker.leftovers import LABEL
 from muster.worker.networks import Networks
 from muster.worker.podman import Podman
-from muster_protocol.programs.exchange import PULLING, RunInstance
+from muster_protocol.programs.exchange import RunInstance
+from muster_protocol.programs.reasons import Code, Reason
 from muster_protocol.programs.records import Task
+from muster_protocol.programs.wording import say
 
 SECRETS: Final = "/run/secrets"
 """As Podman and Docker have them."""
@@ -95,7 +97,7 @@ class Containers:
 
     # --- images -------------------------------------------------------------------------------
 
-    async def why_not(self, task: Task, section: WorkerSection) -> str:
+    async def why_not(self, task: Task, section: WorkerSection) -> Reason:
         """Why this host cannot run a container, or give a group its network; "" if it can. If an
         image is missing, Podman pulls it meanwhile."""
         if task.container is None:
@@ -105,10 +107,10 @@ class Containers:
         if task.gpus and not why:
             why = await trio.to_thread.run_sync(why_no_cdi, abandon_on_cancel=True)
         if task.container.resolve:
-            return why or self.lookups.why_unresolved(task.container.image) or PULLING
+            return why or self.lookups.why_unresolved(task.container.image) or say(Code.PULLING)
         return why or await self._why_no_image(image_of(task.container))
 
-    async def _why_no_image(self, image: str) -> str:
+    async def _why_no_image(self, image: str) -> Reason:
         code, output = await self.podman.ask("image", "inspect", "--format", INSPECT, image)
         if code == NOT_STARTED:
             return output
@@ -118,7 +120,7 @@ class Containers:
         if image not in self._pulling:
             self._pulling.add(image)
             self.podman.nursery.start_soon(self._pull, image)
-        return self._pulls.get(image) or PULLING
+        return self._pulls.get(image) or say(Code.PULLING)
 
     async def _pull(self, image: str) -> None:
         try:

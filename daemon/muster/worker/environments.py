@@ -30,8 +30,10 @@ from muster.worker.environment_build import BuildOrder
 from muster.worker.instances import CannotStart
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.errors import LocalError
-from muster_protocol.programs.loading import BUILD_FAILED, building
+from muster_protocol.programs.loading import building
+from muster_protocol.programs.reasons import Code, Reason
 from muster_protocol.programs.records import Task
+from muster_protocol.programs.wording import say
 
 if TYPE_CHECKING:
     from muster.base.config.schema import WorkerSection
@@ -82,7 +84,7 @@ class _Build(msgspec.Struct, kw_only=True):
 
     began: float
     requests: set[tuple[str, int]]
-    why_not: str = ""
+    why_not: Reason = ""
     step: str = ""
     backoff_s: float = BACKOFF.first_s
     retry_at: float = 0.0
@@ -136,7 +138,7 @@ class Environments:
         for build in self._builds.values():
             build.retry_at = 0.0
 
-    async def check(self, name: str, version: int, task: Task) -> str:
+    async def check(self, name: str, version: int, task: Task) -> Reason:
         """Why this host does not have a program's environment, or not yet; "" if it has."""
         try:
             paths = self._commands.environment_paths(name, task)
@@ -205,7 +207,7 @@ class Environments:
                 self._logger.info("environment.ready", name=name, path=str(paths.packages))
             if len(why) > 2 * REASON_PART_CHARS:
                 why = f"{why[:REASON_PART_CHARS]} ... {why[-REASON_PART_CHARS:]}"
-            build.why_not = f"{BUILD_FAILED}: {why}" if why else ""
+            build.why_not = say(Code.BUILD_FAILED, error=why) if why else ""
             build.retry_at = self._clock.now() + build.backoff_s
             build.is_done.set()
 
@@ -246,7 +248,8 @@ class Environments:
                 async for chunk in running.output:
                     output = (output + chunk)[-OUTPUT_BYTES_MAX:]
                     line = output.removesuffix(b"\n").rpartition(b"\n")[2].decode(errors="replace")
-                    build.step = line if line.startswith(("downloading ", "building ")) else ""
+                    is_step = line.startswith(("downloading ", "building "))
+                    build.step = line[: 2 * REASON_PART_CHARS] if is_step else ""
         except BaseException:
             running.kill()
             raise

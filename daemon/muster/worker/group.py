@@ -29,8 +29,10 @@ from muster.volumes.freeze import thaw
 from muster.worker.instances import ExitStatus, OrderedInstance, RunningInstance
 from muster.worker.parents import Parent
 from muster_protocol.backoff import ExponentialBackoff
-from muster_protocol.programs.exchange import MEMBER_RESTARTS, HealthChecked, Killed, RunInstance
+from muster_protocol.programs.exchange import HealthChecked, Killed, RunInstance
+from muster_protocol.programs.reasons import Code, Reason, prefixed
 from muster_protocol.programs.records import InstanceEnd, Place, Program, Task
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.instances import BACKOFF_S_MAX, FAILURES_MAX, STABLE_S, freed
 
 MOUNTS_WAIT_S: Final = 0.1
@@ -70,9 +72,9 @@ class Member(OrderedInstance):
         self.number = number
         self.name = run.task.member_names[number]
         self.network = self.shared.networks[number] if self.shared.networks else ()
-        self.problem = ""
+        self.problem: Reason = ""
         self.is_up = False
-        self.failed_check = ""
+        self.failed_check: Reason = ""
         """Why its health check ends it, if it restarts alone."""
         self.has_started = trio.Event()
         self.is_dead = trio.Event()
@@ -122,7 +124,7 @@ class Group:
         self._status = ExitStatus(0)
 
     @property
-    def problem(self) -> str:
+    def problem(self) -> Reason:
         """Why a member does not work well; "" if all do."""
         return next((member.problem for member in self._members if member.problem), "")
 
@@ -185,8 +187,8 @@ class Group:
             self._blame(member, ExitStatus(0, member.problem))
             self._report(replace(event, why=member.problem))  # the worker then stops the group
 
-    def _set_problem(self, member: Member, why: str) -> None:
-        member.problem = f"{member.name}: {why}"
+    def _set_problem(self, member: Member, why: Reason) -> None:
+        member.problem = prefixed(member.name, why)
         self._report(HealthChecked(self._run.epoch, member.problem, may_go_on=True))
 
     def _set_up(self, member: Member) -> None:
@@ -262,7 +264,7 @@ class Group:
         """Wait for the backoff, and prepare the next start. Returns False if the group stops."""
         backoff_s = ExponentialBackoff(1.0, BACKOFF_S_MAX).delay_s(failures - 1)
         self._note(f"{member.name}: {_ending(status)}; it starts again in {backoff_s:.0f} s")
-        self._set_problem(member, f"{MEMBER_RESTARTS} {_ending(status)}")
+        self._set_problem(member, say(Code.MEMBER_RESTARTS, ending=_ending(status)))
         with self._clock.move_on_after(backoff_s):
             await self._must_stop.wait()
         if self._must_stop.is_set():
@@ -313,7 +315,7 @@ class Group:
 
 def _count_failure(task: Task, failures: int, status: ExitStatus, lived_s: float) -> int:
     """The failures of a member in a row, by the leader's rule for an instance."""
-    ended = InstanceEnd(node="", epoch=0, code=status.code, why=status.why)
+    ended = InstanceEnd(node="", epoch=0, code=status.code, why=str(status.why))
     return freed(Program(task=task), Place(failures=failures), ended, lived_s=lived_s).failures
 
 

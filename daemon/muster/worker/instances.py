@@ -15,6 +15,7 @@ from muster.base.process_tree import Source
 from muster.volumes.freeze import thaw
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.exchange import HealthChecked, Killed, NewCheck, RunInstance
+from muster_protocol.programs.reasons import Reason
 
 NOT_STARTED: Final = 127
 """The exit code of an instance that could not be started, as from a shell. An instance without an
@@ -29,7 +30,7 @@ class ExitStatus(msgspec.Struct, frozen=True):
     may start again at once."""
 
     code: int
-    why: str = ""
+    why: Reason = ""
     was_interrupted: bool = False
 
     @property
@@ -40,6 +41,10 @@ class ExitStatus(msgspec.Struct, frozen=True):
 
 class CannotStart(LocalError):
     """An instance cannot be started. The text is its reason, for users."""
+
+
+class CommandTimedOut(CannotStart):
+    """A short command has not ended in time."""
 
 
 def not_allowed(wanted: str, key: str, allowed: Sequence[str]) -> str:

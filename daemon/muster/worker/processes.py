@@ -34,7 +34,7 @@ from muster.base.subreaper_start import ENV, become_subreaper, under_subreaper
 from muster.base.world import Clock
 from muster.worker.cgroups import MOUNTS, Cgroups
 from muster.worker.host_command import Account, ProcessSpec
-from muster.worker.instances import CannotStart, ExitStatus, already_set
+from muster.worker.instances import CannotStart, CommandTimedOut, ExitStatus, already_set
 
 STRAGGLER_TIMEOUT_S: Final = 1.0
 """When a command ends, its other processes have this time to end, too."""
@@ -177,7 +177,7 @@ class Processes:
                     await running.wait()
         if timed_out.is_set():
             text = shlex.join(command.argv).removeprefix("/bin/sh -c ")
-            raise CannotStart(f"{text} did not end within {timeout_s:g} s")
+            raise CommandTimedOut(f"{text} did not end within {timeout_s:g} s")
         return status.code, output
 
     async def _end_after(

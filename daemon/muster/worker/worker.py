@@ -87,6 +87,7 @@ from muster_protocol.programs.exchange import (
     TryFit,
     WorkerReloaded,
 )
+from muster_protocol.programs.reasons import Reason
 from muster_protocol.worker.machine import WorkerMachine
 
 LAST_OUTPUT_TIMEOUT_S: Final = 1.0
@@ -356,7 +357,7 @@ class Worker:
             status = await self._run_to_end(instance, log)
         reason = f": {status.why}" if status.why else ""
         log.end(f"ended with {status.how}{reason}")
-        self.logger.info("program.ended", name=run.name, code=status.code, why=status.why)
+        self.logger.info("program.ended", name=run.name, code=status.code, why=str(status.why))
         del self._instances[run.epoch]
         self.driver.complete(Exited(run.epoch, status.code, status.why, status.was_interrupted))
 
@@ -478,7 +479,7 @@ class Worker:
     async def _run_agent(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
         agent = self.agents.start(instance.run, log)
 
-        def on_problem(why: str) -> None:
+        def on_problem(why: Reason) -> None:
             instance.report(HealthChecked(instance.run.epoch, why, may_go_on=True))
 
         try:
@@ -500,9 +501,9 @@ class Worker:
         run = instance.run
         instance.started(running)
 
-        def report_health(why: str, may_go_on: bool) -> None:
+        def report_health(why: Reason, may_go_on: bool) -> None:
             if not may_go_on:
-                log.note(why)
+                log.note(str(why))
             instance.report(HealthChecked(run.epoch, why, may_go_on))
 
         run_command = partial(self._run_beside, instance)

@@ -18,7 +18,9 @@ import msgspec
 
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.programs.agent_names import AgentName
+from muster_protocol.programs.reasons import Cause, Reason
 from muster_protocol.programs.records import AgentCode
+from muster_protocol.programs.released_reasons import OF_AGENT, OF_END, received
 from muster_protocol.types import UInt
 
 PACKET_BYTES_MAX: Final = 64 * 1024
@@ -69,6 +71,11 @@ class AgentRunning(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
     epoch: UInt
     problem: str = ""
+    cause: Cause | None = None
+
+    @property
+    def reason(self) -> Reason:
+        return received(self.problem, self.cause, OF_AGENT)
 
 
 class EndAgent(msgspec.Struct, frozen=True, array_like=True, tag=6):
@@ -82,6 +89,11 @@ class AgentEnded(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
     epoch: UInt
     why: str = ""
+    cause: Cause | None = None
+
+    @property
+    def reason(self) -> Reason:
+        return received(self.why, self.cause, OF_END)
 
 
 class ConnectionWanted(msgspec.Struct, frozen=True, array_like=True, tag=8):

@@ -31,6 +31,7 @@ from muster_protocol.control.bases import (
     Right,
 )
 from muster_protocol.programs.agent_names import CalledName
+from muster_protocol.programs.reasons import Cause, Reason
 from muster_protocol.programs.records import (
     NAME,
     NO_MARK,
@@ -46,6 +47,7 @@ from muster_protocol.programs.records import (
     VolumeVersion,
     Wall,
 )
+from muster_protocol.programs.released_reasons import OF_HOST, OF_NOTE, received
 from muster_protocol.types import UInt
 
 SecretName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z")]
@@ -421,6 +423,7 @@ class MoveRow(Result, frozen=True, kw_only=True):
     took_s: float | None = None
     lost_since: float = 0.0
     lost_until: float = 0.0
+    cause: Cause | None = None
 
 
 class MovesResult(Result, frozen=True, kw_only=True):
@@ -430,6 +433,11 @@ class MovesResult(Result, frozen=True, kw_only=True):
     schema: str = "muster.moves/1"
     moves: list[MoveRow]
     waiting: dict[str, str]
+    waiting_causes: dict[str, Cause | None] = {}
+
+    def reason(self, name: str) -> Reason:
+        """Why this program in `waiting` cannot leave its host."""
+        return received(self.waiting[name], self.waiting_causes.get(name), OF_NOTE)
 
 
 class BalanceRow(Result, frozen=True, kw_only=True):
@@ -461,6 +469,7 @@ class EndedRow(Result, frozen=True, kw_only=True):
     why: str
     wall: float
     was_interrupted: bool = False
+    cause: Cause | None = None
 
 
 class InstanceRow(Result, frozen=True, kw_only=True):
@@ -507,6 +516,11 @@ class InstanceRow(Result, frozen=True, kw_only=True):
     missing_bytes: int = 0
     is_leaving: bool = False
     gpus: int = 0
+    cause: Cause | None = None
+
+    @property
+    def reason(self) -> Reason:
+        return received(self.note, self.cause, OF_NOTE)
 
 
 class RolloutRow(Result, frozen=True, kw_only=True):
@@ -532,6 +546,7 @@ class RolloutRow(Result, frozen=True, kw_only=True):
     node: str = ""
     epoch: int = 0
     note: str = ""
+    cause: Cause | None = None
 
 
 class TargetRow(Result, frozen=True, kw_only=True):
@@ -606,6 +621,11 @@ class ChoiceRow(Result, frozen=True, kw_only=True):
     score: float
     why_not: str = ""
     has_room: bool = True
+    cause: Cause | None = None
+
+    @property
+    def reason(self) -> Reason:
+        return received(self.why_not, self.cause, OF_HOST)
 
 
 class ExplainResult(Result, frozen=True, kw_only=True):
@@ -618,6 +638,11 @@ class ExplainResult(Result, frozen=True, kw_only=True):
     choices: list[ChoiceRow]
     note: str = ""
     is_refused: bool = False
+    cause: Cause | None = None
+
+    @property
+    def reason(self) -> Reason:
+        return received(self.note, self.cause, OF_NOTE)
 
 
 class HostDataRow(Result, frozen=True, kw_only=True):
@@ -666,6 +691,7 @@ class DataRow(Result, frozen=True, kw_only=True):
     """Why the final snapshot of its last run has not arrived on a host."""
     kept_on: list[str] = []
     """While a version is on trial: the hosts that keep the snapshot for its rollback."""
+    cause: Cause | None = None
 
     @property
     def directories(self) -> list[str]:

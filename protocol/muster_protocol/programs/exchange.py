@@ -36,7 +36,8 @@ from msgspec.structs import replace
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.effects import Effect
 from muster_protocol.limits import FRAME_BYTES_MAX
-from muster_protocol.programs.images import ImageAnswers, ImageLookup
+from muster_protocol.programs.images import ImageAnswers, ImageLookup, is_unresolved
+from muster_protocol.programs.reasons import Cause, Reason, cause_of
 from muster_protocol.programs.records import (
     NO_MARK,
     Digest,
@@ -47,6 +48,7 @@ from muster_protocol.programs.records import (
     VolumeVersion,
     Wall,
 )
+from muster_protocol.programs.released_reasons import OF_END, OF_HOST, OF_PROBLEM, received
 from muster_protocol.store.leases import ASK_TO_STOP_S as ASK_TO_STOP_S
 from muster_protocol.store.leases import EXPIRY_TIMEOUT_S as EXPIRY_TIMEOUT_S
 from muster_protocol.store.leases import KILL_S as KILL_S
@@ -57,12 +59,6 @@ RENEW_INTERVAL_S: Final = 1.0
 IDLE_RENEW_INTERVAL_S: Final = 5.0
 """The period of renewals with and without instances. Each renewal also reports the host's load."""
 
-NOT_RENEWED: Final = "the cluster did not renew this host's lease"
-CLOSED: Final = "the session of this host was closed"
-"""`InstanceState.why` of an instance that had to end because of a failure."""
-
-MEMBER_RESTARTS: Final = "it restarts, because it"
-"""In the `InstanceState.problem` of a group, after the name of a member that has ended."""
 
 VOLUMES_SINCE: Final = 5
 """From this version on, workers know volumes of several directories, and move the volumes of
@@ -117,6 +113,16 @@ class InstanceState(msgspec.Struct, frozen=True, array_like=True):
     version: UInt = 0
     start_s: Seconds = 0.0
     """The part of `age_s` before it was `RUNNING`. 0 until then, and from an older worker."""
+    cause: Cause | None = None
+    problem_cause: Cause | None = None
+
+    @property
+    def problem_reason(self) -> Reason:
+        return received(self.problem, self.problem_cause, OF_PROBLEM)
+
+    @property
+    def reason(self) -> Reason:
+        return received(self.why, self.cause, OF_END)
 
 
 class Usage(msgspec.Struct, frozen=True):
@@ -125,10 +131,6 @@ class Usage(msgspec.Struct, frozen=True):
 
     memory_bytes: int | None = None
     cores: float | None = None
-
-
-PULLING: Final = "it pulls the image"
-"""`Fit.why_not` until a host can answer."""
 
 
 class Fit(msgspec.Struct, frozen=True, array_like=True):
@@ -146,6 +148,11 @@ class Fit(msgspec.Struct, frozen=True, array_like=True):
     only_build: bool = False
     is_unresolved: bool = False
     """The task still waited for its digests. Once it has them, this answer no longer counts."""
+    cause: Cause | None = None
+
+    @property
+    def reason(self) -> Reason:
+        return received(self.why_not, self.cause, OF_HOST)
 
 
 class HostLoad(msgspec.Struct, frozen=True, array_like=True):
@@ -337,6 +344,11 @@ class CheckProgram(msgspec.Struct, frozen=True, array_like=True, tag="check"):
         """Whether the check runs `where`, or the health command of a unit, with grants."""
         return bool(self.task.may and (self.task.where or self.task.units))
 
+    def reply(self, reason: Reason, *, runs_unit: bool = False) -> Fit:
+        """The reply to this check. `reason` is "" if this host can run the task."""
+        fit = Fit(self.name, self.version, str(reason), runs_unit, self.asked, self.only_build)
+        return replace(fit, is_unresolved=is_unresolved(self.task), cause=cause_of(reason))
+
     def is_alike(self, run: RunInstance) -> bool:
         """Whether this instance only needs another health check to run this version."""
         is_about_it = run.name == self.name and not self.only_build
@@ -438,7 +450,7 @@ class Exited(msgspec.Struct, frozen=True):
 
     epoch: int
     code: int | None
-    why: str = ""
+    why: Reason = ""
     was_interrupted: bool = False
 
 
@@ -454,7 +466,7 @@ class HealthChecked(msgspec.Struct, frozen=True):
     failed too often."""
 
     epoch: int
-    why: str
+    why: Reason
     may_go_on: bool = False
 
 

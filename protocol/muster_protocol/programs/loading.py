@@ -5,10 +5,8 @@ gets it. An import may take minutes. Meanwhile the host answers `loading`, which
 
 A new version is imported beside the running one, so a broken version causes no outage. But a model
 may fit its GPU only once. If the import fails for lack of a resource that the running version may
-hold, the host answers `BLOCKED`. Unless another host can take over, the leader then stops the
+hold, the host answers `LOAD_BLOCKED`. Unless another host can take over, the leader then stops the
 running version first, and returns to it if the import fails again (`plan`).
-
-These answers are texts in `Fit.why_not`, so that commands of earlier releases show them, too.
 """
 
 from __future__ import annotations
@@ -16,23 +14,15 @@ from __future__ import annotations
 import re
 from typing import Final
 
-LOADING: Final = "loading"
-
-BLOCKED: Final = "it loads the new version once the running one has ended"
+from muster_protocol.programs.reasons import FAILED_LOADS, Code, Reason, code_of
+from muster_protocol.programs.released_reasons import OF_END, received
+from muster_protocol.programs.wording import say
 
 EARLIER_LIMIT_S: Final = 10.0
-TOO_SLOW: Final = f"its code was not loaded within {EARLIER_LIMIT_S:.0f} s"
-"""In place of `loading`, if the worker or the leader has an earlier release."""
+"""The limit of an import if the worker or the leader has an earlier release."""
 
 INSTALLING: Final = "installing packages"
-BUILD_FAILED: Final = "its packages cannot be installed"
-NO_SPARE: Final = "no spare host is ready"
-"""About programs with `deps`: in two answers of hosts, and in a note."""
 
-STILL_HANGS: Final = "the last check still hangs"
-
-NOT_LOADED: Final = "it did not load"
-"""In the reason for the end of an instance that has failed before it took its state."""
 
 _CONTENDED: Final = re.compile(
     r"out ?of ?memory|MemoryError|ResourceExhausted|(failed to|cannot|unable to) allocate"
@@ -41,44 +31,24 @@ _CONTENDED: Final = re.compile(
 )
 
 
-def loading(for_s: float) -> str:
+def loading(for_s: float) -> Reason:
     """The answer of a host whose import has run for so long."""
-    return f"{LOADING} ({for_s:.0f} s)"
+    return say(Code.LOADING, detail=f"{for_s:.0f} s")
 
 
-def building(for_s: float, step: str = "") -> str:
+def building(for_s: float, step: str = "") -> Reason:
     """The answer of a host that builds a program's environment. It counts as loading."""
-    return f"{LOADING} ({for_s:.0f} s, {INSTALLING}{': ' if step else ''}{step})"
-
-
-def is_building(text: str) -> bool:
-    """Whether a host's answer, or the note about an instance, reports a build in progress."""
-    return is_loading(text) and INSTALLING in text
-
-
-def lacks_spare(note: str) -> bool:
-    """Whether a note says that the build has failed on all hosts that could take over."""
-    return note.startswith(NO_SPARE) and INSTALLING not in note
-
-
-def is_loading(text: str) -> bool:
-    """Whether a host's answer, or the note about an instance, reports an import in progress."""
-    return text.startswith(f"{LOADING} ")
+    return say(Code.BUILDING, detail=f"{for_s:.0f} s, {INSTALLING}{': ' if step else ''}{step}")
 
 
 def not_loaded(why: str) -> str:
     """The reason for the end of an instance whose import or resources have failed."""
-    return f"{NOT_LOADED}: {why}" if why else NOT_LOADED
+    return str(say(Code.LOAD_FAILED, error=why))
 
 
 def is_failed_load(why: str) -> bool:
     """Whether an instance has failed during its load, or has missed a deadline meanwhile."""
-    return any(part == NOT_LOADED or is_loading(part) for part in why.split(": ")[:2])
-
-
-def is_pending(why_not: str) -> bool:
-    """Whether a host will answer again soon, because it imports the agent or is about to."""
-    return is_loading(why_not) or why_not == BLOCKED
+    return code_of(received(why, None, OF_END)) in FAILED_LOADS
 
 
 def is_contended(error: str) -> bool:

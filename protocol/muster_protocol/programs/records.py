@@ -48,6 +48,8 @@ from typing import Annotated, Any, Final, Generic, Literal, TypeVar
 import msgspec
 
 from muster_protocol.base.wire.framing import Decoder, encode
+from muster_protocol.programs.reasons import Cause, Reason
+from muster_protocol.programs.released_reasons import OF_END, received
 from muster_protocol.types import HexId, MailAddress, UInt
 
 R = TypeVar("R")
@@ -447,10 +449,10 @@ class Program(Record, frozen=True, kw_only=True):
     """The ports on which clients find it, by the name of the service, such as `http`."""
     fence: bool = False
     """If its host stops responding, it starts elsewhere only once that host is fenced
-    (`fencing`)."""
+   ."""
     delay_s: Seconds = 0.0
     """The runs of its schedule begin so much later. Its user gives the longest delay, and its name
-    decides (`schedule.delay_of`)."""
+    decides."""
     at_boot: bool = False
     """A job that runs on each host once after each of its boots."""
     waits: bool = False
@@ -542,35 +544,6 @@ class Program(Record, frozen=True, kw_only=True):
         return any(parts)
 
 
-NEEDED: Final[Mapping[str, int]] = dict.fromkeys(
-    (
-        "email_to",
-        "needs_new_worker",
-        "has_many_agents",
-        "ports",
-        "fence",
-        "delay_s",
-        "at_boot",
-        "waits",
-        "is_paused",
-        "alike_since",
-    ),
-    3,
-) | dict.fromkeys(
-    (
-        "has_more_data",
-        "has_start_limit",
-        "is_like_cron",
-        "has_stack_options",
-        "has_rollout_options",
-        "has_access_options",
-        "has_model_options",
-    ),
-    5,
-)
-"""These wait for a cluster version: an older release would drop them."""
-
-
 class InstanceEnd(Record, frozen=True, kw_only=True):
     """How the last finished run of an instance ended."""
 
@@ -582,6 +555,11 @@ class InstanceEnd(Record, frozen=True, kw_only=True):
     wall: float = 0.0
     was_interrupted: bool = False
     """The instance did not end by itself: its host died, or had to stop it."""
+    cause: Cause | None = None
+
+    @property
+    def reason(self) -> Reason:
+        return received(self.why, self.cause, OF_END)
 
 
 class Origin(Record, frozen=True, kw_only=True):

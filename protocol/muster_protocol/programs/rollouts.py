@@ -24,6 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from muster_protocol.base.wire.framing import Decoder
+from muster_protocol.programs.reasons import Cause, Reason
 from muster_protocol.programs.records import (
     IMPORT_TIMEOUT_S,
     START_GRACE_S,
@@ -33,6 +34,7 @@ from muster_protocol.programs.records import (
     Task,
     Wall,
 )
+from muster_protocol.programs.released_reasons import OF_END, received
 from muster_protocol.types import UInt
 
 UP_S: Final = 3.0
@@ -59,6 +61,11 @@ class Failure(Record, frozen=True, kw_only=True):
     node: str = ""
     epoch: UInt = 0
     note: str = ""
+    cause: Cause | None = None
+
+    @property
+    def reason(self) -> Reason:
+        return received(self.why, self.cause, OF_END)
 
 
 class Verdict(Record, frozen=True, kw_only=True):

@@ -29,9 +29,6 @@ from muster_protocol.programs.records import PROGRAMS_MAX, Place, Program
 MISSED_MAX: Final = 100
 """More missed runs than this are not counted."""
 
-NOT_DUE: Final = "the next run is not due yet"
-TOO_LONG: Final = "it still runs, so planned runs are left out"
-NEXT_WAITS: Final = "it still runs, and the next run waits for its end"
 
 STEPS_MAX: Final = {"minute": 60, "hour": 24, "day": 31, "month": 12, "day of the week": 7}
 """The fields of a cron expression, each with its longest step."""

@@ -11,7 +11,8 @@ from typing import Final
 
 import msgspec
 
-from muster_protocol.programs.records import NEEDED, Program, StoredRecord
+from muster_protocol.programs.options import STACKS_SINCE
+from muster_protocol.programs.records import Program, StoredRecord
 from muster_protocol.scheduler.hosts import is_drained
 from muster_protocol.scheduler.placement import CandidateHost, Choice, excluded, is_awaited
 from muster_protocol.scheduler.standby import Standby
@@ -68,7 +69,7 @@ class Checks:
         """The programs that this worker checks. A check imports an agent and installs packages, so
         that is left to the hosts that may run it, and ends when somebody stops it."""
         names = [name for name in {**self._standby.until, **self.since} if name in stored.programs]
-        if worker.renew.version >= NEEDED["has_model_options"]:
+        if worker.renew.version >= STACKS_SINCE:
             names += filter(self.is_only_build, self._to_build(stored))
         if not names:
             return []

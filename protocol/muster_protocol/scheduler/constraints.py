@@ -12,11 +12,12 @@ from typing import ClassVar, Final
 
 from msgspec.structs import replace
 
-from muster_protocol.programs.exchange import PULLING
+from muster_protocol.programs.reasons import Code, Reason, code_of, prefixed
 from muster_protocol.programs.records import Place, Program
 from muster_protocol.programs.rollouts import has_good_data
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.decision import Decision
-from muster_protocol.scheduler.placement import CHECKING, DATA_FIRST, UNCHECKED, Choice, reasons
+from muster_protocol.scheduler.placement import Choice, reasons, summary
 from muster_protocol.scheduler.replicas import KEEPERS
 from muster_protocol.scheduler.stored import InstanceKey
 from muster_protocol.types import NodeId
@@ -162,7 +163,7 @@ class Volume(Constraint):
             return
         _, note = decision.replicas.hand_over(instance, self._program, place)
         decision.notes[instance] = note or decision.notes[instance]
-        if DATA_FIRST in note:
+        if code_of(note) is Code.COPYING:
             del decision.refused[instance]
 
     def assigned(self, place: Place, after: Place) -> Place:
@@ -188,7 +189,7 @@ class KeptSnapshot(Volume):
     only while another host has the same data, and that start is gated (`programs.rollouts`). It
     waits for a second such host as long as one is getting ready."""
 
-    _copying = ""
+    _copying: Reason = ""
     """The note about a copy for which the free instance waits."""
 
     def may_replace(self, instance: InstanceKey, place: Place) -> bool:
@@ -209,20 +210,21 @@ class KeptSnapshot(Volume):
             self._note_no_keeper(instance, {n: causes.get(n) or why for n, why in lacks.items()})
         return bool(keepers)
 
-    def _coming_keeper(self, instance: InstanceKey, lacks: Mapping[NodeId, str]) -> str:
+    def _coming_keeper(self, instance: InstanceKey, lacks: Mapping[NodeId, Reason]) -> Reason:
         """The note about a host that will soon have a replica; "" if there is none."""
         decision = self._decision
         if not decision.replicas.has_chosen_keepers(instance, self._program):
-            return CHECKING
+            return say(Code.CHECKING)
         for node, why in lacks.items():
-            if DATA_FIRST in why:
-                return f"{decision.hosts.name(node)}: {why}"
+            if code_of(why) is Code.COPYING:
+                return prefixed(decision.hosts.name(node), why)
         answers = decision.hosts.answers(self._name, self._program)
-        return PULLING if any(lacks.get(n) and answers[n] == PULLING for n in answers) else ""
+        replies = (reply for node, reply in answers.items() if lacks.get(node))
+        return next((reply for reply in replies if code_of(reply) is Code.PULLING), "")
 
     def restrict(self, instance: InstanceKey, place: Place, choices: list[Choice]) -> list[Choice]:
         choices = super().restrict(instance, place, choices)
-        if place.session or any(each.why_not == UNCHECKED for each in choices):
+        if place.session or any(code_of(each.why_not) is Code.UNCHECKED for each in choices):
             self._copying = ""
         else:
             self._copying = self._decision.replicas.add_keeper(self._name, self._program, place)
@@ -253,14 +255,14 @@ class KeptSnapshot(Volume):
         choice = self._decision.replicas.choose(self._name, self._program, place)
         return choice.nodes[0] if len(choice.nodes) == 1 and not choice.origin.is_told else ""
 
-    def _note_no_keeper(self, instance: InstanceKey, whys: Mapping[NodeId, str]) -> None:
+    def _note_no_keeper(self, instance: InstanceKey, whys: Mapping[NodeId, Reason]) -> None:
         decision = self._decision
         named = [
             Choice(node, decision.hosts.name(node), why, 0.0) for node, why in whys.items() if why
         ]
         note = "no other host can keep a snapshot for the rollback"
         note += f" ({reasons(named)})" if named else ""
-        decision.notes[instance] = note
+        decision.notes[instance] = summary(note, named)
         decision.without_keeper[instance] = None
 
 

@@ -6,6 +6,7 @@ from collections.abc import Container, Mapping
 from typing import Protocol
 
 from muster_protocol.programs.exchange import InstanceState
+from muster_protocol.programs.reasons import CAUSES_SINCE, Cause, Reason, cause_of
 from muster_protocol.programs.records import (
     MOVES,
     PROGRAMS,
@@ -85,7 +86,7 @@ class Decision:
         """Running instances that have to end on their host: they stop, move or are replaced."""
         self.checks: dict[str, float] = {}
         """The programs that the hosts should check, and since when."""
-        self.notes: dict[InstanceKey, str] = {}
+        self.notes: dict[InstanceKey, Reason] = {}
         """Why an instance does not run yet, or does not leave its host yet."""
         self.refused: dict[InstanceKey, None] = {}
         """The instances that all hosts have refused."""
@@ -134,6 +135,10 @@ class Decision:
     def check(self, name: str) -> float:
         """Let the hosts check whether they can run a program. Returns when they began."""
         return self.checks.setdefault(name, self._previous_checks.get(name, self.now))
+
+    def stored_cause(self, reason: Reason) -> Cause | None:
+        """The cause for a record. It is None until all members know that field."""
+        return cause_of(reason) if self.cluster_version >= CAUSES_SINCE else None
 
     def signal(
         self, signal_type: str, instance: InstanceKey, place: Place, **fields: object

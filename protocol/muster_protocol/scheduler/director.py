@@ -30,6 +30,7 @@ from muster_protocol.programs.exchange import (
     digest_of,
 )
 from muster_protocol.programs.images import DIGESTS_SINCE
+from muster_protocol.programs.reasons import Reason
 from muster_protocol.programs.records import (
     CLUSTER,
     MOVES,
@@ -60,6 +61,7 @@ from muster_protocol.scheduler.instances import CLOCK_SKEW_S
 from muster_protocol.scheduler.moves import MoveTracker
 from muster_protocol.scheduler.names import named_programs
 from muster_protocol.scheduler.overview import (
+    ChoiceView,
     HostView,
     NamedProgram,
     Overview,
@@ -110,7 +112,7 @@ class Director:
         self._images = images or Images()
         self._withdrawals = Withdrawals()
         self._strategy = strategy
-        self.notes: Mapping[InstanceKey, str] = {}
+        self.notes: Mapping[InstanceKey, Reason] = {}
         """Why an instance does not run yet, or does not leave its host yet."""
         self.to_fence: Mapping[str, UnresponsiveHost] = {}
         """The hosts that have to be fenced, by node."""
@@ -482,7 +484,7 @@ class Director:
                 )
                 for worker in self._open_workers(stored).values()
             ),
-            choices=choices,
+            choices=tuple(map(ChoiceView.of, choices)),
             moves=self._rebalancing.plan(stored, hosts, wall=self._wall) if ask.balance else None,
             data=self._replicas.views(ask.sync, verify=ask.verify),
             agents={name: count(STATES + name) for name in sorted(self._held_in(stored).classes)},

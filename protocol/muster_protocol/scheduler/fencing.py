@@ -24,8 +24,9 @@ from typing import Final
 
 import msgspec
 
+from muster_protocol.programs.reasons import Code, Reason
 from muster_protocol.programs.records import Fence, Place, Program, StoredRecord
-from muster_protocol.scheduler.placement import FENCING
+from muster_protocol.programs.wording import say
 from muster_protocol.types import NodeId
 
 RETRY_INTERVAL_S: Final = 30.0
@@ -74,7 +75,7 @@ class Fencing(msgspec.Struct, eq=False):
             return None
         return Place(node=place.node, unfenced=place.unfenced)
 
-    def wait(self, program: str, place: Place) -> str:
+    def wait(self, program: str, place: Place) -> Reason:
         """Have the host of this instance fenced. Returns the reason for which the instance
         waits."""
         host = self.due.get(place.node, UnresponsiveHost(NodeId(place.node), place.unfenced, ()))
@@ -83,7 +84,7 @@ class Fencing(msgspec.Struct, eq=False):
         name = self.name(place.node)
         last = self._last(place)
         if last is None:
-            return f"{name} {FENCING}"
+            return say(Code.FENCING, host=name)
         return f"{name} is unresponsive, and could not be fenced: {last.why}"
 
     def _last(self, place: Place) -> Fence | None:

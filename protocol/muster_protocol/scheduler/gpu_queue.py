@@ -23,8 +23,10 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from muster_protocol.programs.exchange import Phase
+from muster_protocol.programs.reasons import Code, Reason
 from muster_protocol.programs.records import Place, Program
 from muster_protocol.programs.schedule import next_run, why_never
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler import gpus, instances
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.placement import Choice, is_refusal
@@ -66,7 +68,7 @@ class GpuQueue:
         return [
             each
             if each.why_not or self._available(instance, each.node) >= needed
-            else replace(each, why_not=gpus.BUSY)
+            else replace(each, why_not=say(Code.GPUS_BUSY))
             for each in choices
         ]
 
@@ -87,7 +89,7 @@ class GpuQueue:
             node = min(possible, key=rank).node
             self._take(instance, node, needed - self._own(instance, node))
 
-    def enqueue(self, instance: InstanceKey, choices: list[Choice]) -> str:
+    def enqueue(self, instance: InstanceKey, choices: list[Choice]) -> Reason:
         """Add an instance for which the hosts are busy. Returns its note."""
         program = self._program(instance)
         self._decision.awaiting_gpus[instance] = None

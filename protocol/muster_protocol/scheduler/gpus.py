@@ -7,21 +7,12 @@ new leader has them at once, and a GPU is in use until the end of its instance i
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from typing import Final
 
+from muster_protocol.programs.reasons import Code, Reason, code_of
 from muster_protocol.programs.records import Place, Program
-
-BUSY: Final = "its GPUs are in use"
-RESERVED: Final = "its free GPUs are reserved for programs that come first"
-"""Why a host cannot get an instance now. Neither is a refusal."""
-
-SERVICES_HOLD: Final = "services hold the GPUs"
-
-_QUEUED: Final = re.compile(r"waiting for (a free GPU|\d+ free GPUs)")
-_TOO_FEW: Final = re.compile(r"the host has (no|only \d+) GPU")
+from muster_protocol.programs.wording import say
 
 
 class GpuUsage:
@@ -47,43 +38,41 @@ def format_gpus(count: int) -> str:
     return "1 GPU" if count == 1 else f"{count} GPUs"
 
 
-def why_too_few(*, needed: int, installed: int) -> str:
+def why_too_few(*, needed: int, installed: int) -> Reason:
     """Why a host could not run an instance even if all its GPUs were free; "" if it could."""
     if installed >= needed:
         return ""
-    return f"the host has only {format_gpus(installed)}" if installed else "the host has no GPU"
+    return say(Code.TOO_FEW_GPUS, gpus=f"only {format_gpus(installed)}" if installed else "no GPU")
 
 
-def is_busy(why_not: str) -> bool:
+def is_busy(why_not: Reason) -> bool:
     """Whether a host lacks nothing but free GPUs."""
-    return why_not in (BUSY, RESERVED)
+    return code_of(why_not) in (Code.GPUS_BUSY, Code.GPUS_RESERVED)
 
 
-def queued_note(program: Program, *, ahead: int) -> str:
+def queued_note(program: Program, *, ahead: int) -> Reason:
     """The note of an instance in the queue. `ahead`: how many wait before it."""
-    count = program.task.gpus
-    note = "waiting for a free GPU" if count == 1 else f"waiting for {count} free GPUs"
-    return f"{note} ({ahead} ahead of it)" if ahead else note
+    position = f" ({ahead} ahead of it)" if ahead else ""
+    return say(Code.GPU_QUEUED, gpus=_free(program.task.gpus), ahead=position)
 
 
-def blocked_note(program: Program) -> str:
+def _free(count: int) -> str:
+    return "a free GPU" if count == 1 else f"{count} free GPUs"
+
+
+def blocked_note(program: Program) -> Reason:
     """The note of an instance that waits until an operator stops a service or adds GPUs.
     `muster run` goes on waiting for a job, but not for a service."""
     if program.task.once:
-        return f"{queued_note(program, ahead=0)}, but {SERVICES_HOLD}"
-    return f"it needs {format_gpus(program.task.gpus)}, but other {SERVICES_HOLD}"
+        return say(Code.GPU_QUEUE_BLOCKED, gpus=_free(program.task.gpus))
+    return say(Code.GPUS_HELD, gpus=format_gpus(program.task.gpus))
 
 
-def is_queued(note: str) -> bool:
+def is_queued(note: Reason) -> bool:
     """Whether this is the note of an instance in the queue."""
-    return _QUEUED.match(note) is not None
+    return code_of(note) in (Code.GPU_QUEUED, Code.GPU_QUEUE_BLOCKED)
 
 
-def is_blocked(note: str) -> bool:
-    """Whether this is a `blocked_note`."""
-    return note.endswith(SERVICES_HOLD)
-
-
-def needs_more_gpus(note: str) -> bool:
+def needs_more_gpus(note: Reason) -> bool:
     """Whether a note says that hosts have too few GPUs, however long the instance waits."""
-    return is_blocked(note) or _TOO_FEW.search(note) is not None
+    return code_of(note) in (Code.GPU_QUEUE_BLOCKED, Code.GPUS_HELD, Code.TOO_FEW_GPUS)

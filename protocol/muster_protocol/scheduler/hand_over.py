@@ -12,10 +12,10 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from muster_protocol.health.signs import format_value
 from muster_protocol.programs.exchange import DataOrder, HostData, SentReplica
+from muster_protocol.programs.reasons import Reason, prefixed
 from muster_protocol.programs.records import LIVE
-from muster_protocol.scheduler.placement import DATA_FIRST, Choice
+from muster_protocol.scheduler.placement import Choice, copying
 from muster_protocol.types import NodeId
 from muster_protocol.volumes.start_rules import DataChoice
 
@@ -70,16 +70,10 @@ def best_target(
     return max((each for each in choices if not each.why_not), key=rank, default=None)
 
 
-def progress(report: HostData | None, target: Choice) -> str:
+def progress(report: HostData | None, target: Choice) -> Reason:
     """The note about a volume on its way. `report`: of the host that sends it."""
     replicas = report.replicas if report is not None else ()
     sent = next((each for each in replicas if each.node == target.node), SentReplica(target.node))
     if sent.why_not:
         return f"its volume cannot move to {target.name}: {sent.why_not}"
-    return f"it moves to {target.name}: {data_first(sent.missing_bytes)}"
-
-
-def data_first(missing_bytes: int) -> str:
-    """Why a host that receives a volume does not get its program yet."""
-    left = f": {format_value(missing_bytes, 'bytes')} to go" if missing_bytes else ""
-    return DATA_FIRST + left
+    return prefixed(f"it moves to {target.name}", copying(target.name, sent.missing_bytes))

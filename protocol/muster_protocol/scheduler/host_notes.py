@@ -5,9 +5,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from muster_protocol.programs.exchange import PULLING
-from muster_protocol.programs.loading import BUILD_FAILED, INSTALLING, NO_SPARE, is_building
-from muster_protocol.programs.schedule import NOT_DUE
+from muster_protocol.programs.loading import INSTALLING
+from muster_protocol.programs.reasons import Code, Reason, code_of, with_text
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.instances import may_move
 from muster_protocol.scheduler.placement import Choice, explained, reasons
@@ -16,21 +16,21 @@ from muster_protocol.scheduler.worker_sessions import ReportedWorker
 
 
 def no_host_notes(
-    stored: StoredPrograms, hosts: Hosts, decided: Mapping[InstanceKey, str]
-) -> dict[InstanceKey, str]:
+    stored: StoredPrograms, hosts: Hosts, decided: Mapping[InstanceKey, Reason]
+) -> dict[InstanceKey, Reason]:
     """For each schedule that no host would run if its next run were due: why not. `decided`: the
     notes of the newest decision."""
     notes = {}
     for instance, note in decided.items():
         entry = stored.programs.get(instance[0])
-        if note == NOT_DUE and entry is not None and not entry.record.everywhere:
+        if code_of(note) is Code.NOT_DUE and entry is not None and not entry.record.everywhere:
             unwanted = hosts.unwanted(entry.record)
             if unwanted is not None:
                 notes[instance] = explained("no host can run it", unwanted)
     return notes
 
 
-def no_other_host_notes(stored: StoredPrograms, hosts: Hosts) -> dict[InstanceKey, str]:
+def no_other_host_notes(stored: StoredPrograms, hosts: Hosts) -> dict[InstanceKey, Reason]:
     """For each running service that no other host could take over if its own died: why not."""
     notes = {}
     for instance, place in stored.places.items():
@@ -47,10 +47,10 @@ def no_other_host_notes(stored: StoredPrograms, hosts: Hosts) -> dict[InstanceKe
 
 def no_spare_notes(
     stored: StoredPrograms, hosts: Hosts, workers: Collection[ReportedWorker]
-) -> dict[InstanceKey, str]:
+) -> dict[InstanceKey, Reason]:
     """For each running service with `deps`: why none of the hosts that could take over
     has its packages. Nothing while one of them has not answered."""
-    notes: dict[InstanceKey, str] = {}
+    notes: dict[InstanceKey, Reason] = {}
     for name, entry in stored.programs.items():
         program = entry.record
         if program.task.deps is None or program.task.once or program.everywhere:
@@ -67,27 +67,30 @@ def no_spare_notes(
             if each.node in spare
         ]
         if choices and all(choice.why_not for choice in choices):
-            notes |= dict.fromkeys(held, f"{NO_SPARE} ({reasons(choices)})")
+            note = say(Code.NO_SPARE, hosts=reasons(choices))
+            is_building = any(code_of(each.why_not) is Code.BUILDING for each in choices)
+            notes |= dict.fromkeys(held, note.text if is_building else note)  # no warning yet
     return notes
 
 
-def _why_unbuilt(worker: ReportedWorker, name: str, version: int) -> str:
+def _why_unbuilt(worker: ReportedWorker, name: str, version: int) -> Reason:
     fit = worker.answers.builds.get((name, version)) or worker.answers.of.get((name, version))
     if fit is None:
         return ""
-    if is_building(fit.why_not):
-        return INSTALLING
-    return fit.why_not if fit.only_build or fit.why_not.startswith(BUILD_FAILED) else ""
+    if code_of(fit.reason) is Code.BUILDING:
+        return with_text(fit.reason, INSTALLING)
+    return fit.why_not if fit.only_build or code_of(fit.reason) is Code.BUILD_FAILED else ""
 
 
 def pulling_hosts(
-    stored: StoredPrograms, hosts: Hosts, decided: Mapping[InstanceKey, str]
+    stored: StoredPrograms, hosts: Hosts, decided: Mapping[InstanceKey, Reason]
 ) -> dict[str, tuple[str, ...]]:
     """For each program that waits for its image: the names of the hosts that pull it."""
-    waiting = dict.fromkeys(name for (name, _), note in decided.items() if note == PULLING)
+    waiting = [name for (name, _), note in decided.items() if code_of(note) is Code.PULLING]
     pulling = {}
-    for name in waiting:
+    for name in dict.fromkeys(waiting):
         if (entry := stored.programs.get(name)) is not None:
             choices = hosts.evaluate(name, entry.record)
-            pulling[name] = tuple(sorted(each.name for each in choices if each.why_not == PULLING))
+            names = (each.name for each in choices if code_of(each.why_not) is Code.PULLING)
+            pulling[name] = tuple(sorted(names))
     return pulling

@@ -11,7 +11,6 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from muster_protocol.programs.exchange import (
-    PULLING,
     VOLUMES_SINCE,
     Fit,
     HostData,
@@ -20,12 +19,14 @@ from muster_protocol.programs.exchange import (
     Phase,
 )
 from muster_protocol.programs.images import DIGESTS_SINCE, is_pinned, is_unresolved
+from muster_protocol.programs.options import is_too_new
+from muster_protocol.programs.reasons import Code, Reason, code_of
 from muster_protocol.programs.records import Drain, Place, Program, StoredRecord
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.capacity import Memory, Shortage
 from muster_protocol.scheduler.gpus import GpuUsage
 from muster_protocol.scheduler.placement import (
     NO_WORKER,
-    UNCHECKED,
     CandidateHost,
     Choice,
     HostRanking,
@@ -334,19 +335,19 @@ class Hosts:
     def must_check(self, name: str, program: Program) -> bool:
         """Whether some host has not checked yet if it can run this program."""
         candidates = (self._candidate(node, name, program) for node in self._by_node)
-        return any(refusal(program, host) == UNCHECKED for host in candidates)
+        return any(code_of(refusal(program, host)) is Code.UNCHECKED for host in candidates)
 
-    def refusals(self, name: str, program: Program) -> list[str]:
+    def refusals(self, name: str, program: Program) -> list[Reason]:
         """The reasons of the hosts that have checked this program, and cannot run it."""
         answers = (worker.answers.of for _, worker in self._by_node.values())
         fits = (each.get((name, program.version)) for each in answers)
-        return [fit.why_not for fit in fits if fit is not None and is_refusal(fit.why_not)]
+        return [fit.reason for fit in fits if fit is not None and is_refusal(fit.reason)]
 
-    def answers(self, name: str, program: Program) -> dict[NodeId, str]:
+    def answers(self, name: str, program: Program) -> dict[NodeId, Reason]:
         """Why each host that may get this program cannot run it, by its own check; "" if it can."""
         hosts = (self._candidate(node, name, program) for node in self._by_node)
         return {
-            host.node: UNCHECKED if host.fit is None else host.fit
+            host.node: say(Code.UNCHECKED) if host.fit is None else host.fit
             for host in hosts
             if not excluded(program, host)
         }
@@ -360,7 +361,8 @@ class Hosts:
         data = self._by_node[node][1].data.get(name)
         if program.data is not None and not (data and data.mark.term):
             return False  # all its data would have to go there first
-        return refusal(program, self._candidate(node, name, program)) in ("", UNCHECKED)
+        reason = refusal(program, self._candidate(node, name, program))
+        return not reason or code_of(reason) is Code.UNCHECKED
 
     def strays(self, name: str, program: Program) -> list[str]:
         """The hosts where this program's unit runs without the cluster."""
@@ -380,7 +382,7 @@ class Hosts:
             choices.append(Choice(node, self.name(node), why_not, 0.0))
         return choices
 
-    def why_not_here(self, name: str, program: Program, node: str) -> str:
+    def why_not_here(self, name: str, program: Program, node: str) -> Reason:
         """Why an instance should not stay on this node, although it runs there; "" if it should."""
         if NodeId(node) not in self._by_node:
             return ""
@@ -406,9 +408,12 @@ class Hosts:
         if fit is not None and fit.is_unresolved and not is_unresolved(program.task):
             fit = None
         is_older = program.needs_new_worker and renew.data is None
+        is_older = is_older or is_too_new(program, renew.version)
         if fit is not None and renew.version < DIGESTS_SINCE:  # it has checked only the tags
             is_older = is_older or is_pinned(program.task)
-            fit = Fit(name, program.version, PULLING) if is_unresolved(program.task) else fit
+            if is_unresolved(program.task):
+                pulling = say(Code.PULLING)
+                fit = Fit(name, program.version, pulling.text, cause=pulling.cause)
         if fit is not None and (is_older or (self.is_older(node) and _has_new_fields(program))):
             fit = Fit(name, program.version, "its muster-worker is older: restart it")
         return CandidateHost(
@@ -418,7 +423,7 @@ class Hosts:
             labels=renew.facts.labels,
             instances=self._weights[node] - has_one_less,
             siblings=self.instances_by_program[name, node] - has_one_less,
-            fit=fit.why_not if fit is not None else None,
+            fit=fit.reason if fit is not None else None,
             runs_unit=fit is not None and fit.runs_unit,
             is_drained=self.is_drained(node),
             has_capacity=has_one_less or self.has_capacity(node, name),

@@ -21,6 +21,7 @@ import msgspec
 
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.programs.agent_names import SHARDS
+from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import InstanceEnd, Place, Program, Task
 from muster_protocol.types import NodeId
 
@@ -42,9 +43,6 @@ wait for 12 s each time."""
 CLOCK_SKEW_S: Final = 60.0
 """A stored time may be so far ahead. The clocks of two hosts differ, and a run that one leader has
 started must not start again by the clock of the next one."""
-
-HOST_LOST: Final = "its host was dead, cut off or too busy"
-"""`InstanceEnd.why` after a failover. It is stored, and later releases compare it."""
 
 
 def slots_of(program: Program, nodes: Iterable[str]) -> list[str]:
@@ -158,5 +156,5 @@ def evicted_from(place: Place, wall: float) -> str:
     if ended is None or ended.node == place.node:
         return ""
     has_failed = place.failures >= FAILURES_PER_HOST and not ended.was_interrupted
-    is_lost = ended.why == HOST_LOST and wall - ended.wall < FAILBACK_DELAY_S
+    is_lost = code_of(ended.reason) is Code.HOST_LOST and wall - ended.wall < FAILBACK_DELAY_S
     return ended.node if has_failed or is_lost else ""

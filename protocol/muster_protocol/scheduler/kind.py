@@ -13,6 +13,7 @@ from __future__ import annotations
 import abc
 from typing import ClassVar
 
+from muster_protocol.programs.reasons import Reason
 from muster_protocol.programs.records import InstanceEnd, Place, Program
 from muster_protocol.scheduler import instances
 from muster_protocol.scheduler.changes import ClusterSignal
@@ -40,7 +41,7 @@ class Kind(abc.ABC):
 
     # --- the place of an instance -----------------------------------------------------------
 
-    def why_not_now(self, place: Place, wall: float, boot: str = "") -> str:
+    def why_not_now(self, place: Place, wall: float, boot: str = "") -> Reason:
         """Why a free instance should not start now; "" if it should. `boot`: the boot id of the
         host that its slot names, if it names one."""
         return instances.why_not_now(self.program, place, wall)
@@ -93,11 +94,11 @@ class Kind(abc.ABC):
                 return choice
         return fitting[0]
 
-    def cached_wait(self, place: Place) -> str:
+    def cached_wait(self, place: Place) -> Reason:
         """The note from `cache_wait`, if it holds for this instance, too; else ""."""
         return ""
 
-    def cache_wait(self, place: Place, note: str) -> None:
+    def cache_wait(self, place: Place, note: Reason) -> None:
         """An instance waits for the checks of hosts, with this note."""
 
     def on_no_verdict(self, decision: Decision, name: str) -> None:

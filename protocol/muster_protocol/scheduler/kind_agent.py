@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from muster_protocol.programs.loading import BLOCKED, TOO_SLOW
+from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import Place, Program, StoredRecord
 from muster_protocol.scheduler import rollout
 from muster_protocol.scheduler.decision import Decision, HostSearch
@@ -72,21 +72,21 @@ class AgentService(Service):
         if earlier is None or decision.now - decision.check(name) < ROLLBACK_DELAY_S:
             return
         earlier = replace(earlier, version=program.version + 1, is_wanted=True)
-        why = decision.notes[instance]
+        why = str(decision.notes[instance])
         signal = decision.signal("cluster.agent.reverted", instance, place, why=why)
         decision.write_program(name, earlier, signal)
 
 
 def _must_stop_first(place: Place, choices: list[Choice]) -> bool:
     """Whether a running agent has to end before any host can import its new version."""
-    is_blocked = any(each.node == place.node and each.why_not == BLOCKED for each in choices)
+    is_blocked = Code.LOAD_BLOCKED in (code_of(c.why_not) for c in choices if c.node == place.node)
     return is_blocked and all(each.why_not and not is_awaited(each.why_not) for each in choices)
 
 
 def _is_verdict(hosts: Hosts, name: str, program: Program) -> bool:
     """Whether the hosts refuse this version itself. Hosts that an operator has excluded, or that
     are too slow to answer, say nothing about it."""
-    is_slow = TOO_SLOW in hosts.refusals(name, program)
+    is_slow = Code.LOAD_TOO_SLOW in map(code_of, hosts.refusals(name, program))
     return not is_slow and hosts.unwanted(program) is None
 
 

@@ -13,7 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from muster_protocol.programs.exchange import Phase
-from muster_protocol.programs.loading import BLOCKED
+from muster_protocol.programs.reasons import Code, Reason, code_of
 from muster_protocol.programs.records import InstanceEnd, Place, Program
 from muster_protocol.scheduler import instances
 from muster_protocol.scheduler.decision import Decision, HostSearch
@@ -40,7 +40,7 @@ class KeyedClass(AgentService):
         super().__init__(program)
         self._misplaced: frozenset[str] | None = None
         self._evicted: Counter[str] | None = None
-        self._waits: dict[tuple[bool, int], str] = {}
+        self._waits: dict[tuple[bool, int], Reason] = {}
         """The note of a shard that waits for checks. Evaluating all hosts for its 63 siblings, too,
         would take most of the leader's time while the hosts import the class."""
 
@@ -68,7 +68,7 @@ class KeyedClass(AgentService):
         rollout = decision.rollouts.get(name)
         if rollout is None or not (rollout.is_new and rollout.is_open):
             return False
-        if BLOCKED in decision.hosts.answers(name, self.program).values():
+        if Code.LOAD_BLOCKED in map(code_of, decision.hosts.answers(name, self.program).values()):
             return False
         canary = name, CANARY
         state = decision.state(canary)
@@ -78,10 +78,10 @@ class KeyedClass(AgentService):
     def _has_stalled(self, _decision: Decision, _name: str, _running: Place) -> bool:
         return False
 
-    def cached_wait(self, place: Place) -> str:
+    def cached_wait(self, place: Place) -> Reason:
         return self._waits.get((bool(place.session), place.version), "")
 
-    def cache_wait(self, place: Place, note: str) -> None:
+    def cache_wait(self, place: Place, note: Reason) -> None:
         self._waits[bool(place.session), place.version] = note
 
     def pick_host(

@@ -18,16 +18,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from muster_protocol.programs.reasons import Code, Reason
 from muster_protocol.programs.records import InstanceEnd, Place, Program
-from muster_protocol.programs.schedule import (
-    NEXT_WAITS,
-    NOT_DUE,
-    TOO_LONG,
-    Due,
-    ReportedMisses,
-    run_due,
-    why_never,
-)
+from muster_protocol.programs.schedule import Due, ReportedMisses, run_due, why_never
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.changes import ClusterSignal
 from muster_protocol.scheduler.decision import Decision, HostSearch
 from muster_protocol.scheduler.instances import CLOCK_SKEW_S
@@ -45,12 +39,12 @@ class ScheduledJob(Job):
 
     has_planned_starts = True
 
-    def why_not_now(self, place: Place, wall: float, boot: str = "") -> str:
+    def why_not_now(self, place: Place, wall: float, boot: str = "") -> Reason:
         program = self.program
         if run_due(program, place, wall, boot) is not None:
             return ""
         why_not = why_never(program.cron, program.zone) if program.cron else ""
-        return why_not or NOT_DUE
+        return why_not or say(Code.NOT_DUE)
 
     def assigned(
         self, place: Place, session: str, node: NodeId, wall: float, boot: str = ""
@@ -90,7 +84,7 @@ class ScheduledJob(Job):
         # The program comes first: otherwise, a run that a user has asked for would start again.
         program = self._corrected_program(decision.wall)
         if program is not self.program:
-            decision.notes[instance] = NOT_DUE
+            decision.notes[instance] = say(Code.NOT_DUE)
             decision.write_program(instance[0], program)
             return True
         after = self._corrected_place(decision, instance, place)
@@ -130,7 +124,8 @@ class ScheduledJob(Job):
         skipped = None if self.program.waits else run
         decision.publish(self._report_misses(decision, instance, place, skipped, is_skipped=True))
         if run is not None:
-            decision.notes[instance] = NEXT_WAITS if self.program.waits else TOO_LONG
+            code = Code.NEXT_RUN_WAITS if self.program.waits else Code.RUNS_SKIPPED
+            decision.notes[instance] = say(code)
 
     def on_ended(
         self, decision: Decision, instance: InstanceKey, place: Place, ended: InstanceEnd

@@ -18,26 +18,26 @@ from typing import Final
 
 import msgspec
 
-from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S, PULLING, InstanceState, Phase
-from muster_protocol.programs.loading import is_loading
+from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S, InstanceState, Phase
+from muster_protocol.programs.reasons import LOADS, Code, Reason, code_of
 from muster_protocol.programs.records import MOVES, Place, Program, StoredRecord
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.hosts import Hosts
-from muster_protocol.scheduler.instances import HOST_LOST, avoided
-from muster_protocol.scheduler.placement import DATA_FIRST
+from muster_protocol.scheduler.instances import avoided
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.store.commands import Delete
 from muster_protocol.types import NodeId
 
 MOVE_TIMEOUT_S: Final = 60.0
 
-BY_OPERATOR: Final = "an operator moves it"
-DRAINED: Final = "its host is drained"
-EXCLUDED: Final = "it may not run there any more"
-UNWELL: Final = "its host is not well"
-FAILS: Final = "it kept failing there"
-SPREAD: Final = "its agents are spread evenly over the hosts"
-ASKED: Final = (BY_OPERATOR, DRAINED, EXCLUDED, FAILS, SPREAD)
+ASKED: Final = (
+    Code.MOVED_BY_OPERATOR,
+    Code.HOST_DRAINED,
+    Code.HOST_EXCLUDED,
+    Code.KEPT_FAILING,
+    Code.SPREAD,
+)
 """The reasons of moves that operators have asked for, or know of. All others cause an alert.
 """
 
@@ -47,7 +47,7 @@ class TrackedMove(msgspec.Struct, frozen=True):
 
     node: str
     epoch: int
-    why: str
+    why: Reason
     began: float
 
 
@@ -81,21 +81,22 @@ class MoveTracker:
             may_move = _may_move(stored.programs.get(instance[0]), place)
             state = states.get((place.session, entry.revision))
             phase = state.phase if state is not None else None
-            lost = place.ended if place.ended and place.ended.why == HOST_LOST else None
+            ended = place.ended
+            lost = ended if ended and code_of(ended.reason) is Code.HOST_LOST else None
             fails = not place.session and bool(avoided(place))
             is_displaced = has_died or fails or instance in leaving
             if move is None and may_move and is_displaced:
                 if has_died:
-                    why = HOST_LOST
+                    why: Reason = say(Code.HOST_LOST)
                 elif fails:
-                    why = FAILS
+                    why = say(Code.KEPT_FAILING)
                 else:
                     why = self._why(instance, place.node, stored, hosts)
                 self.under_way[instance] = TrackedMove(place.node, entry.revision, why, now)
                 signals.append(_signal("displaced", instance, hosts.name(place.node), why=why))
             elif move is None and may_move and phase is Phase.STARTING and lost:
                 # The leader that gave it to this host has died since.
-                self.under_way[instance] = TrackedMove(lost.node, lost.epoch, HOST_LOST, now)
+                self.under_way[instance] = TrackedMove(lost.node, lost.epoch, lost.reason, now)
             elif move is not None and entry.revision != move.epoch and phase is Phase.RUNNING:
                 del self.under_way[instance]
                 signals.append(_settled(instance, move, place, hosts, now))
@@ -109,7 +110,12 @@ class MoveTracker:
         return tuple(signals)
 
     def cancel_overdue(
-        self, stored: StoredPrograms, hosts: Hosts, notes: Mapping[InstanceKey, str], *, now: float
+        self,
+        stored: StoredPrograms,
+        hosts: Hosts,
+        notes: Mapping[InstanceKey, Reason],
+        *,
+        now: float,
     ) -> list[PlannedChange]:
         """Cancel the moves that have waited for too long. `notes`: why instances do not leave their
         host."""
@@ -137,22 +143,24 @@ class MoveTracker:
             )
         return changes
 
-    def _why(self, instance: InstanceKey, node: str, stored: StoredPrograms, hosts: Hosts) -> str:
+    def _why(
+        self, instance: InstanceKey, node: str, stored: StoredPrograms, hosts: Hosts
+    ) -> Reason:
         if instance in stored.moves:
-            return self.reasons.pop(instance, BY_OPERATOR)
+            return self.reasons.pop(instance, say(Code.MOVED_BY_OPERATOR))
         if hosts.drains(node):
             drain = stored.drains.get(NodeId(node))
-            return UNWELL if drain and drain.record.until else DRAINED
+            return say(Code.HOST_UNWELL if drain and drain.record.until else Code.HOST_DRAINED)
         program = stored.programs[instance[0]].record
         if program.keyed and not hosts.why_not_here(instance[0], program, node):
-            return SPREAD
+            return say(Code.SPREAD)
         is_led = bool(program.task.where)
-        return "its command does not succeed there any more" if is_led else EXCLUDED
+        return "its command does not succeed there any more" if is_led else say(Code.HOST_EXCLUDED)
 
 
-def is_preparing(note: str) -> bool:
+def is_preparing(note: Reason) -> bool:
     """Whether the target of a move receives the volume or the image, or imports the agent."""
-    return DATA_FIRST in note or note == PULLING or is_loading(note)
+    return code_of(note) in (Code.COPYING, Code.PULLING, *LOADS)
 
 
 def _may_move(program: StoredRecord[Program] | None, place: Place) -> bool:
@@ -173,13 +181,16 @@ def _settled(
     previous = hosts.name(move.node)
     took_s = now - move.began
     # A lost host was unresponsive before the move began.
-    away_s = took_s + EXPIRY_TIMEOUT_S if move.why == HOST_LOST else took_s
-    fields = {"previous": previous, "why": move.why, "took_s": round(took_s, 3)}
-    fields |= {"away_s": round(away_s, 3), "is_asked": move.why in ASKED, **hosts.loss(place)}
-    return _signal("settled", instance, hosts.name(node), **fields)
+    away_s = took_s + EXPIRY_TIMEOUT_S if code_of(move.why) is Code.HOST_LOST else took_s
+    fields = {"previous": previous, "took_s": round(took_s, 3), "away_s": round(away_s, 3)}
+    fields |= {"is_asked": code_of(move.why) in ASKED, **hosts.loss(place)}
+    return _signal("settled", instance, hosts.name(node), why=move.why, **fields)
 
 
-def _signal(what: str, instance: InstanceKey, node: str, **fields: object) -> ClusterSignal:
+def _signal(
+    what: str, instance: InstanceKey, node: str, *, why: Reason, **fields: object
+) -> ClusterSignal:
+    fields |= {"why": str(why), "reason_code": code_of(why).value}
     return ClusterSignal(
         f"cluster.agent.{what}", {"name": instance[0], "slot": instance[1], "node": node, **fields}
     )

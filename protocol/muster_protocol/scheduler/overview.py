@@ -14,14 +14,11 @@ from msgspec.structs import replace
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.programs.exchange import Gpu, HostData, InstanceState, Phase
 from muster_protocol.programs.images import HostImage, ImageLookup
-from muster_protocol.programs.records import (
-    Fence,
-    NewestReplica,
-    Place,
-    Program,
-    ProgramName,
-)
+from muster_protocol.programs.reasons import Cause, Code, Reason, cause_of
+from muster_protocol.programs.records import Fence, NewestReplica, Place, Program, ProgramName
+from muster_protocol.programs.released_reasons import OF_HOST, OF_NOTE, received
 from muster_protocol.programs.rollouts import Failure
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler import gpus
 from muster_protocol.scheduler.balance import Move
 from muster_protocol.scheduler.capacity import Shortage
@@ -63,6 +60,31 @@ class InstanceView(msgspec.Struct, frozen=True, array_like=True):
     is_refused: bool = False
     is_duplicate: bool = False
     is_unloadable: bool = False
+    cause: Cause | None = None
+
+    @property
+    def reason(self) -> Reason:
+        return received(self.note, self.cause, OF_NOTE)
+
+
+class ChoiceView(msgspec.Struct, frozen=True):
+    """A `Choice`, as it is sent."""
+
+    node: NodeId
+    name: str
+    why_not: str
+    score: float
+    has_capacity: bool = msgspec.field(default=True, name="has_room")
+    cause: Cause | None = None
+
+    @property
+    def reason(self) -> Reason:
+        return received(self.why_not, self.cause, OF_HOST)
+
+    @classmethod
+    def of(cls, choice: Choice) -> ChoiceView:
+        node, name, reason, score, has_capacity = msgspec.structs.astuple(choice)
+        return cls(node, name, str(reason), score, has_capacity, cause_of(reason))
 
 
 class HostView(msgspec.Struct, frozen=True, array_like=True):
@@ -95,6 +117,11 @@ class DataView(msgspec.Struct, frozen=True, array_like=True):
     """As in `DataOrder`."""
     failure: str = ""
     """Why the final snapshot of its last run has not arrived on a host."""
+    cause: Cause | None = None
+
+    @property
+    def reason(self) -> Reason:
+        return received(self.why_not, self.cause, OF_NOTE)
 
 
 class NamedProgram(msgspec.Struct, frozen=True, array_like=True):
@@ -138,7 +165,7 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     programs: dict[str, Program] = {}
     instances: tuple[InstanceView, ...] = ()
     hosts: tuple[HostView, ...] = ()
-    choices: tuple[Choice, ...] = ()
+    choices: tuple[ChoiceView, ...] = ()
     moves: tuple[Move, ...] | None = None
     data: dict[str, DataView] = {}
     """By program."""
@@ -182,18 +209,19 @@ def gpus_in_use(overview: Overview) -> Mapping[str, int]:
 def choices_now(overview: Overview, name: str) -> list[Choice]:
     """`Overview.choices` for this program, with a reason for each host without free GPUs."""
     needed = overview.programs[name].task.gpus
+    choices = [Choice(c.node, c.name, c.reason, c.score, c.has_capacity) for c in overview.choices]
     if not needed:
-        return list(overview.choices)
+        return choices
     used = gpus_in_use(overview)
     free = {host.node: len(host.gpus) - used[host.node] for host in overview.hosts}
-    is_queued = any(each.name == name and gpus.is_queued(each.note) for each in overview.instances)
+    is_queued = any(gpus.is_queued(each.reason) for each in overview.instances if each.name == name)
 
-    def why_not(node: NodeId) -> str:
+    def why_not(node: NodeId) -> Reason:
         if free[node] < needed:
-            return gpus.BUSY
-        return gpus.RESERVED if is_queued else ""
+            return say(Code.GPUS_BUSY)
+        return say(Code.GPUS_RESERVED) if is_queued else ""
 
-    return [replace(each, why_not=each.why_not or why_not(each.node)) for each in overview.choices]
+    return [replace(each, why_not=each.why_not or why_not(each.node)) for each in choices]
 
 
 def unfenced(overview: Overview) -> dict[NodeId, list[InstanceView]]:
@@ -238,7 +266,7 @@ def _numbered(stored: StoredPrograms) -> list[tuple[str, str]]:
 def instances_of(
     stored: StoredPrograms,
     states: Mapping[tuple[str, int], InstanceState],
-    notes: Mapping[tuple[str, str], str],
+    notes: Mapping[tuple[str, str], Reason],
     refused: Container[tuple[str, str]],
     duplicates: Container[tuple[str, str]],
     unloadable: Container[tuple[str, str]] = (),
@@ -252,6 +280,7 @@ def instances_of(
         if name not in stored.programs and not place.session:
             continue  # it is removed (`Fencing.retained`)
         state = states.get((place.session, revision))
+        note = notes.get((name, slot)) or _slow_stop(stored, name, state)
         views.append(
             InstanceView(
                 name=name,
@@ -259,7 +288,8 @@ def instances_of(
                 epoch=revision if place.session else 0,
                 place=place,
                 state=state,
-                note=notes.get((name, slot)) or _slow_stop(stored, name, state),
+                note=str(note),
+                cause=cause_of(note),
                 is_refused=(name, slot) in refused,
                 is_duplicate=(name, slot) in duplicates,
                 is_unloadable=(name, slot) in refused and (name, slot) in unloadable,

@@ -29,29 +29,31 @@ from typing import Final, Literal
 
 import msgspec
 
-from muster_protocol.programs.exchange import PULLING, HostLoad
-from muster_protocol.programs.loading import BLOCKED, LOADING, STILL_HANGS, is_loading, is_pending
+from muster_protocol.health.signs import format_value
+from muster_protocol.programs.exchange import HostLoad
+from muster_protocol.programs.reasons import (
+    LOADS,
+    Code,
+    Reason,
+    code_of,
+    detail_of,
+    prefixed,
+    with_text,
+)
 from muster_protocol.programs.records import Place, Program
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.gpus import is_busy, why_too_few
 from muster_protocol.types import NodeId
-from muster_protocol.volumes.start_rules import CHOSEN
-
-CHECKING: Final = "the hosts check whether they can run it"
-UNCHECKED: Final = "it has not checked yet whether it can"
-DATA_FIRST: Final = "its data go there first"
-"""A part of the note about a program that moves, while bytes travel. Commands of earlier releases
-search notes for this text and the two above, and compare them with `PULLING`."""
 
 SLOW_CHECK: Final = "that takes long on"
-NO_REPLICA: Final = "it has no replica of its volume yet"
-NEW_LEADER: Final = "the new leader waits for the hosts to report"
-FORMER_CLUSTER: Final = "it starts when nothing of the former cluster can still run"
-FENCING: Final = "is unresponsive, and is fenced before this starts elsewhere"
 NO_WORKER: Final = "no worker runs there"
 CAPABILITY_SCORE: Final = 0.1
 
 NAMED_MAX: Final = 3
 """A note names no more hosts that have the same reason. `muster explain` names all."""
+
+_PROGRESS: Final = (Code.PULLING, Code.LOAD_BLOCKED, Code.UNCHECKED, Code.CHECK_HANGS, Code.COPYING)
+_TRANSIENT: Final = (*_PROGRESS, *LOADS, Code.AWAITS_CHOSEN_HOST)
 
 Strategy = Literal["weighted", "least_connections", "round_robin"]
 
@@ -70,7 +72,7 @@ class CandidateHost(msgspec.Struct, frozen=True):
     labels: Mapping[str, str] = {}
     instances: int = 0
     siblings: int = 0
-    fit: str | None = ""
+    fit: Reason | None = ""
     runs_unit: bool = False
     is_drained: bool = False
     has_capacity: bool = True
@@ -84,9 +86,9 @@ class Choice(msgspec.Struct, frozen=True):
 
     node: NodeId
     name: str
-    why_not: str
+    why_not: Reason
     score: float
-    has_capacity: bool = msgspec.field(default=True, name="has_room")  # sent to other releases
+    has_capacity: bool = True
 
 
 def evaluate(
@@ -159,22 +161,14 @@ class HostRanking:
         return -_score(self._bases[node], self._counts[node], self._most), node
 
 
-def is_awaited(why_not: str) -> bool:
+def is_awaited(why_not: Reason) -> bool:
     """Whether a host's check is still under way."""
-    return why_not == UNCHECKED or is_loading(why_not)
+    return code_of(why_not) in (Code.UNCHECKED, *LOADS)
 
 
-def is_refusal(why_not: str) -> bool:
+def is_refusal(why_not: Reason) -> bool:
     """Whether a host cannot run a program, and that will not change by waiting."""
-    if why_not in ("", UNCHECKED, PULLING) or is_pending(why_not) or is_busy(why_not):
-        return False
-    return not (STILL_HANGS in why_not or DATA_FIRST in why_not or awaits_chosen_host(why_not))
-
-
-def awaits_chosen_host(why_not: str) -> bool:
-    """Whether the only obstacle is that the host with the chosen data has not answered yet."""
-    before, _, after = CHOSEN.partition("{}")
-    return why_not.startswith(before) and why_not.endswith(after)
+    return bool(why_not) and code_of(why_not) not in _TRANSIENT and not is_busy(why_not)
 
 
 def strays(candidates: Sequence[CandidateHost]) -> list[str]:
@@ -192,7 +186,7 @@ def mismatch(program: Program, host_name: str, labels: Mapping[str, str]) -> str
     return ""
 
 
-def excluded(program: Program, host: CandidateHost) -> str:
+def excluded(program: Program, host: CandidateHost) -> Reason:
     """Why an operator does not want this program on this host, or has not equipped the host for it;
     "" if there is no reason."""
     if host.is_drained:
@@ -202,15 +196,15 @@ def excluded(program: Program, host: CandidateHost) -> str:
     return why_too_few(needed=program.task.gpus, installed=host.gpus) if program.task.needs else ""
 
 
-def refusal(program: Program, host: CandidateHost) -> str:
+def refusal(program: Program, host: CandidateHost) -> Reason:
     """Why this host cannot get an instance, whatever runs elsewhere; "" if it can."""
     if program.task.units and host.fit is None:
-        return UNCHECKED  # the unit may run there, even on a host where it should not
+        return say(Code.UNCHECKED)  # the unit may run there, even on a host where it should not
     if why_not := excluded(program, host):
         return why_not
     if host.siblings and not (program.everywhere or program.keyed):
         return "an instance runs there already"
-    return UNCHECKED if host.fit is None else host.fit
+    return say(Code.UNCHECKED) if host.fit is None else host.fit
 
 
 def _why_elsewhere(
@@ -248,44 +242,53 @@ def _listed(names: list[str]) -> str:
     return ", ".join(names) if len(names) <= NAMED_MAX else f"{len(names)} hosts"
 
 
-def progress(program: Program, place: Place, choices: list[Choice]) -> str:
+def progress(program: Program, place: Place, choices: list[Choice]) -> Reason:
     """The note about hosts that import an agent, such as `loading on n3 (12 s)`, or ""."""
-    loading = sorted((each.name, each.why_not) for each in choices if is_loading(each.why_not))
+    loading = {each.name: each.why_not for each in choices if code_of(each.why_not) in LOADS}
     what = " the new version" if place.session and place.version != program.version else ""
-    hosts = [name + why_not.removeprefix(LOADING) for name, why_not in loading]
-    return f"{LOADING}{what} on {_listed(hosts)}" if hosts else ""
+    hosts = [f"{name} ({detail_of(loading[name])})" for name in sorted(loading)]
+    code = Code.BUILDING if Code.BUILDING in map(code_of, loading.values()) else Code.LOADING
+    return with_text(say(code), f"loading{what} on {_listed(hosts)}") if hosts else ""
 
 
-def under_way(program: Program, place: Place, choices: list[Choice]) -> str:
+def under_way(program: Program, place: Place, choices: list[Choice]) -> Reason:
     """The note about those of these hosts that get ready for an instance; "" if none does."""
 
-    def hosts(why_not: str) -> list[str]:
-        return sorted(choice.name for choice in choices if choice.why_not == why_not)
+    def hosts(code: Code) -> list[str]:
+        return sorted(choice.name for choice in choices if code_of(choice.why_not) is code)
 
-    if hosts(PULLING):
-        return PULLING
+    if hosts(Code.PULLING):
+        return say(Code.PULLING)
     if note := progress(program, place, choices):
         return note
-    if names := hosts(UNCHECKED):
-        return f"{CHECKING}: waiting for {_listed(names)}"
-    if names := hosts(BLOCKED):
-        return f"{_listed(names)}: {BLOCKED}"
-    if names := hosts(STILL_HANGS):
-        return f"{CHECKING}: {SLOW_CHECK} {_listed(names)}"
-    receiver = next((choice for choice in choices if DATA_FIRST in choice.why_not), None)
-    return f"it moves to {receiver.name}: {receiver.why_not}" if receiver is not None else ""
+    checking = say(Code.CHECKING)
+    if names := hosts(Code.UNCHECKED):
+        return with_text(checking, f"{checking}: waiting for {_listed(names)}")
+    if names := hosts(Code.LOAD_BLOCKED):
+        return prefixed(_listed(names), say(Code.LOAD_BLOCKED))
+    if names := hosts(Code.CHECK_HANGS):
+        return with_text(checking, f"{checking}: {SLOW_CHECK} {_listed(names)}")
+    receiver = next((each for each in choices if code_of(each.why_not) is Code.COPYING), None)
+    return prefixed(f"it moves to {receiver.name}", receiver.why_not) if receiver else ""
 
 
-def why_not_moved(program: Program, place: Place, choices: list[Choice], target: str) -> str:
+def copying(host: str, missing_bytes: int = 0) -> Reason:
+    """Why a host that receives a volume does not get its program yet."""
+    amount = format_value(missing_bytes, "bytes") if missing_bytes else ""
+    return say(Code.COPYING, host=host, detail=amount, left=amount and f": {amount} to go")
+
+
+def why_not_moved(program: Program, place: Place, choices: list[Choice], target: str) -> Reason:
     """Why an instance does not leave for the host `target` yet."""
     there = [choice for choice in choices if choice.name == target]
     why_not = there[0].why_not if there else NO_WORKER
-    if why_not == NO_REPLICA:  # the next decision orders one
-        return f"it moves to {target}: {DATA_FIRST}"
-    return under_way(program, place, there) or f"it cannot move to {target}: {why_not}"
+    if code_of(why_not) is Code.NO_REPLICA:  # the next decision orders one
+        return prefixed(f"it moves to {target}", copying(target))
+    note = summary(f"it cannot move to {target}: {why_not}", there)
+    return under_way(program, place, there) or note
 
 
-def why_none(program: Program, place: Place, choices: list[Choice]) -> str:
+def why_none(program: Program, place: Place, choices: list[Choice]) -> Reason:
     """Why no host can run an instance, each reason once."""
     what = "no host can run it"
     if note := under_way(program, place, choices):
@@ -300,17 +303,25 @@ def why_none(program: Program, place: Place, choices: list[Choice]) -> str:
     return explained(what, choices)
 
 
-def explained(what: str, choices: list[Choice]) -> str:
+def explained(what: str, choices: list[Choice]) -> Reason:
     """`what`, and why these hosts cannot run a program."""
-    if len({choice.why_not for choice in choices}) > 1:
-        return f"{what} ({reasons(choices)})"
+    if len({str(choice.why_not) for choice in choices}) > 1:
+        return summary(f"{what} ({reasons(choices)})", choices)
     no_worker = "there is no worker: systemctl enable --now muster-worker"
-    return f"{what}: {choices[0].why_not if choices else no_worker}"
+    return summary(f"{what}: {choices[0].why_not if choices else no_worker}", choices)
+
+
+def summary(text: str, choices: Sequence[Choice]) -> Reason:
+    """A text that quotes the reasons of these hosts. It has the code of a host that gets ready,
+    or else of one that lacks GPUs, because commands go on waiting or give up accordingly."""
+    found = {code_of(choice.why_not): choice.why_not for choice in choices}
+    quoted = (found[code] for code in (*_PROGRESS, Code.TOO_FEW_GPUS) if code in found)
+    return with_text(next(quoted, ""), text)
 
 
 def reasons(choices: list[Choice]) -> str:
     """Why these hosts cannot run a program, each reason once: `n1, n2: the host is drained`."""
     hosts: dict[str, list[str]] = {}
     for choice in sorted(choices, key=lambda choice: choice.name):
-        hosts.setdefault(choice.why_not, []).append(choice.name)
+        hosts.setdefault(str(choice.why_not), []).append(choice.name)
     return "; ".join(f"{_listed(names)}: {why_not}" for why_not, names in hosts.items())

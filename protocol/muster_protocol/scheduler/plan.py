@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from muster_protocol.programs.addresses import address_conflicts
 from muster_protocol.programs.exchange import InstanceState, Phase
-from muster_protocol.programs.loading import is_building
+from muster_protocol.programs.reasons import Code, Reason, code_of
 from muster_protocol.programs.records import (
     OWN_GRANTS_SINCE,
     SAVED_BY_AGENTS,
@@ -27,6 +27,7 @@ from muster_protocol.programs.records import (
     Place,
     StoredRecord,
 )
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler import instances, placement, rollout
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.constraints import constraints_of
@@ -34,7 +35,7 @@ from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.gpu_queue import GpuQueue
 from muster_protocol.scheduler.gpus import is_busy
 from muster_protocol.scheduler.kinds import kind_of
-from muster_protocol.scheduler.placement import CHECKING, Choice, is_awaited, is_refusal
+from muster_protocol.scheduler.placement import Choice, is_awaited, is_refusal
 from muster_protocol.scheduler.stored import InstanceKey
 from muster_protocol.store.commands import DeletePrefix
 
@@ -46,7 +47,7 @@ a busy one is worth the wait."""
 def _awaits_build(prefer: tuple[str, ...], place: Place, choices: list[Choice]) -> bool:
     """Whether the host of a running instance still installs packages, or a preferred host of one
     that has never run. Otherwise the fastest build would decide. A failover does not wait."""
-    building = [choice for choice in choices if is_building(choice.why_not)]
+    building = [choice for choice in choices if code_of(choice.why_not) is Code.BUILDING]
     if place.session:
         return any(choice.node == place.node for choice in building)
     return not place.node and any(choice.name in prefer for choice in building)
@@ -156,11 +157,13 @@ class Plan:
             for prefix in SAVED_BY_AGENTS:
                 decision.changes.append(PlannedChange(DeletePrefix(f"{prefix}{name}/{slot}/")))
             return
+        reason = state.reason if state is not None else say(Code.HOST_LOST)
         ended = InstanceEnd(
             node=place.node,
             epoch=entry.revision,
             code=state.code if state is not None else None,
-            why=state.why if state is not None else instances.HOST_LOST,
+            why=str(reason),
+            cause=decision.stored_cause(reason),
             wall=decision.wall,
             was_interrupted=state is None or state.was_asked_to_stop,
         )
@@ -244,16 +247,16 @@ class Plan:
             return True
         for constraint in self._constraints[name]:
             constraint.on_unassigned(instance, place)
-        decision.notes.setdefault(instance, placement.NEW_LEADER)
+        decision.notes.setdefault(instance, say(Code.NEW_LEADER))
         kind.on_unassigned(decision, instance, place)
         return False
 
-    def _why_on_hold(self) -> str:
+    def _why_on_hold(self) -> Reason:
         """Why no program starts in a recovered or restored cluster; "" if they do."""
         if not self._stored.is_held:
             return ""
         if self._stored.may_resume:
-            return placement.FORMER_CLUSTER
+            return say(Code.FORMER_CLUSTER)
         return "all programs are on hold, until `muster resume`"
 
     def _start(
@@ -315,7 +318,7 @@ class Plan:
             if best is not None:
                 return best
             if may_wait and self._hosts.must_check(name, program):
-                decision.notes[instance] = CHECKING
+                decision.notes[instance] = say(Code.CHECKING)
                 return None
         choices = self.choices(instance, place)
         fitting = [choice for choice in choices if not choice.why_not]
@@ -326,8 +329,9 @@ class Plan:
         may_wait |= waited_s < PREFERRED_TIMEOUT_S and not awaited.isdisjoint(program.prefer)
         may_wait |= _awaits_build(program.prefer, place, choices)
         if may_wait and awaited:
-            decision.notes[instance] = placement.progress(program, place, choices) or CHECKING
-            kind.cache_wait(place, decision.notes[instance])
+            note = placement.progress(program, place, choices) or say(Code.CHECKING)
+            decision.notes[instance] = note
+            kind.cache_wait(place, note)
             return None
         if not fitting:
             decision.notes[instance] = self._wait(instance, place, choices)
@@ -340,7 +344,7 @@ class Plan:
                 return choice
         return kind.pick_host(decision, instance, place, fitting)
 
-    def _wait(self, instance: InstanceKey, place: Place, choices: list[Choice]) -> str:
+    def _wait(self, instance: InstanceKey, place: Place, choices: list[Choice]) -> Reason:
         """Let an instance wait that none of these hosts takes now. Returns its note."""
         name = instance[0]
         program = self._kinds[name].program

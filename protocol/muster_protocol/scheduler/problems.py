@@ -19,23 +19,18 @@ from msgspec.structs import replace
 from muster_protocol.health.cluster_health import most_severe_first
 from muster_protocol.health.problems import Problem
 from muster_protocol.programs.exchange import HostData, Phase
-from muster_protocol.programs.loading import is_failed_load, is_loading, lacks_spare
+from muster_protocol.programs.reasons import FAILED_LOADS, LOADS, Code, code_of
 from muster_protocol.programs.records import DataRules, Fence, Origin, Program
-from muster_protocol.programs.schedule import NEXT_WAITS, NOT_DUE, TOO_LONG, next_run, run_due
-from muster_protocol.scheduler.gpus import is_blocked, is_queued
-from muster_protocol.scheduler.instances import (
-    CLOCK_SKEW_S,
-    FAILURES_MAX,
-    STABLE_S,
-    has_failed,
-)
+from muster_protocol.programs.schedule import next_run, run_due
+from muster_protocol.scheduler.gpus import is_queued
+from muster_protocol.scheduler.instances import CLOCK_SKEW_S, FAILURES_MAX, STABLE_S, has_failed
 from muster_protocol.scheduler.kinds import kind_of
 from muster_protocol.scheduler.overview import DataView, InstanceView, Overview, unfenced
-from muster_protocol.scheduler.progress_notes import awaits_health, is_awaiting_health, reworded
+from muster_protocol.scheduler.progress_notes import health_note, reworded
 from muster_protocol.scheduler.rollout import MIN_HEALTHY_S
 from muster_protocol.types import NodeId, Severity
 from muster_protocol.units import rounded_duration
-from muster_protocol.volumes.start_rules import KEEPS_SNAPSHOT, is_lost
+from muster_protocol.volumes.start_rules import is_lost
 
 FAILURES: Final = 3
 """From so many failures or missed runs on, it is more severe."""
@@ -45,8 +40,6 @@ WAITING_S: Final = 120.0
 REBOOT_S: Final = 840.0
 """The same if its hosts were stopped. The alert for a stopped host comes after 15 minutes, and
 includes its programs."""
-
-LOST_CHANGE: Final = "is async, so its change of the state is lost"
 
 
 def problems_of_programs(
@@ -73,6 +66,8 @@ def problems_of_programs(
             next_step += "; or on new hosts, which need the volumes: muster restore DIR"
         return [Problem("programs", "", Severity.ERROR, text, next_step, wall)]
     by_subject: dict[str, list[Problem]] = {}
+    # A lost change is reported as long as the code runs, so it must hide no other problem.
+    lost_changes: dict[str, list[Problem]] = {}
     running = {instance.name for instance in overview.instances if instance.epoch}
     for instance in overview.instances:
         program = overview.programs.get(instance.name)
@@ -83,9 +78,12 @@ def problems_of_programs(
             problems += _of_runs(
                 program, instance, wall, instance.name in running, waiting_s=waiting_s(program)
             )
+            is_minor = instance.state and code_of(instance.state.problem_reason) is Code.LOST_CHANGE
+            reports = lost_changes.setdefault(instance.name, []) if is_minor else problems
+            reports += _of_report(program, instance, wall)
             problems += _of_notes(program, instance, wall)
             if (view := overview.data.get(instance.name)) is not None:
-                if view.why_not.endswith(KEEPS_SNAPSHOT):  # the newest data are the failed ones
+                if code_of(view.reason) is Code.AWAITS_SNAPSHOT:  # the newest data have failed
                     next_step = (
                         f"bring that host back; or deploy, then: muster data use {instance.name}"
                     )
@@ -108,7 +106,8 @@ def problems_of_programs(
         if last is not None and last.why and last.session == instances[0].place.unfenced:
             by_subject |= {instance.name: [] for instance in instances}  # all wait for the same
             by_subject[f"fence:{node}"] = [_of_fence(instances, name, last)]
-    worst = [min(problems, key=_most_urgent) for problems in by_subject.values() if problems]
+    found = (problems or lost_changes.get(subject) for subject, problems in by_subject.items())
+    worst = [min(problems, key=most_severe_first) for problems in found if problems]
     return [*worst, *_of_images(overview, wall)]
 
 
@@ -116,11 +115,6 @@ def _of_images(overview: Overview, wall: float) -> Iterator[Problem]:
     for name, each in overview.image_problems.items():
         text = f"{name}: {each.text}"
         yield Problem(f"image:{name}", "", Severity.WARNING, text, each.next_step, wall)
-
-
-def _most_urgent(problem: Problem) -> tuple[object, ...]:
-    """A lost change is reported as long as the code runs, so it must hide no other problem."""
-    return LOST_CHANGE in problem.text, most_severe_first(problem)
 
 
 def _of_fence(instances: list[InstanceView], name: str, last: Fence) -> Problem:
@@ -150,7 +144,7 @@ def _of_rollout(overview: Overview, instance: InstanceView) -> Iterator[Problem]
     failure = rollout.failure if rollout is not None else None
     if rollout is None or failure is None or rollout.state != "failed":
         return
-    if not (rollout.is_new or is_failed_load(failure.why)):
+    if not (rollout.is_new or code_of(failure.reason) in FAILED_LOADS):
         return
     # One that is restarted again and again runs for moments.
     serves = any(
@@ -222,8 +216,8 @@ def _of_runs(
         next_step = f"muster logs {name}; to end this run: muster stop {name} && muster start"
         yield _problem(instance, severity, text, next_step, run.planned)
     elif not instance.epoch and _should_run(program, instance, wall):
-        is_behind_jobs = is_queued(instance.note) and not is_blocked(instance.note)
-        if program.task.once and is_behind_jobs and not (run and run.missed):
+        code = code_of(instance.reason)
+        if program.task.once and code is Code.GPU_QUEUED and not (run and run.missed):
             return
         ended = place.ended.wall if place.ended is not None else 0.0
         since = max(program.declared_wall, ended)
@@ -231,13 +225,13 @@ def _of_runs(
             last = max(program.declared_wall, place.due_wall)
             first = next_run(program.cron, program.zone, after=last, delay_s=program.delay_s)
             since = min(run.planned, first)
-        text = f"{name}: {reworded(instance.note) or 'it waits for a host'}"
+        text = f"{name}: {reworded(instance.reason) or 'it waits for a host'}"
         if run is not None:
             text += f"; it waits since {_time(since, program)}"
         severity = Severity.WARNING if runs_elsewhere else Severity.ERROR
-        if 0 <= wall - since < waiting_s and not instance.note.endswith(KEEPS_SNAPSHOT):
+        if 0 <= wall - since < waiting_s and code is not Code.AWAITS_SNAPSHOT:
             severity = Severity.INFO
-        has_reason = is_loading(instance.note) or is_behind_jobs or is_blocked(instance.note)
+        has_reason = code in (*LOADS, Code.GPUS_HELD) or is_queued(instance.reason)
         if instance.is_refused or has_reason or severity is not Severity.INFO:
             yield _problem(instance, severity, text, "muster explain", since)
 
@@ -250,29 +244,28 @@ def _should_run(program: Program, instance: InstanceView, wall: float) -> bool:
     return not kind_of(program).why_not_now(instance.place, wall)
 
 
-def _of_notes(program: Program, instance: InstanceView, wall: float) -> Iterator[Problem]:
-    """The problems of a running instance, from the worker's report and the leader's notes."""
+def _of_report(program: Program, instance: InstanceView, wall: float) -> Iterator[Problem]:
+    """The problem that the worker reports of a running instance."""
     name = instance.name
-    reported = instance.state.problem if instance.state is not None and instance.epoch else ""
-    if is_loading(reported):
+    reported = health_note(program, instance.state) if instance.state and instance.epoch else ""
+    if code_of(reported) in (*LOADS, Code.AWAITS_HEALTH, Code.UNHEALTHY):  # the worker sees to it
         yield _problem(instance, Severity.INFO, f"{name}: {reported}", "muster logs", wall)
-    elif reported and is_awaiting_health(program, instance.state):
-        text = f"{name}: {awaits_health(reported)}"
-        yield _problem(instance, Severity.INFO, text, "muster logs", wall)
-    elif reported and program.task.health is not None:  # the worker restarts it
-        text = f"{name}: its health check fails: {reported}"
-        yield _problem(instance, Severity.INFO, text, "muster logs", wall)
     elif reported and program.task.agent is not None:
         next_step = f"muster logs {name}; muster state {'list' if program.keyed else 'show'}"
         yield _problem(instance, Severity.WARNING, f"{name}: {reported}", next_step, wall)
     elif reported:  # another machine has its address
         yield _problem(instance, Severity.ERROR, f"{name}: {reported}", "muster logs", wall)
-    is_routine = instance.note in ("", NOT_DUE, TOO_LONG, NEXT_WAITS)
-    if not is_routine and (instance.epoch or program.cron):
+
+
+def _of_notes(program: Program, instance: InstanceView, wall: float) -> Iterator[Problem]:
+    """The problem in the leader's note about a running instance, or about a schedule."""
+    code = code_of(instance.reason)
+    is_routine = code in (Code.NOT_DUE, Code.RUNS_SKIPPED, Code.NEXT_RUN_WAITS)
+    if instance.note and not is_routine and (instance.epoch or program.cron):
         severity = Severity.ERROR if instance.is_duplicate else Severity.INFO
-        if lacks_spare(instance.note):
+        if code is Code.NO_SPARE:
             severity = Severity.WARNING
-        text = f"{name}: {reworded(instance.note)}"
+        text = f"{instance.name}: {reworded(instance.reason)}"
         yield _problem(instance, severity, text, "muster explain", wall)
 
 

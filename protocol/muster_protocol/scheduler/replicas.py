@@ -18,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from muster_protocol.programs.exchange import DataOrder, HostData, Phase, SentReplica
+from muster_protocol.programs.reasons import Code, Reason, cause_of, code_of
 from muster_protocol.programs.records import (
     DATA,
     LIVE,
@@ -29,27 +30,19 @@ from muster_protocol.programs.records import (
     record_bytes,
 )
 from muster_protocol.programs.rollouts import is_gated
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.changes import NOTHING, ClusterSignal, PlannedChange
 from muster_protocol.scheduler.gpus import needs_more_gpus
 from muster_protocol.scheduler.hand_over import (
     HandOver,
     best_target,
     copy_for_trial,
-    data_first,
     hand_over,
     progress,
 )
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.overview import DataView
-from muster_protocol.scheduler.placement import (
-    CHECKING,
-    DATA_FIRST,
-    NO_REPLICA,
-    NO_WORKER,
-    UNCHECKED,
-    Choice,
-    reasons,
-)
+from muster_protocol.scheduler.placement import NO_WORKER, Choice, copying, reasons, summary
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.scheduler.worker_sessions import WorkerSessions
 from muster_protocol.store.commands import Put
@@ -112,7 +105,7 @@ class Receivers(msgspec.Struct):
         return [replace(each, why_not="") if each.node in admitted else each for each in choices]
 
     def choose(
-        self, others: Mapping[NodeId, str], wanted: int, *, boot_s: float, now: float
+        self, others: Mapping[NodeId, Reason], wanted: int, *, boot_s: float, now: float
     ) -> None:
         """`others`: the other hosts that are there, the best first, each with the reason why it
         takes no replicas."""
@@ -145,7 +138,7 @@ class Replicas:
         self.orders: dict[int, DataOrder] = {}
         """For each program that runs with data, by epoch. A new leader has none at first, and the
         hosts go on as before."""
-        self.waits: dict[str, str] = {}
+        self.waits: dict[str, Reason] = {}
         """Why a program does not start yet, although hosts could run it."""
         self._sessions = sessions
         self._receivers: dict[InstanceKey, Receivers] = {}
@@ -383,7 +376,7 @@ class Replicas:
         choice = choose(program.data, place, known)
         is_open = program.data.use_wall > (place.origin.use_wall if place.origin else 0.0)
         if is_open and (chosen := self._refusing(name, program, found, program.data.use)):
-            return DataChoice(why_not=f"{reasons(chosen)}; {choice.why_not}")
+            return DataChoice(why_not=summary(f"{reasons(chosen)}; {choice.why_not}", chosen))
         return choice
 
     def _refusing(
@@ -395,7 +388,7 @@ class Replicas:
         there = [each for each in others if each.node in hosts and only in (None, each.name)]
         return [each for each in there if not hosts.why_not_here(name, program, each.node)]
 
-    def _why_no_files(self, name: str, program: Program, checked: Collection[NodeId]) -> str:
+    def _why_no_files(self, name: str, program: Program, checked: Collection[NodeId]) -> Reason:
         """Why a unit does not start whose files no host reports. A host that may not check for them
         may have them, so its reason comes first."""
         where = " or ".join(program.task.volume)
@@ -403,7 +396,8 @@ class Replicas:
         if not refusing:
             why_not = f"no host has files in {where}: correct this, or choose a host"
             return f"{why_not}: muster data use {name} HOST"
-        return reasons(refusing) + (f"; no other host has files in {where}" if checked else "")
+        others = f"; no other host has files in {where}" if checked else ""
+        return summary(reasons(refusing) + others, refusing)
 
     def start_fields(
         self, name: str, program: Program, place: Place, node: NodeId
@@ -423,7 +417,7 @@ class Replicas:
 
     def hand_over(
         self, instance: InstanceKey, program: Program, place: Place
-    ) -> tuple[NodeId | None, str]:
+    ) -> tuple[NodeId | None, Reason]:
         """Bring the volume of a free program to the host that an operator has chosen, or else to
         one that can run it. Returns that host once it has the data, or else a note; "" if there is
         nothing to do."""
@@ -432,8 +426,8 @@ class Replicas:
         move = self._stored.moves.get(instance)
         choices = hosts.evaluate(name, program)
         volumes = self._volumes(name, program, place)
-        if any(each.why_not == UNCHECKED for each in choices):
-            return None, CHECKING if move else ""
+        if any(code_of(each.why_not) is Code.UNCHECKED for each in choices):
+            return None, say(Code.CHECKING) if move else ""
         data = self.choose(name, program, place)
         former = self._previous_hand_overs.get(name)
         target = (
@@ -453,11 +447,12 @@ class Replicas:
         if order is not None and not why_not and hosts.is_older(order.node):
             why_not = f"{hosts.name(order.node)} has its data, and {OLDER}"
         if why_not or order is None or hosts.is_older(target.node):
-            return None, f"it cannot move to {target.name}: {why_not or OLDER}" if move else ""
+            note = summary(f"it cannot move to {target.name}: {why_not or OLDER}", [target])
+            return None, note if move else ""
         self.hand_overs[name] = order
         return None, progress(volumes.get(order.node), target)
 
-    def add_keeper(self, name: str, program: Program, place: Place) -> str:
+    def add_keeper(self, name: str, program: Program, place: Place) -> Reason:
         """Copy the data of a free program to one more host, if fewer than `KEEPERS` would keep them
         during its trial. Returns a note while that goes on; "" if no copy is needed or possible."""
         hosts = self._hosts
@@ -513,15 +508,17 @@ class Replicas:
             lacks = self._lacks(instance, place)
         elif place.origin and self._hosts.is_checking(place.node, instance[0], program):
             # Its last host may have edits. Nothing else waits for a host that is drained.
-            lacks = dict.fromkeys((each.node for each in choices), UNCHECKED)
+            lacks = dict.fromkeys((each.node for each in choices), say(Code.UNCHECKED))
         else:
             choice = self.choose(instance[0], program, place)
             self.waits[instance[0]] = choice.why_not
             why_not = choice.why_not or "another host has newer data, or somebody has chosen others"
+            if code_of(why_not) in (Code.UNCHECKED, Code.PULLING, Code.LOAD_BLOCKED):
+                why_not = str(why_not)  # it quotes another host, and these do not get ready
             lacks = {each.node: why_not for each in choices if each.node not in choice.nodes}
         return [replace(each, why_not=each.why_not or lacks.get(each.node, "")) for each in choices]
 
-    def request_replica(self, instance: InstanceKey, place: Place) -> dict[NodeId, str]:
+    def request_replica(self, instance: InstanceKey, place: Place) -> dict[NodeId, Reason]:
         """Why each other host that is there has no replica of a running program; "" if it has one.
         From now on, `KEEPERS` hosts get one. Those that are away are replaced at once."""
         self._wanted_replicas[instance] = None
@@ -530,19 +527,20 @@ class Replicas:
             node: why for node, why in lacks.items() if node != place.node and node in self._hosts
         }
 
-    def _lacks(self, instance: InstanceKey, place: Place) -> dict[NodeId, str]:
+    def _lacks(self, instance: InstanceKey, place: Place) -> dict[NodeId, Reason]:
         """Why a running program cannot leave its host for each other one. It only leaves for a host
         that has a replica of this run, so that the last snapshot is small."""
         if self._stored.is_gated(instance):
-            return dict.fromkeys(self._known.members, ON_TRIAL) | {NodeId(place.node): ""}
+            return {**dict.fromkeys(self._known.members, ON_TRIAL), NodeId(place.node): ""}
         epoch = self._stored.places[instance].revision
         to = self.orders.get(epoch, DataOrder()).to
-        lacks = dict.fromkeys(self._known.members, NO_REPLICA) | dict.fromkeys(to, DATA_FIRST)
+        lacks: dict[NodeId, Reason] = dict.fromkeys(self._known.members, say(Code.NO_REPLICA))
+        lacks |= {node: copying(self._hosts.name(node)) for node in to}
         for each in self._report(place, instance[0]).replicas:
             if each.why_not or each.mark.term == epoch:
                 lacks[each.node] = each.why_not
             elif each.missing_bytes:
-                lacks[each.node] = data_first(each.missing_bytes)
+                lacks[each.node] = copying(self._hosts.name(each.node), each.missing_bytes)
         return lacks | {NodeId(place.node): ""}
 
     def views(self, sync: str, *, verify: bool = False) -> dict[str, DataView]:
@@ -565,11 +563,13 @@ class Replicas:
             stored_newest = stored.data.get(name)
             receivers = self._receivers.get((name, "0"))
             runs = receivers is not None and receivers.epoch in self.orders
+            reason = receivers.refusals if receivers and runs else self.waits.get(name, "")
             views[name] = DataView(
                 newest=stored_newest.record if stored_newest is not None else None,
                 hosts={each.node: each.data[name] for each in workers if name in each.data},
                 asked=self._sync_requests.get(name, 0),
-                why_not=receivers.refusals if receivers and runs else self.waits.get(name, ""),
+                why_not=str(reason),
+                cause=cause_of(reason),
                 verify=self._verify.get((name, receivers.epoch), 0) if receivers else 0,
                 failure=self._failures.get(name, ""),
             )

@@ -24,8 +24,17 @@ from typing import Final
 from msgspec.structs import replace
 
 from muster_protocol.programs import rollouts
-from muster_protocol.programs.exchange import MEMBER_RESTARTS, InstanceState, Phase
-from muster_protocol.programs.loading import NOT_LOADED, TOO_SLOW, is_failed_load
+from muster_protocol.programs.exchange import InstanceState, Phase
+from muster_protocol.programs.reasons import (
+    FAILED_LOADS,
+    LOADS,
+    Cause,
+    Code,
+    Reason,
+    Tagged,
+    code_of,
+    prefixed,
+)
 from muster_protocol.programs.records import (
     PROGRAMS,
     ROLLOUTS,
@@ -36,6 +45,7 @@ from muster_protocol.programs.records import (
     record_bytes,
 )
 from muster_protocol.programs.rollouts import UP_S, Failure, Rollout, Verdict
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.overview import RolloutView
@@ -137,7 +147,7 @@ class Trials:
         has done nothing, so it is always rolled back, as after a failed import."""
         rollout = trial.rollout
         good = rollout.good
-        did_not_load = trial.program.task.agent is not None and is_failed_load(failure.why)
+        did_not_load = trial.program.task.agent and code_of(failure.reason) in FAILED_LOADS
         if rollout.is_change and (trial.program.on_failure == "rollback" or did_not_load):
             why_not = trial.why_no_rollback() or self._why_agent_stays(trial)
             if good is not None and not why_not:
@@ -299,11 +309,11 @@ class _Trial:
         elif running := [each for each in stuck if decision.place(each).session]:
             yield self._failure(running[0], decision.notes[running[0]]), MISPLACED_TIMEOUT_S
 
-    def _why_late(self, instance: InstanceKey) -> str:
+    def _why_late(self, instance: InstanceKey) -> Reason:
         """Why an instance of this version has missed the deadline; "" if it has not."""
         state = self.decision.state(instance)
         deadline_s = rollouts.deadline_s(self.program)
-        is_looping = state is not None and MEMBER_RESTARTS in state.problem
+        is_looping = state is not None and code_of(state.problem_reason) is Code.MEMBER_RESTARTS
         if is_looping and self.rollout.good is not None and not self.program.healthy_within_s:
             # It may wait for a slow member. With a good version, none has to create its data first.
             deadline_s = START_GRACE_S
@@ -315,10 +325,13 @@ class _Trial:
         if state.phase is not Phase.STARTING and not (self.is_up(instance) and self._is_ill(state)):
             return ""
         why = f"it was not healthy within {deadline_s:g} s"
-        check = "its health check fails: " if self.program.task.health is not None else ""
-        return f"{why}: {check}{state.problem}" if state.problem else why
+        if state.problem and self.program.task.health is not None:
+            return prefixed(why, say(Code.UNHEALTHY, detail=state.problem))
+        if code_of(state.problem_reason) in LOADS:
+            return Tagged(Cause(Code.LOAD_FAILED.value), f"{why}: {state.problem}")
+        return prefixed(why, state.problem_reason) if state.problem else why
 
-    def _why_refused(self, instance: InstanceKey) -> str:
+    def _why_refused(self, instance: InstanceKey) -> Reason:
         """Why the version itself is refused: by the host that runs the instance, or by all. Hosts
         that are excluded, or too slow to answer, say nothing about it."""
         place = self.decision.place(instance)
@@ -329,19 +342,20 @@ class _Trial:
         refusing = {
             node: Choice(node, hosts.name(node), why_not, 0.0)
             for node, why_not in answers.items()
-            if is_refusal(why_not) and why_not != TOO_SLOW
+            if is_refusal(why_not) and code_of(why_not) is not Code.LOAD_TOO_SLOW
         }
         if refusing and len(refusing) == len(answers):
             return explained("no host can run it", list(refusing.values()))
         own = refusing.get(NodeId(place.node)) if place.session else None
         return f"{own.name} cannot run it: {own.why_not}" if own is not None else ""
 
-    def _failure(self, instance: InstanceKey, why: str, epoch: int = 0) -> Failure:
+    def _failure(self, instance: InstanceKey, why: Reason, epoch: int = 0) -> Failure:
         place = self.decision.place(instance)
         has_ended = place.ended is not None and place.ended.epoch == epoch
         return Failure(
             number=self.program.number,
-            why=why,
+            why=str(why),
+            cause=self.decision.stored_cause(why),
             wall=self.decision.wall,
             slot=instance[1],
             node=place.ended.node if place.ended and has_ended else place.node,
@@ -439,11 +453,11 @@ class _Trial:
         return PlannedChange(Transaction(conditions, tuple(puts)), signals)
 
 
-def _how_it_ended(ended: InstanceEnd) -> str:
+def _how_it_ended(ended: InstanceEnd) -> Reason:
     if ended.was_interrupted:
         return "it has failed before"
     code = ended.code or 0
     how = f"exit code {code}" if code >= 0 else f"signal {-code}"
-    if ended.why not in ("", NOT_LOADED) and code < 0:  # the worker has ended it, and says why
-        return ended.why
-    return f"it ended with {how}: {ended.why}" if ended.why else f"it ended with {how}"
+    if ended.why and code_of(ended.reason) is not Code.LOAD_CRASHED and code < 0:
+        return ended.reason  # the worker has ended it, and says why
+    return prefixed(f"it ended with {how}", ended.reason) if ended.why else f"it ended with {how}"

@@ -20,7 +20,7 @@ import msgspec
 
 from muster_protocol.programs.exchange import Fit, HostData, InstanceState, Phase, WorkerRenewal
 from muster_protocol.programs.images import HostImage, ImageLookup
-from muster_protocol.programs.loading import is_building, is_loading
+from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import StoredRecord, WorkerSession
 from muster_protocol.store.leases import LeaseExpiry
 from muster_protocol.types import NodeId
@@ -44,9 +44,7 @@ class HostFits:
             key for key, fit in self.of.items() if not (fit.why_not or fit.runs_unit)
         )
         """The programs that it can run, and whose unit does not run there yet."""
-        self.importing = tuple(
-            fit.name for fit in fits if is_loading(fit.why_not) and not is_building(fit.why_not)
-        )
+        self.importing = tuple(fit.name for fit in fits if code_of(fit.reason) is Code.LOADING)
         """The agents whose import is under way."""
 
 

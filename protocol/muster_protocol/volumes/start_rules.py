@@ -46,7 +46,8 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from muster_protocol.programs.exchange import CLOSED, EXPIRY_TIMEOUT_S, NOT_RENEWED, HostData
+from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S, HostData
+from muster_protocol.programs.reasons import Code, Reason, code_of
 from muster_protocol.programs.records import (
     LIVE,
     NO_MARK,
@@ -57,6 +58,7 @@ from muster_protocol.programs.records import (
     Place,
     VolumeVersion,
 )
+from muster_protocol.programs.wording import say
 from muster_protocol.types import NodeId
 from muster_protocol.units import rounded_duration
 
@@ -72,9 +74,6 @@ LOST_MAX: Final = 20
 FORMER: Final = "a former host"
 """A node whose name the cluster does not know any more, such as after a restore."""
 
-CHOSEN: Final = "it waits for {}, whose data somebody has chosen"
-
-KEEPS_SNAPSHOT: Final = "which keeps the snapshot from before the new version"
 
 Lost = tuple[tuple[VolumeVersion, VolumeVersion], ...]
 
@@ -85,7 +84,7 @@ class DataChoice(msgspec.Struct, frozen=True):
 
     nodes: tuple[NodeId, ...] = ()
     origin: Origin = Origin()
-    why_not: str = ""
+    why_not: Reason = ""
 
 
 class KnownData(msgspec.Struct, frozen=True):
@@ -175,14 +174,15 @@ def _was_stopped(place: Place, origin: Origin) -> bool:
     ended = place.ended
     if ended is None or ended.epoch != origin.before.term or ended.code is None:
         return False
-    return ended.was_interrupted and ended.why not in (NOT_RENEWED, CLOSED)
+    has_lost_lease = code_of(ended.reason) in (Code.LEASE_EXPIRED, Code.SESSION_CLOSED)
+    return ended.was_interrupted and not has_lost_lease
 
 
 def _as_chosen(rules: DataRules, ended: Origin, known: KnownData) -> DataChoice:
     """An operator has chosen the volume of one host. All newer data are set aside."""
     node = next((each for each in known.members if known.name(each) == rules.use), None)
     if node is None or node not in known.found:
-        return DataChoice(why_not=CHOSEN.format(rules.use))
+        return DataChoice(why_not=say(Code.AWAITS_CHOSEN_HOST, host=rules.use))
     data = known.found[node]
     origin = _begin(data.mark if data is not None else NO_MARK, (node,), ended, known)
     return DataChoice((node,), replace(origin, use_wall=rules.use_wall, is_told=True))
@@ -207,7 +207,7 @@ def _as_kept(gated: Origin, epoch: int, known: KnownData) -> DataChoice:
         if data is not None and gated.base <= data.mark <= final
     }
     if not ranks:
-        return DataChoice(why_not=f"it waits for {known.names(gated.kept_on)}, {KEEPS_SNAPSHOT}")
+        return DataChoice(why_not=say(Code.AWAITS_SNAPSHOT, hosts=known.names(gated.kept_on)))
     best = max(ranks.values())
     base, _ = best
     nodes = tuple(node for node, rank in ranks.items() if rank == best)

@@ -43,11 +43,9 @@ from muster_protocol.base.wire.hello import MINOR_MAX
 from muster_protocol.effects import DeadlineReached, Effect, Notify, earliest
 from muster_protocol.programs.exchange import (
     ASK_TO_STOP_S,
-    CLOSED,
     IDLE_RENEW_INTERVAL_S,
     KILL_S,
     LEASE_S,
-    NOT_RENEWED,
     RENEW_INTERVAL_S,
     AskToStop,
     CheckProgram,
@@ -84,8 +82,9 @@ from muster_protocol.programs.exchange import (
     WorkerRenewal,
 )
 from muster_protocol.programs.images import ImageAnswers, ImageLookup, is_unresolved
-from muster_protocol.programs.loading import is_pending
+from muster_protocol.programs.reasons import LOADS, Code, Reason, code_of
 from muster_protocol.programs.records import Task
+from muster_protocol.programs.wording import say
 from muster_protocol.types import Severity
 from muster_protocol.worker.tracked import TrackedInstance
 from muster_protocol.worker.wanted_agents import WantedAgents
@@ -309,7 +308,8 @@ class WorkerMachine:
             fields = {"why": why, "programs_that_end": ending}
             self._effects.append(Notify("lease.lapsing", Severity.WARNING, fields))
         for instance in self._lease_bound():
-            self._stop(instance, now, why=NOT_RENEWED, kill_by=self._leased_from + KILL_S)
+            reason = say(Code.LEASE_EXPIRED)
+            self._stop(instance, now, why=reason, kill_by=self._leased_from + KILL_S)
         if now >= self._leased_from + LEASE_S:
             self._end_session(now)
 
@@ -320,7 +320,7 @@ class WorkerMachine:
         self._send_volumes(())
         self._agents.orphan(now)
         for instance in self._lease_bound():
-            self._stop(instance, now, why=CLOSED, kill_by=now)
+            self._stop(instance, now, why=say(Code.SESSION_CLOSED), kill_by=now)
             if instance.run.task.data:
                 self._effects.append(InstanceVolume(instance.key, None))
         self._open_next(now)
@@ -515,7 +515,12 @@ class WorkerMachine:
         self._effects.append(Launch(run))
 
     def _stop(
-        self, instance: TrackedInstance, now: float, *, why: str = "", kill_by: float | None = None
+        self,
+        instance: TrackedInstance,
+        now: float,
+        *,
+        why: Reason = "",
+        kill_by: float | None = None,
     ) -> None:
         """Ask an instance to stop, once, and set the time at which it is killed. `kill_by`: without
         a value, its user's `stop_within_s` counts."""
@@ -532,7 +537,7 @@ class WorkerMachine:
         instance.was_asked_to_stop = True
         instance.why = instance.why or why
 
-    def _fail(self, instance: TrackedInstance, now: float, why: str) -> None:
+    def _fail(self, instance: TrackedInstance, now: float, why: Reason) -> None:
         """Stop an instance that does not do what it should. That counts as a failure."""
         self._stop(instance, now, why=why)
         instance.was_asked_to_stop = False
@@ -582,7 +587,7 @@ class WorkerMachine:
             return
         if fit.runs_unit:  # somebody should stop the unit: see that soon
             self._fit_at[key] = now + FAST_FIT_INTERVAL_S
-        if is_pending(fit.why_not):
+        if code_of(fit.reason) in (*LOADS, Code.LOAD_BLOCKED):
             self._fit_at[key] = now + PENDING_FIT_INTERVAL_S
         if self._fits.get(key) != fit:
             self._fits[key] = fit

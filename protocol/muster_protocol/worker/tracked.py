@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from muster_protocol.programs.exchange import InstanceState, Phase, RunInstance, Usage
+from muster_protocol.programs.reasons import Reason, cause_of
 
 
 class TrackedInstance(msgspec.Struct):
@@ -24,8 +25,8 @@ class TrackedInstance(msgspec.Struct):
     was_asked_to_stop: bool = False
     """As in `InstanceState`."""
     code: int | None = None
-    why: str = ""
-    problem: str = ""
+    why: Reason = ""
+    problem: Reason = ""
 
     @property
     def may_overlap(self) -> bool:
@@ -57,9 +58,11 @@ class TrackedInstance(msgspec.Struct):
             phase=self.phase,
             age_s=max(0.0, until - self.began),
             code=self.code,
-            why=self.why,
+            why=str(self.why),
+            cause=cause_of(self.why),
             was_asked_to_stop=self.was_asked_to_stop,
-            problem=self.problem,
+            problem=str(self.problem),
+            problem_cause=cause_of(self.problem),
             memory_bytes=usage.memory_bytes,
             cores=usage.cores,
             version=run.version,

@@ -92,7 +92,7 @@ class RolloutsCluster(VolumesCluster):
     def _do(self, host: WorkerHost, machine: WorkerMachine, effect: Effect) -> None:
         if isinstance(effect, exchange.TryFit) and effect.check.task.command[2] == "refused":
             check = effect.check
-            fit = exchange.Fit(check.name, check.version, "no such image", asked=check.asked)
+            fit = check.reply("no such image")
             self._report(host)
             self.heap.at(0.01, self._deliver, host, machine, fit)
             return

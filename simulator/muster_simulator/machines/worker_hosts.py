@@ -21,6 +21,8 @@ from typing import Any, Final, Protocol
 from muster_protocol.effects import DeadlineReached, Effect
 from muster_protocol.programs import exchange
 from muster_protocol.programs.images import HostImage, ImageLookup, is_unresolved
+from muster_protocol.programs.reasons import Code
+from muster_protocol.programs.wording import say
 from muster_protocol.types import NodeId
 from muster_protocol.worker.machine import WorkerMachine
 from muster_simulator.checkers.violated import Violated
@@ -193,10 +195,7 @@ class WorkerHosts(abc.ABC):
             self._set_timer(host, machine, effect.at)
         elif isinstance(effect, exchange.TryFit):
             check = effect.check
-            why_not = exchange.PULLING if is_unresolved(check.task) else ""
-            fit = exchange.Fit(
-                check.name, check.version, why_not, asked=check.asked, is_unresolved=bool(why_not)
-            )
+            fit = check.reply(say(Code.PULLING) if is_unresolved(check.task) else "")
             self.heap.at(0.01, self._deliver, host, machine, fit)
         elif isinstance(effect, exchange.LookUpImages):
             answers = ((lookup, self.look_up(host, lookup)) for lookup in effect.lookups)

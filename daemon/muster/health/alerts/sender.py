@@ -49,7 +49,7 @@ from muster_protocol.health.problems import (
     rolled_back,
 )
 from muster_protocol.health.remedies import remedy
-from muster_protocol.scheduler.moves import UNWELL
+from muster_protocol.programs.reasons import Code
 from muster_protocol.scheduler.stored import items
 from muster_protocol.scheduler.trials import ROLLOUT_FAILED
 from muster_protocol.store.commands import Delete, Operation, Put
@@ -125,7 +125,8 @@ class AlertSender(Agent):
             self._events.append(ProgramEvent(data["name"], event_of(signal)))
         elif signal.type == "cluster.agent.settled" and not data["is_asked"]:
             fields = {name: data[name] for name in ("name", "previous", "node", "why", "away_s")}
-            for problem in self._problems.values() if data["why"] == UNWELL else ():
+            is_unwell = data["reason_code"] == Code.HOST_UNWELL
+            for problem in self._problems.values() if is_unwell else ():
                 if problem.node == data["previous"] and remedy(problem) == "drain":
                     fields["why"] = problem.text
             event = moved(**fields, wall=self._clock.wall(), lost=data.get("lost", ""))

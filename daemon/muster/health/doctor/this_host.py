@@ -69,7 +69,7 @@ def check_secret(loaded: Loaded, host: ConfigHost) -> Finding:
             return skip("secret", f"{path} {AS_ROOT}")
         what, _, how = str(error).partition("; ")  # some errors say themselves what to do
         how = how.removeprefix("run: ") or "copy the file from another host"
-        if "No such file" in what:
+        if isinstance(error.__cause__, FileNotFoundError):
             how += f"; on the first host: muster keys generate {quote(path)}"
         return fail("secret", what, how)
     if keyring is None:

@@ -9,6 +9,8 @@ from muster.control.cli import render
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.render import Block, Table
 from muster_protocol.control.bases import DoneResult
+from muster_protocol.programs.reasons import CAUSES_SINCE_MINOR
+from muster_protocol.programs.released_reasons import OF_NOTE, received
 
 if TYPE_CHECKING:
     import argparse
@@ -50,16 +52,20 @@ def _move(args: argparse.Namespace, context: Context) -> int:
     from muster.client.errors import BadRequest
     from muster.scheduler.commands import volume_status
     from muster.scheduler.commands.verdicts import until_moved
-    from muster.scheduler.commands.waiting import NotDone, ask_patiently
+    from muster.scheduler.commands.waiting import NotDone, call_with_retry
 
     def volume() -> DataRow | None:
-        rows = ask_patiently(context, "programs.data").programs if before is not None else ()
+        rows = (
+            call_with_retry(context, context.client.programs.volumes).programs
+            if before is not None
+            else ()
+        )
         return next((row for row in rows if row.name == args.name), None)
 
     context.require("programs.move")
-    volumes = volume_status.data_of(context, context.ask("programs.list", name=args.name))
+    volumes = volume_status.data_of(context, context.client.programs.list(args.name))
     before = next((row for row in volumes if row.name == args.name), None)
-    host = context.ask("info", node=args.to).member.name if args.to else ""
+    host = context.client.info(args.to).member.name if args.to else ""
     try:
         result = _begin_move(context, args.name, to=host, slot=args.instance)
         host = host or result.message.rpartition(" ")[2]
@@ -102,9 +108,11 @@ def _begin_move(context: Context, name: str, *, to: str, slot: str) -> DoneResul
     began = waiting.now()
     while True:
         try:
-            result: DoneResult = context.ask("programs.move", name=name, to=to, copy=slot)
+            result = context.client.programs.move(name, to=to, instance=slot)
         except Conflict as error:
-            if (step := step_of(str(error))) is None:
+            server = context.client.server
+            is_older = server is None or server.minor < CAUSES_SINCE_MINOR
+            if not is_older or (step := step_of(received(str(error), None, OF_NOTE))) is None:
                 raise
             activity = Activity(name=name, text=step.text)
             if waiting.now() - began > activity.timeout_s:
@@ -133,7 +141,7 @@ def _moves_arguments(parser: Parser) -> None:
 
 def _moves(args: argparse.Namespace, context: Context) -> int:
     def ask() -> Any:
-        return context.ask("programs.moves", name=args.name)
+        return context.client.programs.moves(args.name)
 
     if args.watch:
         from muster.control.cli.follow import watch
@@ -160,7 +168,9 @@ def _moves_view(result: MovesResult) -> list[Block]:
         for row in result.moves
     ]
     waiting = [
-        f"{name}: {step.text}" if (step := step_of(why)) else f"{name} stays on its host: {why}"
+        f"{name}: {step.text}"
+        if (step := step_of(result.reason(name)))
+        else f"{name} stays on its host: {why}"
         for name, why in result.waiting.items()
     ]
     if not rows:
@@ -191,7 +201,7 @@ def _rebalance(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.verdicts import until_moved
     from muster.scheduler.commands.waiting import NotDone, for_each
 
-    plan = context.ask("programs.balance")
+    plan = context.client.programs.balance()
     context.show(plan, _plan_view)
     if not plan.moves:
         return Exit.OK
@@ -257,8 +267,8 @@ def _drain(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.volume_status import current_replicas, data_of
 
     context.require("hosts.drain")
-    host = context.ask("info", node=args.node).member.name
-    listed = context.ask("programs.list")
+    host = context.client.info(args.node).member.name
+    listed = context.client.programs.list()
     rows = {row.name: row for row in listed.hosts}
     if host in rows and rows[host].homeless:
         names = ", ".join(rows[host].homeless)
@@ -278,9 +288,9 @@ def _drain(args: argparse.Namespace, context: Context) -> int:
         if not args.yes and not context.is_confirmed(f"Stop {', '.join(bound)}?"):
             return Exit.FAILED
     vote = not args.no_vote
-    context.ask("hosts.drain", node=args.node, until_boot=args.until_boot, vote=vote)
+    context.client.programs.drain(args.node, until_boot=args.until_boot, vote=vote)
     for name in bound:
-        context.ask("programs.stop", name=name)
+        context.client.programs.stop(name)
     if bound:
         context.terminal.note(f"when {host} is back: muster start {' '.join(bound)}")
         context.terminal.note(f"to run it elsewhere, first: muster move {bound[0]} --to HOST")
@@ -297,9 +307,9 @@ def _await_trials(context: Context, host: str) -> None:
     version nor the good one runs afterwards."""
     from muster.scheduler.commands.verdicts import Start, until_all_over
     from muster.scheduler.commands.volume_status import data_of
-    from muster.scheduler.commands.waiting import NotDone, ask_patiently
+    from muster.scheduler.commands.waiting import NotDone, call_with_retry
 
-    listed = ask_patiently(context, "programs.list")
+    listed = call_with_retry(context, context.client.programs.list)
     wanted = [row.name for row in listed.programs if row.program and row.program.is_wanted]
     starts = [
         Start(row.name)
@@ -330,7 +340,7 @@ def _until_drained(context: Context, host: str, before: list[ProgramRow]) -> Non
         waiting.until_empty(context, host)
     except waiting.NotDone as error:
         stuck = error
-        listed = waiting.ask_patiently(context, "programs.list")
+        listed = waiting.call_with_retry(context, context.client.programs.list)
         staying = {row.name for row, _ in waiting.instances_of(listed, host)}
     starts = []
     for row in before:
@@ -352,7 +362,7 @@ def _until_drained(context: Context, host: str, before: list[ProgramRow]) -> Non
 
 
 def _undrain(args: argparse.Namespace, context: Context) -> int:
-    context.show(context.ask("hosts.undrain", node=args.node), render.done)
+    context.show(context.client.programs.undrain(args.node), render.done)
     return Exit.OK
 
 
@@ -372,9 +382,9 @@ def _fence_arguments(parser: Parser) -> None:
 
 def _fence(args: argparse.Namespace, context: Context) -> int:
     if args.confirmed is not None:
-        context.show(context.ask("hosts.confirm", node=args.confirmed), render.done)
+        context.show(context.client.admin.confirm_off(args.confirmed), render.done)
     else:
-        context.show(context.ask("hosts.fences"), _fences_view)
+        context.show(context.client.admin.fences(), _fences_view)
     return Exit.OK
 
 

@@ -44,14 +44,14 @@ def _begin(context: Context, method: str, names: list[str]) -> int:
     """Start programs, and wait for each as `muster run` does. Returns the exit code."""
     from muster.scheduler.commands.job_streams import refuse_input
     from muster.scheduler.commands.run import await_start
-    from muster.scheduler.commands.waiting import ask_hosts, ask_patiently, for_each
+    from muster.scheduler.commands.waiting import ask_hosts, call_with_retry, for_each
     from muster_protocol.programs.images import is_pinned
 
     refuse_input(context)
 
     def start(name: str) -> int:
         context.require(method, name)
-        rows = context.ask("programs.list", name=name).programs
+        rows = context.client.programs.list(name).programs
         done = context.ask(method, name=name)
         program = rows[0].program if rows else None
         if program is not None and not program.has_schedule:
@@ -63,7 +63,7 @@ def _begin(context: Context, method: str, names: list[str]) -> int:
             number = program.number
             if method == "programs.restart" and is_pinned(program.task):
                 # An image that was pulled by hand has made a new declaration.
-                rows = ask_patiently(context, "programs.list", name=name).programs
+                rows = call_with_retry(context, context.client.programs.list, name).programs
                 number = rows[0].rollout.number if rows and rows[0].rollout else number
             return await_start(context, name, program.task, number=number)
         ask_hosts(context, name)
@@ -96,7 +96,7 @@ def _rm(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.waiting import end_each
     from muster_protocol.programs.pools import is_pool_queue, queue_name
 
-    listed = context.ask("programs.list")
+    listed = context.client.programs.list()
     units = {row.name: row.program.task.units for row in listed.programs if row.program is not None}
     data = {row.name: row for row in data_of(context, listed)}
 
@@ -155,7 +155,7 @@ def _hold(args: argparse.Namespace, context: Context, *, is_held: bool = True) -
     from muster.scheduler.commands.waiting import for_each
 
     def hold(name: str) -> int:
-        context.show(context.ask("programs.hold", name=name, is_held=is_held), render.done)
+        context.show(context.client.programs.hold(name, is_held=is_held), render.done)
         return Exit.OK
 
     return for_each(context, args.names, hold)
@@ -167,7 +167,7 @@ def _resume(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.volume_status import data_of, replicas_text
 
     context.require("programs.resume")
-    listed = context.ask("programs.list")
+    listed = context.client.programs.list()
     rows = data_of(context, listed) if listed.is_held else []
     for row in rows:
         context.terminal.note(
@@ -181,7 +181,7 @@ def _resume(args: argparse.Namespace, context: Context) -> int:
         context.terminal.note(f"{MAY_REPEAT} {', '.join(repeatable)}")
     if rows and not args.yes and not context.is_confirmed("Start all programs?"):
         return Exit.FAILED
-    context.show(context.ask("programs.resume"), render.done)
+    context.show(context.client.programs.resume(), render.done)
     return Exit.OK
 
 

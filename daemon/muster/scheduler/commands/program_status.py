@@ -24,7 +24,7 @@ def listed(context: Context, name: str) -> ProgramsResult:
     NotFound if there is none of this name."""
     from muster.client.errors import NotFound
 
-    result: ProgramsResult = context.ask("programs.list", name=name)
+    result = context.client.programs.list(name)
     if name.partition("/")[0] not in [row.name for row in result.programs]:
         raise NotFound(f"there is no program {name!r}", "muster ps")
     return result
@@ -48,7 +48,7 @@ def _ps(args: argparse.Namespace, context: Context) -> int:
     from muster.client.errors import NotQuorate
 
     def ask() -> Any:
-        return listed(context, args.name) if args.name else context.ask("programs.list")
+        return listed(context, args.name) if args.name else context.client.programs.list()
 
     if args.watch:
         from muster.control.cli.follow import watch
@@ -58,7 +58,7 @@ def _ps(args: argparse.Namespace, context: Context) -> int:
         context.show(ask(), views.programs)
     except NotQuorate:
         if not context.as_json:
-            here = context.ask("programs.list", name=args.name, here=True)
+            here = context.requests.programs_list(name=args.name, here=True)
             context.show(here, views.programs_here)
         raise
     return Exit.OK
@@ -102,7 +102,7 @@ def _explain_arguments(parser: Parser) -> None:
 
 
 def _explain(args: argparse.Namespace, context: Context) -> int:
-    context.show(context.ask("programs.explain", name=args.name), views.explain)
+    context.show(context.client.programs.explain(args.name), views.explain)
     return Exit.OK
 
 
@@ -162,7 +162,7 @@ def _call_logs(args: argparse.Namespace, context: Context) -> int:
     given = {"call": args.call, "name": args.name, "last": args.tail, "since": args.since}
     params = {name: value for name, value in given.items() if value}
     has_lines = False
-    for item in context.items("programs.trace", **params):
+    for item in context.requests.programs_trace(**params):
         has_lines = has_lines or not item.is_note
         context.show_item(item, view)
     if not has_lines:
@@ -204,7 +204,7 @@ def _logs(args: argparse.Namespace, context: Context) -> int:
 
         follow(context, resumed(context, FollowedLogs(context, params).items), view)
     has_lines = False
-    for item in context.items("programs.logs", **params):
+    for item in context.requests.programs_logs(**params):
         has_lines = has_lines or not item.is_note
         context.show_item(item, view)
     if args.instance and not has_lines:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age
+from muster_protocol.programs.reasons import LOADS, cause_of, code_of
 from muster_protocol.units import short_duration
 
 if TYPE_CHECKING:
@@ -103,7 +104,7 @@ def _lines(row: ProgramRow, *, has_many: bool) -> list[list[str]]:
         [
             row.name,
             *([_slot(row, instance)] if has_many else []),
-            _state(_shown_state(instance.state, instance.note)),
+            _state(_shown_state(instance.state, row.copies if is_class else [instance])),
             instance.node or "-",
             "-" if instance.age_s is None else short_duration(instance.age_s),
             EARLIER if not is_class and _runs_earlier_version(row, instance) else summary,
@@ -132,7 +133,8 @@ def _as_one(row: ProgramRow) -> InstanceRow:
         (instance.age_s for instance in row.copies if instance.age_s is not None), default=None
     )
     note = "; ".join(filter(None, notes))
-    return replace(row.copies[0], state=row.state, node=where, age_s=age_s, note=note, ended=None)
+    merged = replace(row.copies[0], state=row.state, node=where, age_s=age_s, ended=None)
+    return replace(merged, note=note, cause=cause_of(note))
 
 
 def _slot(row: ProgramRow, instance: InstanceRow) -> str:
@@ -140,13 +142,12 @@ def _slot(row: ProgramRow, instance: InstanceRow) -> str:
     return "-" if row.program is not None and row.program.everywhere else instance.copy or "-"
 
 
-def _shown_state(state: str, note: str) -> str:
+def _shown_state(state: str, instances: list[InstanceRow]) -> str:
     """The state as `muster ps` shows it. In JSON, an agent that is loading stays `waiting` or
     `starting`."""
-    from muster_protocol.programs.loading import LOADING, is_loading
-
+    is_loading = any(code_of(instance.reason) in LOADS for instance in instances)
     is_pending = state in ("waiting", "starting")
-    return LOADING if is_pending and any(map(is_loading, note.split("; "))) else state
+    return "loading" if is_pending and is_loading else state
 
 
 def _state(word: str) -> str:
@@ -199,7 +200,7 @@ def _reworded(instance: InstanceRow) -> str:
         return ""
     from muster_protocol.scheduler.progress_notes import reworded
 
-    return reworded(instance.note, pulling=instance.pulling)
+    return reworded(instance.reason, pulling=instance.pulling)
 
 
 def _rollout_note(row: ProgramRow) -> str:
@@ -321,7 +322,7 @@ def explain(result: ExplainResult) -> list[Block]:
     ):  # the note of a refused instance says the same
         notes.append(result.note)
     lines = [
-        f"{row.name} is {_shown_state(row.state, '; '.join(notes))}: {what(row.program)}",
+        f"{row.name} is {_shown_state(row.state, row.copies)}: {what(row.program)}",
         *dict.fromkeys(filter(None, [*notes, _rollout_note(row), _grants(row.program)])),
     ]
     table = Table(["NODE", "SCORE", "WHY"], rows, right=("SCORE",))

@@ -14,15 +14,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from muster.control.cli import render
-from muster_protocol.programs.loading import is_building
+from muster_protocol.programs.reasons import Code, code_of, detail_of
 from muster_protocol.programs.rollouts import UP_S
 from muster_protocol.scheduler.overview import SLOW_STOP_S
-from muster_protocol.scheduler.progress_notes import (
-    AWAITS_HEALTH,
-    UNRESPONSIVE,
-    last_health_result,
-    step_of,
-)
+from muster_protocol.scheduler.progress_notes import step_of
 from muster_protocol.units import short_duration
 
 if TYPE_CHECKING:
@@ -81,7 +76,7 @@ def activity_of(row: ProgramRow, instance: InstanceRow) -> Activity | None:
     """What is under way for an instance; None if nothing is."""
     name = row.name
     node = instance.node
-    if instance.note == UNRESPONSIVE:
+    if code_of(instance.reason) is Code.UNRESPONSIVE:
         return Activity(name=name, text=f"{node} does not answer: waiting for the failover")
     if instance.state == "stopping" or instance.is_leaving:
         stop_s = row.program.task.stop_within_s if row.program is not None else 0.0
@@ -106,7 +101,7 @@ def activity_of(row: ProgramRow, instance: InstanceRow) -> Activity | None:
 def _noted(name: str, instance: InstanceRow) -> Activity | None:
     """The activity that the note of an instance reports."""
     size = instance.volume_bytes
-    step = step_of(instance.note, pulling=instance.pulling, size_bytes=size)
+    step = step_of(instance.reason, pulling=instance.pulling, size_bytes=size)
     if step is None:
         return None
     if step.kind == "queue":  # the jobs before it may run for days
@@ -116,7 +111,8 @@ def _noted(name: str, instance: InstanceRow) -> Activity | None:
     timeout_s = PULL_TIMEOUT_S if step.kind == "pull" else WORK_TIMEOUT_S
     total = size if instance.missing_bytes else 0  # else the sender has not begun, or verifies
     done = max(0, total - instance.missing_bytes)
-    topic = re.sub(r"\d+ s", "", step.text) if is_building(step.text) else step.kind
+    is_build = code_of(instance.reason) is Code.BUILDING  # each of its steps is worth a line
+    topic = re.sub(r"\d+ s", "", step.text) if is_build else step.kind
     return Activity(
         name=name, text=step.text, timeout_s=timeout_s, done=done, total=total, topic=topic
     )
@@ -127,10 +123,10 @@ def _starting(name: str, program: Program, instance: InstanceRow) -> Activity:
     declared_s = program.healthy_within_s + sum(
         check.start_period_s + check.failures * (check.every_s + check.within_s) for check in checks
     )
-    result = last_health_result(instance.note)
+    result = detail_of(instance.reason) or instance.note
     return Activity(
         name=name,
-        text=f"{AWAITS_HEALTH if checks else 'starting'} on {instance.node}",
+        text=f"{'waiting for its health check' if checks else 'starting'} on {instance.node}",
         timeout_s=WORK_TIMEOUT_S + declared_s,
         topic=f"starting on {instance.node}",
         detail=f"so far: {result}" if result else "",

@@ -24,18 +24,14 @@ from muster.scheduler.commands.progress import (
     unhealthy,
 )
 from muster.scheduler.commands.waiting import NotDone, Progress, Stall
+from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.rollouts import UP_S
 from muster_protocol.scheduler.gpus import needs_more_gpus
-from muster_protocol.scheduler.progress_notes import UNRESPONSIVE, step_of
+from muster_protocol.scheduler.progress_notes import step_of
 
 if TYPE_CHECKING:
     from muster.control.cli.context import Context
-    from muster_protocol.control.programs import (
-        InstanceRow,
-        ProgramRow,
-        ProgramsResult,
-        RolloutRow,
-    )
+    from muster_protocol.control.programs import InstanceRow, ProgramRow, ProgramsResult, RolloutRow
     from muster_protocol.programs.records import Program
 
 LINES: Final = 10
@@ -140,7 +136,7 @@ class Start:
         ]
         is_coming = any(_is_coming(row, instance) for instance in row.copies)
         lacks_gpus = all(
-            needs_more_gpus(each.note) and not (each.node and _is_new(row, each))
+            needs_more_gpus(each.reason) and not (each.node and _is_new(row, each))
             for each in row.copies
         )
         may_get_verdict = is_coming or rollout.good  # the leader may still roll it back
@@ -189,8 +185,8 @@ def until_all_over(context: Context, starts: Sequence[Start]) -> ProgramsResult:
     reporter = Reporter(context)
     try:
         while True:
-            result: ProgramsResult = waiting.ask_patiently(
-                context, "programs.list", reporter, name=name
+            result = waiting.call_with_retry(
+                context, context.client.programs.list, name, reporter=reporter
             )
             rows = {row.name: row for row in result.programs}
             pending = [start for start in starts if not start.is_over]
@@ -258,7 +254,7 @@ def is_up(row: ProgramRow, instance: InstanceRow, *, min_age_s: float = UP_S) ->
     """Whether an instance runs the present version, and has done so for long enough."""
     if instance.state != "running" or row.program is None or not _is_new(row, instance):
         return False
-    if instance.note == UNRESPONSIVE:
+    if code_of(instance.reason) is Code.UNRESPONSIVE:
         return False
     return row.program.task.agent is not None or (instance.age_s or 0.0) >= min_age_s
 
@@ -323,7 +319,7 @@ def _may_recover(row: ProgramRow, rollout: RolloutRow) -> bool:
     """Whether a version that has failed is on its way to becoming healthy after all."""
     if rollout.state != "failed":
         return False
-    refused = [each for each in row.copies if each.is_refused and step_of(each.note) is None]
+    refused = [each for each in row.copies if each.is_refused and step_of(each.reason) is None]
     if len(refused) == len(row.copies) or any(each.node for each in refused):
         return False
     tried = [each for each in row.copies if _is_new(row, each) and (each.node or each.failures)]
@@ -377,8 +373,8 @@ def _after_failure(row: ProgramRow) -> str:
 def _last_lines(context: Context, name: str, slot: str, epoch: int) -> list[str]:
     """The end of one run's output, indented."""
     try:
-        items = context.items(
-            "programs.logs", name=name, copy=slot, last=LINES_SEARCHED, quiet=True
+        items = context.requests.programs_logs(
+            name=name, copy=slot, last=LINES_SEARCHED, quiet=True
         )
         return [f"  {item.text}" for item in items if item.epoch == epoch][-LINES:]
     except (RequestError, Unreachable) as error:  # the verdict matters more

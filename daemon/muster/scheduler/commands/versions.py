@@ -42,7 +42,7 @@ def _history_arguments(parser: Parser) -> None:
 
 
 def _history(args: argparse.Namespace, context: Context) -> int:
-    history: HistoryResult = context.ask("programs.history", name=args.name)
+    history = context.client.programs.history(args.name)
     if args.number is None:
         context.show(history, _history_view)
         return Exit.OK
@@ -162,21 +162,21 @@ def _rollback_arguments(parser: Parser) -> None:
 def _rollback(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.run import await_start
     from muster.scheduler.commands.verdicts import until_up
-    from muster.scheduler.commands.waiting import ask_patiently
+    from muster.scheduler.commands.waiting import call_with_retry
 
     name = args.name
     if args.to == 0:
         raise UsageError(f"--to: versions count from 1; see muster history {name}")
     context.require("programs.rollback", name)
-    rows = context.ask("programs.list", name=name).programs
+    rows = context.client.programs.list(name).programs
     program = rows[0].program if rows else None
     target = _confirmed_target(args, context, program) if program is not None else args.to or 0
     if target is None:
         return Exit.FAILED
     timeout_s = ROLLBACK_TIMEOUT_S + (program.task.stop_within_s if program is not None else 0.0)
-    result = context.client.call("programs.rollback", timeout_s=timeout_s, name=name, to=target)
+    result = context.requests.with_timeout(timeout_s).programs_rollback(name=name, to=target)
     if not args.detach:
-        rows = ask_patiently(context, "programs.list", name=name).programs
+        rows = call_with_retry(context, context.client.programs.list, name).programs
         restored = rows[0].program if rows else None
         if restored is not None and _runs_once(restored):
             context.terminal.note(result.message)  # standard output is the job's
@@ -221,7 +221,7 @@ def _history_for_rollback(args: argparse.Namespace, context: Context) -> History
     from muster.client.errors import Unsupported
 
     try:
-        history: HistoryResult = context.ask("programs.history", name=args.name)
+        history = context.client.programs.history(args.name)
     except Unsupported:
         if args.to:
             raise

@@ -25,7 +25,7 @@ def data_of(context: Context, listed: ProgramsResult) -> list[DataRow]:
     request."""
     if not any(row.program is not None and row.program.data for row in listed.programs):
         return []
-    rows: list[DataRow] = context.ask("programs.data").programs
+    rows: list[DataRow] = context.client.programs.volumes().programs
     return rows
 
 
@@ -160,10 +160,10 @@ def report_volume(context: Context, name: str, error: NotDone | None = None) -> 
     snapshot, and where its first replica is. A large one takes longer than this waits. `error`: why
     it does not start. If several hosts have a directory that it has never used, this gets a
     hint."""
-    from muster.scheduler.commands.waiting import ask_patiently, sleep
+    from muster.scheduler.commands.waiting import call_with_retry, sleep
 
     for _ in range(1 if error else FIRST_REPLICA_POLLS):
-        result = ask_patiently(context, "programs.data", name=name)
+        result = call_with_retry(context, context.client.programs.volumes, name)
         (row,) = result.programs
         if not row.rules.copies or current_replicas(row):
             break
@@ -188,10 +188,10 @@ def report_volume(context: Context, name: str, error: NotDone | None = None) -> 
 def until_volume_moved(context: Context, name: str, to: str) -> None:
     """Wait until the volume of a program that does not run is on that host. Errors: NotDone."""
     from muster.scheduler.commands.verdicts import not_moved
-    from muster.scheduler.commands.waiting import ask_patiently, instances_of, until
+    from muster.scheduler.commands.waiting import call_with_retry, instances_of, until
 
     def classify(result: ProgramsResult) -> Progress:
-        (row,) = ask_patiently(context, "programs.data", name=name).programs
+        (row,) = call_with_retry(context, context.client.programs.volumes, name).programs
         return "done" if row.home == to or any(instances_of(result, to)) else "quiet"
 
     result, has_moved = until(context, classify, name)

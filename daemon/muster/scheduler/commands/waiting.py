@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 from muster.client.errors import (
     Forbidden,
@@ -25,7 +25,7 @@ from muster.scheduler.commands import repeats
 from muster.scheduler.commands.progress import Activity, Reporter, activities, activity_of
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import LocalError
-from muster_protocol.programs.loading import BUILD_FAILED, is_building
+from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.scheduler.progress_notes import step_of
 from muster_protocol.units import short_duration
 
@@ -37,6 +37,8 @@ if TYPE_CHECKING:
         ProgramRow,
         ProgramsResult,
     )
+
+R = TypeVar("R")
 
 POLL_INTERVAL_S: Final = 0.3
 
@@ -104,16 +106,21 @@ def sleep(_result: ProgramsResult | None) -> None:
     time.sleep(POLL_INTERVAL_S)
 
 
-def ask_patiently(
-    context: Context, method: str, reporter: Reporter | None = None, **fields: Any
-) -> Any:
-    """The result of a query about a change that is stored. It outlasts an election, and a
-    restart of the daemon. Errors: as `Context.ask`."""
+def ask_patiently(context: Context, method: str, **fields: Any) -> Any:
+    """As `call_with_retry`, for the callers that name their method."""
+    return call_with_retry(context, lambda _: context.ask(method, **fields), fields.get("name", ""))
+
+
+def call_with_retry(
+    context: Context, query: Callable[[str], R], name: str = "", *, reporter: Reporter | None = None
+) -> R:
+    """Return `query(name)`, after a change has been stored. It outlasts an election, and a
+    restart of the daemon. Errors: as `Client.call`."""
     reporter = reporter or Reporter(context)
     began = now()
     while True:
         try:
-            return context.ask(method, **fields)
+            return query(name)
         except (NotQuorate, TimedOut):
             if now() - began > LEADER_TIMEOUT_S:
                 reporter.clear()
@@ -123,7 +130,7 @@ def ask_patiently(
         except (Unreachable, Forbidden) as error:  # Forbidden: the token may have expired since
             if isinstance(error, SocketForbidden | Forbidden) or now() - began > DAEMON_TIMEOUT_S:
                 reporter.clear()
-                command = f"muster ps {fields.get('name', '')}".rstrip()
+                command = f"muster ps {name}".rstrip()
                 context.terminal.note(
                     f"the change is stored, and goes on: {command} on any host shows the outcome"
                 )
@@ -148,7 +155,7 @@ def until(
     stall = Stall()
     try:
         while True:
-            result = ask_patiently(context, "programs.list", reporter, name=name)
+            result = call_with_retry(context, context.client.programs.list, name, reporter=reporter)
             progress = classify(result)
             if progress in ("done", "refused"):
                 return result, progress == "done"
@@ -167,7 +174,7 @@ def ask_hosts(context: Context, name: str) -> ExplainResult:
     """Ask all hosts about a program. If only one can run it, a note says so. Errors:
     NotDone if none can."""
     result = _until_built(context, name)
-    if step_of(result.note) is not None:  # a daemon of an earlier release takes that for a refusal
+    if step_of(result.reason) is not None:  # an older daemon takes that for a refusal
         return result
     if result.is_refused:
         raise NotDone(f"{name} waits: {result.note}", next_steps(result.program))
@@ -175,7 +182,7 @@ def ask_hosts(context: Context, name: str) -> ExplainResult:
         context.terminal.note(f"{name}: {result.note}")
         return result
     for choice in result.choices:
-        if choice.why_not.startswith(BUILD_FAILED):
+        if code_of(choice.reason) is Code.BUILD_FAILED:
             context.terminal.note(f"{name}: {choice.name} cannot take over: {choice.why_not}")
     return result
 
@@ -186,11 +193,11 @@ def _until_built(context: Context, name: str) -> ExplainResult:
     reporter = Reporter(context)
     try:
         while True:
-            result: ExplainResult = ask_patiently(context, "programs.explain", name=name)
+            result = call_with_retry(context, context.client.programs.explain, name)
             current = [
                 Activity(name=name, text=f"{each.name} is {each.why_not}", topic=each.name)
                 for each in sorted(result.choices, key=lambda choice: choice.name)
-                if is_building(each.why_not)
+                if code_of(each.reason) is Code.BUILDING
             ]
             if not current:
                 return result
@@ -300,7 +307,7 @@ def _cannot_leave(row: ProgramRow, instance: InstanceRow) -> bool:
     """Whether no other host takes an instance. Waiting for its health check would not change that,
     unless it has a volume, which is replicated once it has started."""
     if instance.state == "starting" and row.program is not None and row.program.data is None:
-        return instance.is_refused and step_of(instance.note) is None
+        return instance.is_refused and step_of(instance.reason) is None
     return is_refused(row, instance)
 
 

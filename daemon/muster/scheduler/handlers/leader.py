@@ -43,7 +43,7 @@ class LeaderHandlers(Handlers[ProgramHandlerContext]):
             overview = await self._overview(name)
             if name not in overview.programs:
                 raise no_program(name)
-            reasons = [c.why_not for c in overview.choices if to in ("", c.name, c.node)]
+            reasons = [c.reason for c in overview.choices if to in ("", c.name, c.node)]
             within_s = CHECK_TIMEOUT_S if "" in reasons else SLOW_CHECK_TIMEOUT_S
             is_unheard = "" not in reasons and not overview.is_complete
             if (

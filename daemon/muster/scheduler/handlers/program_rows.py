@@ -22,10 +22,11 @@ from muster_protocol.control.programs import (
 )
 from muster_protocol.errors import Refused
 from muster_protocol.programs.agent_names import SHARDS, shard_of
-from muster_protocol.programs.exchange import PULLING, InstanceState, Phase
-from muster_protocol.programs.loading import is_loading
+from muster_protocol.programs.exchange import InstanceState, Phase
+from muster_protocol.programs.reasons import LOADS, Code, cause_of, code_of, prefixed
 from muster_protocol.programs.records import InstanceEnd, Place, Program
-from muster_protocol.programs.schedule import NEXT_WAITS, NOT_DUE, TOO_LONG, next_run, why_never
+from muster_protocol.programs.schedule import next_run, why_never
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.instances import is_over, may_move
 from muster_protocol.scheduler.missed_targets import scores_of
 from muster_protocol.scheduler.overview import (
@@ -36,15 +37,8 @@ from muster_protocol.scheduler.overview import (
     choices_now,
     gpus_in_use,
 )
-from muster_protocol.scheduler.placement import (
-    DATA_FIRST,
-    NO_WORKER,
-    Choice,
-    is_refusal,
-    mismatch,
-    reasons,
-)
-from muster_protocol.scheduler.progress_notes import UNRESPONSIVE, awaits_health, is_awaiting_health
+from muster_protocol.scheduler.placement import NO_WORKER, Choice, is_refusal, mismatch, reasons
+from muster_protocol.scheduler.progress_notes import health_note
 from muster_protocol.types import NodeId
 from muster_protocol.volumes.start_rules import FORMER
 
@@ -162,12 +156,14 @@ class ProgramRows:
                 ChoiceRow(
                     name=choice.name,
                     score=choice.score,
-                    why_not=choice.why_not,
+                    why_not=str(choice.why_not),
+                    cause=cause_of(choice.why_not),
                     has_room=choice.has_capacity,
                 )
                 for choice in choices
             ],
-            note=note,
+            note=str(note),
+            cause=cause_of(note),
             is_refused=is_known and not fitting,
         )
 
@@ -179,7 +175,8 @@ class ProgramRows:
         absent |= {choice.name for choice in self._overview.choices if not choice.node}
         for name in sorted(absent - {choice.name for choice in evaluated}):
             is_alive = members.get(name) is MemberState.ALIVE
-            evaluated.append(Choice(NodeId(""), name, NO_WORKER if is_alive else UNRESPONSIVE, 0.0))
+            reason = NO_WORKER if is_alive else say(Code.UNRESPONSIVE)
+            evaluated.append(Choice(NodeId(""), name, reason, 0.0))
         return evaluated
 
     def program(self, name: str, key: str = "") -> ProgramRow:
@@ -199,7 +196,8 @@ class ProgramRows:
                 for host in hosts
             ]
         # If a run takes too long, nobody knows when the next one is.
-        is_late = any(instance.note in (TOO_LONG, NEXT_WAITS) for instance in instances)
+        codes = [code_of(instance.reason) for instance in instances]
+        is_late = Code.RUNS_SKIPPED in codes or Code.NEXT_RUN_WAITS in codes
         default_state = "stopped"
         next_wall = None
         if program is not None and program.is_wanted:
@@ -258,6 +256,7 @@ class ProgramRows:
             state="rolled-back" if is_rolled_back else view.state,
             is_new=view.is_new or is_rolled_back,
             why=failure.why,
+            cause=cause_of(failure.reason),
             copy=failure.slot,
             node=self._name(NodeId(failure.node)),
             epoch=failure.epoch,
@@ -276,23 +275,18 @@ class ProgramRows:
     def _instance_row(self, view: InstanceView, program: Program | None) -> InstanceRow:
         place = view.place
         state = _state(view, program)
-        problem = view.state.problem if view.state is not None and view.epoch else ""
-        has_check = program is not None and program.task.health is not None
-        is_starting = program is not None and is_awaiting_health(program, view.state)
-        if problem and is_starting and not is_loading(problem):
-            problem = awaits_health(problem)
-        elif problem and has_check and not is_loading(problem):
-            problem = f"its health check fails: {problem}"
+        problem = health_note(program, view.state) if view.state is not None and view.epoch else ""
         node = NodeId(place.node) if view.epoch else NodeId("")
         member = self._members.get(node)
         if member is not None and member.state not in PRESENT:
-            problem = UNRESPONSIVE
+            problem = say(Code.UNRESPONSIVE)
             state = "waiting" if view.state is None else state
         # For an idle instance, `ended` and `next_wall` say more than the note.
         is_idle = state == "scheduled" or (program is not None and is_over(program, place))
-        note = "" if is_idle else view.note or problem
+        note = "" if is_idle else view.reason or problem
         if state == "scheduled" and program and program.at_boot and not program.is_paused:
             note = f"it runs after the next boot of {self._name(NodeId(view.slot))}"
+        code = code_of(note)
         return InstanceRow(
             copy=view.slot,
             state=state,
@@ -303,12 +297,13 @@ class ProgramRows:
             version=self._version(view, program),
             failures=place.failures,
             ended=self._ended(place.ended) if place.ended is not None else None,
-            note=note,
+            note=str(note),
+            cause=cause_of(note),
             is_refused=view.is_refused,
             is_leaving=view.epoch in self._leaving,
             gpus=place.gpus if view.epoch else 0,
-            pulling=list(self._overview.pulling.get(view.name, ())) if note == PULLING else [],
-            **(self._copied(view.name) if DATA_FIRST in note else {}),
+            pulling=list(self._overview.pulling.get(view.name, ())) if code is Code.PULLING else [],
+            **(self._copied(view.name) if code is Code.COPYING else {}),
             **(_metrics(view.state) if view.state is not None and view.epoch else {}),
         )
 
@@ -326,6 +321,7 @@ class ProgramRows:
             epoch=ended.epoch,
             code=ended.code,
             why=ended.why,
+            cause=cause_of(ended.reason),
             wall=ended.wall,
             was_interrupted=ended.was_interrupted,
         )
@@ -340,14 +336,15 @@ def _merge_shards(shards: list[InstanceRow]) -> InstanceRow:
         shards, key=lambda shard: (STATES_BY_URGENCY.index(shard.state), -(shard.age_s or 0))
     )
     cores = [shard.cores for shard in shards if shard.cores is not None]
-    note = worst.note or next((shard.note for shard in shards if shard.note), "")
-    if note and not (worst.node or is_loading(note)) and len(shards) < SHARDS:
-        note = f"a part of it waits: {note}"
+    note = worst.reason or next((shard.reason for shard in shards if shard.note), "")
+    if note and not (worst.node or code_of(note) in LOADS) and len(shards) < SHARDS:
+        note = prefixed("a part of it waits", note)
     return replace(
         worst,
         copy="" if len(shards) > 1 else worst.copy,
         version=min(shard.version for shard in shards),
-        note=note,
+        note=str(note),
+        cause=cause_of(note),
         memory_bytes=sum(shard.memory_bytes or 0 for shard in shards) or None,
         cores=sum(cores) if cores else None,
     )
@@ -372,7 +369,7 @@ def _state(view: InstanceView, program: Program | None) -> str:
     if program is None or not program.is_wanted:
         return "stopped"
     if program.has_schedule:
-        return "scheduled" if view.note == NOT_DUE else "waiting"
+        return "scheduled" if code_of(view.reason) is Code.NOT_DUE else "waiting"
     # This version has run before: a job that is over, or a service that failed too often.
     if place.ended is not None and place.version == program.version:
         if is_over(program, place):

@@ -23,11 +23,7 @@ from muster.scheduler.handlers.program_logs import ProgramLogs
 from muster.scheduler.handlers.program_rows import ProgramRows, instances_here, worker_link_of
 from muster.scheduler.handlers.removed_volumes import remember_volume
 from muster.scheduler.handlers.versions import Versions
-from muster.scheduler.handlers.volume_status import (
-    place_of,
-    refuse_new_version,
-    require_volume,
-)
+from muster.scheduler.handlers.volume_status import place_of, refuse_new_version, require_volume
 from muster.store.handlers.stored_records import NEW, StoredRecords, until_cluster_version
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.control import programs as p
@@ -37,7 +33,9 @@ from muster_protocol.membership.member import resolve_member
 from muster_protocol.programs import declare
 from muster_protocol.programs.exchange import VOLUMES_SINCE
 from muster_protocol.programs.history import history_key
+from muster_protocol.programs.options import GROUPS_SINCE
 from muster_protocol.programs.pools import is_pool_queue, queue_name
+from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import (
     APART,
     BEFORE,
@@ -47,7 +45,6 @@ from muster_protocol.programs.records import (
     ENTRIES,
     FENCES,
     MOVES,
-    NEEDED,
     PLACES,
     PROGRAMS,
     RESUME,
@@ -75,7 +72,7 @@ from muster_protocol.scheduler.overview import (
     is_gated,
     unfenced,
 )
-from muster_protocol.scheduler.placement import NO_REPLICA, NO_WORKER, is_refusal
+from muster_protocol.scheduler.placement import NO_WORKER, is_refusal
 from muster_protocol.scheduler.replicas import ON_TRIAL
 from muster_protocol.scheduler.stored import no_program
 from muster_protocol.types import NodeId
@@ -168,7 +165,7 @@ class ProgramHandlers(LeaderHandlers):
         return await self._change("start", params, caller, change)
 
     async def programs_hold(self, params: p.HoldParams, caller: Caller) -> DoneResult:
-        await until_cluster_version(self._node, NEEDED["is_paused"])
+        await until_cluster_version(self._node, GROUPS_SINCE)
         change = partial(declare.held, is_held=params.is_held, wall=self._clock.wall())
         command = "hold" if params.is_held else "resume"
         state = "is held" if params.is_held else "goes on"
@@ -231,7 +228,7 @@ class ProgramHandlers(LeaderHandlers):
                 await records.write(item.key, None)
         for prefix in (STATES, BEFORE, UNDO, WITHDRAWN, APART, DATA, ROLLOUTS):
             await records.write(prefix + name, None)
-        if self._node.cluster_version() >= NEEDED["has_many_agents"]:
+        if self._node.cluster_version() >= GROUPS_SINCE:
             await records.delete_prefix(entries_of(name))
             for prefix in (STATES, ENTRIES, BEFORE, APART):
                 await records.delete_prefix(f"{prefix}{name}/")
@@ -273,7 +270,7 @@ class ProgramHandlers(LeaderHandlers):
             self._check_member(params.to)
             raise Refused("conflict", f"{params.to} cannot run {name}: {NO_WORKER}")
         is_there = instances[slot].epoch and instances[slot].place.node == choice.node
-        is_refused = is_refusal(choice.why_not) and choice.why_not != NO_REPLICA
+        is_refused = is_refusal(choice.why_not) and code_of(choice.why_not) is not Code.NO_REPLICA
         if (is_refused or is_busy(choice.why_not)) and not is_there:
             raise Refused("conflict", f"{choice.name} cannot run {name}: {choice.why_not}")
         self._audit.command(caller, "move", {"program": name, "to": choice.name})

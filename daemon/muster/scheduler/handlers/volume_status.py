@@ -8,6 +8,7 @@ from typing import Final
 from muster_protocol.control.programs import DataRow, HostDataRow
 from muster_protocol.errors import Refused
 from muster_protocol.programs.exchange import HostData, SentReplica
+from muster_protocol.programs.reasons import cause_of
 from muster_protocol.programs.records import LIVE, DataRules, NewestReplica, Place, VolumeVersion
 from muster_protocol.scheduler.overview import DataView, Overview, is_gated
 from muster_protocol.types import NodeId
@@ -65,6 +66,7 @@ def data_row(overview: Overview, name: str, names: Mapping[NodeId, str]) -> Data
         node=node and known.label(node),
         last=last and known.label(last),
         why_not=view.why_not,
+        cause=cause_of(view.reason),
         pause_s=here.pause_s,
         rules=program.data or DataRules(),
         hosts=sorted(hosts, key=lambda host: (host.mark, host.edits), reverse=True),

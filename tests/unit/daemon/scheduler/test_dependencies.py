@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from muster.scheduler.handlers.deploy_rights import check_code
@@ -12,8 +13,10 @@ from muster_protocol.access.rights import rights_of
 from muster_protocol.control.programs import PutParams
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.dependencies import stored_files, with_digests
-from muster_protocol.programs.loading import BUILD_FAILED, building, lacks_spare
+from muster_protocol.programs.loading import building
+from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import CODE, AgentCode, Dependencies, Program, Task
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.problems import problems_of_programs
 from muster_protocol.scheduler.stored import items
 from muster_protocol.types import Severity
@@ -62,15 +65,16 @@ async def test_a_host_with_the_packages_still_imports_an_agent_before_it_takes_o
 async def test_a_note_says_when_no_spare_host_has_the_packages():
     daemon = ProgramsDaemon()
     answers = daemon.cluster.deps_answers
-    answers["h1", "build"] = BUILD_FAILED
+    answers["h1", "build"] = say(Code.BUILD_FAILED, error="no index")
     await put(daemon, SERVICE, prefer=("h0",))
     assert (await instance_after(daemon, 11.0)).note == ""
     answers["h2", "build"] = building(3)
     note = (await instance_after(daemon, 11.0)).note
     assert "h2: installing packages" in note
-    assert not lacks_spare(note)
-    answers["h2", "build"] = BUILD_FAILED
-    assert lacks_spare((await instance_after(daemon, 11.0)).note)
+    assert code_of((await instance_after(daemon, 0.0)).reason) is Code.OTHER
+    answers["h2", "build"] = say(Code.BUILD_FAILED, error="no index")
+    row = await instance_after(daemon, 11.0)
+    assert msgspec.to_builtins(row)["cause"] == {"code": "no-spare"}
     (problem,) = problems_of_programs(await daemon.overview(deadline=0.0), wall=0.0)
     assert problem.severity is Severity.WARNING
 

@@ -21,7 +21,7 @@ from muster.worker.addresses import Addresses
 from muster.worker.admission import CHECK_TIMEOUT_S, REASON_CHARS_MAX, Admission
 from muster.worker.cgroups import Cgroups
 from muster.worker.host_command import Accounts, Commands, ProcessSpec
-from muster.worker.instances import CannotStart
+from muster.worker.instances import CommandTimedOut
 from muster.worker.processes import Processes
 from muster_protocol.programs.exchange import CheckProgram, Fit
 from muster_protocol.programs.records import AgentCode, Health, Task
@@ -249,12 +249,12 @@ async def test_a_lookup_that_times_out_is_no_refusal(tmp_path: Path) -> None:
 
     class Slow(Processes):
         async def run_short(self, command: ProcessSpec, *, timeout_s: float) -> tuple[int, str]:
-            raise CannotStart(f"{command.argv[0]} did not end within {timeout_s:g} s")
+            raise CommandTimedOut(f"{command.argv[0]} did not end within {timeout_s:g} s")
 
     processes = Slow(clock=TrioClock(), lock=-1, cgroups=None)
     admission = make_admission(tmp_path, processes, TrioClock())
     fit = await admission.check(CheckProgram("web", 1, Task(command=("true",))))
-    assert not is_refusal(fit.why_not)
+    assert not is_refusal(fit.reason)
     assert fit.why_not
 
 
@@ -283,7 +283,7 @@ async def test_what_a_limited_deploy_has_changed_does_not_run_as_root(
     started.clear()
     fit = await admission.check(CheckProgram("web", 2, replace(task, not_as_root=True)))
     assert fit.why_not.startswith("it would run as root, but somebody with a limited `deploy`")
-    assert is_refusal(fit.why_not)
+    assert is_refusal(fit.reason)
     assert not started
 
 

@@ -26,8 +26,10 @@ from muster.worker.host_command import Accounts, Commands
 from muster.worker.instances import CannotStart, ExitStatus
 from muster.worker.processes import Processes
 from muster_protocol.programs.exchange import CheckProgram, RunInstance
-from muster_protocol.programs.loading import BLOCKED, is_contended, is_loading
+from muster_protocol.programs.loading import is_contended
+from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import AgentCode, Task
+from muster_protocol.programs.wording import say
 from muster_protocol.worker.messages import WorkerHello
 
 pytestmark = pytest.mark.slow
@@ -308,7 +310,7 @@ async def verdict(checks: AgentChecks, order: RunInstance) -> str:
     """The first answer other than `loading`."""
     checks.keep({order.name: order.version})
     check = CheckProgram(order.name, order.version, order.task, may_load=True)
-    while is_loading(answer := await checks.check(check)):
+    while code_of(answer := await checks.check(check)) is Code.LOADING:
         pass
     return answer
 
@@ -370,7 +372,8 @@ async def test_an_import_is_loading_until_its_limit(
     order = run(SLEEPS)
     order = replace(order, task=replace(order.task, start_within_s=0.3))
     checks.keep({"counter": 1})
-    assert is_loading(await checks.check(CheckProgram("counter", 1, order.task, may_load=True)))
+    reply = await checks.check(CheckProgram("counter", 1, order.task, may_load=True))
+    assert code_of(reply) is Code.LOADING
     with trio.fail_after(10):
         (trial,) = agents.of_earlier_versions("counter", 2)
         why = await verdict(checks, order)
@@ -387,7 +390,7 @@ async def test_a_model_that_fits_once_is_loaded_when_its_earlier_version_has_end
     with trio.fail_after(20):
         assert await verdict(checks, order) == ""
         old = agents.start(order, log)
-        assert await verdict(checks, newer) == BLOCKED
+        assert await verdict(checks, newer) == say(Code.LOAD_BLOCKED)
         agents.remove(old)
         await old.process.has_ended.wait()
         assert await verdict(checks, newer) == ""

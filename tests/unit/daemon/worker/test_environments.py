@@ -26,7 +26,7 @@ from muster.worker.environments import Environments, host_sources
 from muster.worker.host_command import Accounts, Commands
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.dependencies import MINIMUM_VERSIONS
-from muster_protocol.programs.loading import BUILD_FAILED, is_building
+from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import Dependencies, Task
 from testkit.wheels import only_wheels, write_empty_runtime, write_wheel
 
@@ -197,7 +197,8 @@ async def test_a_failed_build_is_retried_after_a_backoff_or_a_restart(
     await nursery.start(host.environments.run)
     for wait_s, version, attempts in [(0, 1, 1), (14, 1, 1), (2, 1, 2), (16, 1, 2), (0, 2, 3)]:
         await trio.sleep(wait_s)
-        assert BUILD_FAILED in await host.environments.check("app", version, task_of("a"))
+        reply = await host.environments.check("app", version, task_of("a"))
+        assert code_of(reply) is Code.BUILD_FAILED
         assert host.reads == attempts
 
 
@@ -206,7 +207,7 @@ async def test_a_build_ends_when_nobody_asks_about_it(host, nursery, autojump_cl
     host.has_leader = False
     for wait_s, attempts in [(0, 1), (50, 1), (50, 1), (100, 2)]:
         await trio.sleep(wait_s)
-        assert is_building(await host.environments.check("app", 1, task_of("a")))
+        assert code_of(await host.environments.check("app", 1, task_of("a"))) is Code.BUILDING
         assert host.reads == attempts
 
 

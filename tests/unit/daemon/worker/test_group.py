@@ -15,6 +15,7 @@ from muster.base.world import TrioClock
 from muster.worker.group import Group, Member, Shared
 from muster.worker.instances import ExitStatus
 from muster_protocol.programs.exchange import HealthChecked, Killed, RunInstance
+from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import Health, InstanceEnd, Place, Program, Task
 from muster_protocol.scheduler.instances import FAILURES_PER_HOST, freed
 
@@ -258,7 +259,8 @@ async def test_an_application_comes_up_however_slow_its_database_is(autojump_clo
         nursery.start_soon(host.run)
         for _ in range(30):
             await _crash(host, "app")
-        assert host.group.problem == "app: it restarts, because it ended with exit code 3"
+        assert str(host.group.problem) == "app: it restarts, because it ended with exit code 3"
+        assert code_of(host.group.problem) is Code.MEMBER_RESTARTS
         host.running["db"].works()
         assert not host.group.is_up.is_set()
         with trio.fail_after(12):
@@ -317,7 +319,7 @@ async def test_a_failing_check_restarts_only_its_member(autojump_clock: object) 
         host.running["app"].works("its health check failed 3 times", may_go_on=False)
         await trio.sleep(7)
         assert host.events == ["stop app", "kill app", "app has ended", "start app"]
-        assert host.group.problem.endswith("exit code 0: its health check failed 3 times")
+        assert str(host.group.problem).endswith("exit code 0: its health check failed 3 times")
         host.running["app"].works()
         assert host.reported[-1] == HealthChecked(7, "", may_go_on=True)
         assert all(event.may_go_on for event in host.reported)

@@ -40,8 +40,13 @@ from muster_protocol.programs.records import (
     WorkerSession,
     record_bytes,
 )
-from muster_protocol.scheduler.overview import HostView, InstanceView, Overview, OverviewRequest
-from muster_protocol.scheduler.placement import Choice
+from muster_protocol.scheduler.overview import (
+    ChoiceView,
+    HostView,
+    InstanceView,
+    Overview,
+    OverviewRequest,
+)
 from muster_protocol.types import NodeId
 from muster_protocol.worker.messages import LOGS_WANTED, LogsWanted
 
@@ -98,7 +103,7 @@ SHOWN: list[Any] = [
         programs={"web": PROGRAM},
         instances=(InstanceView("web", "0", 12, PLACE, STATE, "it is stopped"),),
         hosts=(HostView(NODE, 1, False, "b"),),
-        choices=(Choice(NODE, "n1", "", 0.8),),
+        choices=(ChoiceView(NODE, "n1", "", 0.8),),
     ),
 ]
 

@@ -14,6 +14,7 @@ from muster_protocol.programs.exchange import (
     StopInstance,
     WorkerRenewal,
 )
+from muster_protocol.programs.reasons import Code
 from muster_protocol.programs.records import (
     PLACES,
     SESSIONS,
@@ -24,10 +25,10 @@ from muster_protocol.programs.records import (
     WorkerSession,
 )
 from muster_protocol.programs.rollouts import Rollout
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.checks import EXPLAIN_CHECK_S
 from muster_protocol.scheduler.director import Director
 from muster_protocol.scheduler.overview import OverviewRequest
-from muster_protocol.scheduler.placement import UNCHECKED
 from muster_protocol.scheduler.stored import StoredPrograms
 from muster_protocol.scheduler.withdrawals import WITHDRAWAL_S
 from muster_protocol.scheduler.worker_sessions import LATE_RENEWAL_S
@@ -60,13 +61,13 @@ def test_hosts_check_a_program_while_somebody_asks_where_it_can_run() -> None:
         return choice.why_not
 
     assert checks(2.0) == []
-    assert why_not(2.0) == UNCHECKED
+    assert why_not(2.0) == say(Code.UNCHECKED).text
     assert checks(2.1) == [2.0]
     fits = (Fit("backup", 1, "there is no program backup", asked=2.0),)
     renew = WorkerRenewal(2, SESSION, False, HostFacts(boot="b"), HostLoad(), fits=fits)
     director.worker_sessions.receive(NODE, renew, 2.2)
     assert why_not(2.3) == "there is no program backup"
-    assert why_not(8.0) == UNCHECKED, "an answer before this question is too old"
+    assert why_not(8.0) == say(Code.UNCHECKED).text, "an answer before this question is too old"
     assert checks(8.1) == [8.0]
     assert checks(8.0 + EXPLAIN_CHECK_S) == []
 

@@ -5,18 +5,15 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from muster_protocol.programs.reasons import Code
 from muster_protocol.programs.records import AgentCode, InstanceEnd, Place, Program, Task
 from muster_protocol.programs.schedule import Due, run_due
-from muster_protocol.scheduler.instances import (
-    FAILURES_MAX,
-    HOST_LOST,
-    SHARD_BACKOFF_S_MAX,
-    STABLE_S,
-    is_over,
-)
+from muster_protocol.programs.wording import say
+from muster_protocol.scheduler.instances import FAILURES_MAX, SHARD_BACKOFF_S_MAX, STABLE_S, is_over
 from muster_protocol.scheduler.kinds import kind_of
 from muster_protocol.types import NodeId
 
+HOST_LOST = say(Code.HOST_LOST).text
 SERVICE = Program(task=Task(command=("serve",)))
 NIGHTLY = Program(
     task=Task(command=("backup",), once=True), cron="0 3 * * *", zone="UTC", declared_wall=0.0

@@ -29,7 +29,8 @@ from muster_protocol.programs.exchange import (
     StopInstance,
     WorkerRenewal,
 )
-from muster_protocol.programs.loading import BLOCKED, TOO_SLOW, loading
+from muster_protocol.programs.loading import loading
+from muster_protocol.programs.reasons import Code, cause_of
 from muster_protocol.programs.records import (
     CLUSTER,
     DATA,
@@ -51,6 +52,7 @@ from muster_protocol.programs.records import (
     VolumeVersion,
     record_bytes,
 )
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.changes import NOTHING, ClusterSignal, PlannedChange
 from muster_protocol.scheduler.director import Director
 from muster_protocol.scheduler.instances import FAILBACK_DELAY_S
@@ -188,7 +190,9 @@ class Host:
                 code = order.task.agent
                 why_not = self.cannot.get(code.module if code is not None else order.name, "")
                 why_not = self._import(order) or why_not
-                self._fits[order.name, order.version] = Fit(order.name, order.version, why_not)
+                self._fits[order.name, order.version] = Fit(
+                    order.name, order.version, str(why_not), cause=cause_of(why_not)
+                )
                 self._check_anew(order, why_not)
             elif isinstance(order, RunInstance) and order.epoch not in self.states:
                 assert order.data is not None or not order.task.data, "it starts with any data"
@@ -213,9 +217,11 @@ class Host:
         running = (each for each in self.states.values() if each.phase is not Phase.ENDED)
         if self.is_tight and any(each.version < order.version for each in running):
             self.imports[key] = self.at
-            return BLOCKED
+            return say(Code.LOAD_BLOCKED)
         for_s = self.at - self.imports[key]
-        return TOO_SLOW if self.is_starved else loading(for_s) if for_s < self.import_s else ""
+        if self.is_starved:
+            return say(Code.LOAD_TOO_SLOW, limit_s=10)
+        return loading(for_s) if for_s < self.import_s else ""
 
     def _check_anew(self, order: CheckProgram, why_not: str) -> None:
         """Give instances the new health check of their program, if it succeeds."""
@@ -399,7 +405,7 @@ class Cluster:
 
     def _why(self, copy: str) -> list[str]:
         assert self._director is not None
-        notes = {_named("/".join(each)): note for each, note in self._director.notes.items()}
+        notes = {_named("/".join(each)): str(note) for each, note in self._director.notes.items()}
         return [notes.get(copy, "there is no reason")]
 
     def _without(self, host: str) -> list[str]:
@@ -570,7 +576,7 @@ def test_a_unit_does_not_start_with_a_volume_that_no_host_has() -> None:
     cluster.wait(5.0)
     assert not cluster._stored().places
     assert cluster._director is not None
-    (note,) = cluster._director.notes.values()
+    (note,) = map(str, cluster._director.notes.values())
     assert "no host has files in /srv/wbe: correct this" in note
     cluster._put("web", Program(task=task, version=2, data=DataRules(use="b", use_wall=MIDNIGHT)))
     cluster.wait(10.0)

@@ -53,7 +53,7 @@ def decided(
     director.decide(stored, NODES, now=now, wall=now)
     steps = director.decide(stored, NODES, now=now + 5.0, wall=now)
     given = [step.signals[0].data["node"] for step in steps if PLACES in step.operation.key]
-    return given, director.notes.get(("db", "0"), "")
+    return given, str(director.notes.get(("db", "0"), ""))
 
 
 def fit(why_not: str = "", *, runs: bool = False) -> Fit:

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from muster_protocol.programs.exchange import HostData, InstanceState, Phase, SentReplica, SetAside
+from muster_protocol.programs.reasons import Code
 from muster_protocol.programs.records import (
     LIVE,
     NO_MARK,
@@ -24,7 +25,7 @@ from muster_protocol.programs.records import (
     Task,
     VolumeVersion,
 )
-from muster_protocol.programs.schedule import NOT_DUE, TOO_LONG
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.instances import FAILURES_MAX, freed
 from muster_protocol.scheduler.overview import DataView, InstanceView, Overview, instances_of
 from muster_protocol.scheduler.problems import REBOOT_S, WAITING_S, problems_of_programs
@@ -131,7 +132,7 @@ def test_a_service_is_a_problem_if_its_health_check_fails_after_a_restart() -> N
 def test_a_failed_run_of_a_schedule_is_a_problem_until_one_ends_well(
     place: dict[str, Any], found: list[str]
 ) -> None:
-    assert reported(HOURLY, waits(NOT_DUE, due_wall=NOON, **place)) == found
+    assert reported(HOURLY, waits(say(Code.NOT_DUE).text, due_wall=NOON, **place)) == found
 
 
 def test_a_job_that_has_failed_is_a_problem_until_somebody_acts() -> None:
@@ -162,7 +163,7 @@ HANGS: Final = "wiki has been running since 2027-01-15 12:00, so its run of"
 def test_a_run_that_hangs_is_a_problem_as_soon_as_the_next_one_is_due(
     hours: int, found: list[str]
 ) -> None:
-    note = TOO_LONG if hours else ""
+    note = say(Code.RUNS_SKIPPED).text if hours else ""
     assert reported(HOURLY, runs(due_wall=NOON, note=note), wall=NOON + hours * HOUR_S) == found
 
 

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from muster_protocol.programs.exchange import NOT_RENEWED, HostData, SentReplica
+from muster_protocol.programs.exchange import HostData, SentReplica
+from muster_protocol.programs.reasons import Code
 from muster_protocol.programs.records import (
     LIVE,
     NO_MARK,
@@ -21,7 +22,8 @@ from muster_protocol.programs.records import (
     Task,
     VolumeVersion,
 )
-from muster_protocol.scheduler.placement import UNCHECKED, Choice
+from muster_protocol.programs.wording import say
+from muster_protocol.scheduler.placement import Choice
 from muster_protocol.scheduler.replicas import UNVERIFIED, Receivers, Replicas
 from muster_protocol.scheduler.stored import StoredPrograms
 from muster_protocol.types import NodeId
@@ -156,7 +158,9 @@ def outcome(choice: DataChoice) -> str:
     """The names of the nodes, and the seconds that are missing; or why none may start it."""
     origin, nodes = choice.origin, "".join(node[0] for node in choice.nodes)
     is_whole = origin.base == origin.before
-    return choice.why_not or (nodes if is_whole else f"{nodes} {origin.until - origin.wall:.0f}")
+    return str(choice.why_not) or (
+        nodes if is_whole else f"{nodes} {origin.until - origin.wall:.0f}"
+    )
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -274,7 +278,7 @@ def test_among_equal_marks_an_edited_volume_is_newest() -> None:
     ("end", "waits"),
     [
         ({"code": -15, "was_interrupted": True}, True),
-        ({"code": -15, "was_interrupted": True, "why": NOT_RENEWED}, False),
+        ({"code": -15, "was_interrupted": True, "why": say(Code.LEASE_EXPIRED).text}, False),
         ({"code": 1}, False),
         ({"was_interrupted": True}, False),
     ],
@@ -307,7 +311,7 @@ def test_no_host_starts_a_program_before_its_last_one_has_checked_for_edits() ->
     copies.bind(StoredPrograms(), SimpleNamespace(is_checking=lambda node, *_: node == A))
     choices = [Choice(A, "a", "it is drained", 0.0), Choice(B, "b", "", 0.0)]
     judged = copies.restrict(("wiki", "0"), program, ended(9), choices)
-    assert [each.why_not for each in judged] == ["it is drained", UNCHECKED]
+    assert [each.why_not for each in judged] == ["it is drained", say(Code.UNCHECKED)]
 
 
 def test_an_earlier_verification_does_not_count_for_the_final_snapshot() -> None:

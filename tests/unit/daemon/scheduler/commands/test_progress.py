@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from muster.client.blocking import Client
 from muster.client.errors import Unreachable
-from muster.control.cli.context import Context
 from muster.control.cli.main import run
 from muster.control.cli.render import Terminal
 from muster.scheduler.commands.progress import Activity, Reporter
@@ -37,7 +37,7 @@ from muster_protocol.control.programs import (
 )
 from muster_protocol.programs.records import Health, Program, Task
 from testkit.commandline import Outcome, muster
-from testkit.fake_daemon import FakeDaemon, Stream, a_member, refusal
+from testkit.fake_daemon import FakeDaemon, Stream, a_member, hello, refusal
 
 Muster = Callable[..., Outcome]
 
@@ -267,6 +267,10 @@ def test_a_move_asks_an_older_daemon_again_while_the_host_checks(
     at: Muster, daemon: FakeDaemon
 ) -> None:
     busy = refusal(Code.CONFLICT, "n2 cannot run web: it has not checked yet whether it can")
+    daemon.answers("programs.list", web(on("n1")))
+    daemon.answers("programs.move", busy, DoneResult(message="web moves to n2"))
+    assert at("move", "web", "--to", "n2").code == 8, "from this release, that is a program's text"
+    daemon.greeting = hello(minor=4)
     daemon.answers("programs.move", busy, busy, DoneResult(message="web moves to n2"))
     daemon.answers("programs.list", web(on("n1")), web(on("n2")))
     assert at("move", "web", "--to", "n2").code == 0
@@ -479,15 +483,15 @@ def test_the_step_of_a_rollout_fits_into_80_columns(
 def test_a_wait_outlasts_a_restart_of_the_daemon_but_not_its_end(
     at: Muster, daemon: FakeDaemon, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ask = Context.ask
+    ask = Client.call
     back_at = 20.0
 
-    def ask_unless_down(context: Context, method: str, **fields: Any) -> Any:
+    def ask_unless_down(client: Client, method: str, **fields: Any) -> Any:
         if method == "programs.list" and clock.now < back_at:
             raise Unreachable("no daemon at its socket")
-        return ask(context, method, **fields)
+        return ask(client, method, **fields)
 
-    monkeypatch.setattr(Context, "ask", ask_unless_down)
+    monkeypatch.setattr(Client, "call", ask_unless_down)
     daemon.answers("programs.list", web(on("n1"), rollout=HEALTHY))
     assert at(*RUN).code == 0
     back_at = 999.0

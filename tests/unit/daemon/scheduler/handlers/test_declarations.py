@@ -9,8 +9,9 @@ from muster.base.config.schema import ClusterSection, Config
 from muster_protocol.agents.state import SavedState
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import Refused, UsageError
-from muster_protocol.programs.exchange import MEMBER_RESTARTS, HealthChecked
+from muster_protocol.programs.exchange import HealthChecked
 from muster_protocol.programs.history import DECLARATIONS_MAX
+from muster_protocol.programs.reasons import Code, prefixed
 from muster_protocol.programs.records import (
     STATES,
     AgentCode,
@@ -20,6 +21,7 @@ from muster_protocol.programs.records import (
     Task,
     place_key,
 )
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.overview import OverviewRequest
 from muster_protocol.scheduler.problems import problems_of_programs
 from muster_protocol.scheduler.secret_files import contents
@@ -111,7 +113,7 @@ async def test_a_member_that_restarts_for_a_minute_fails_its_trial(daemon, withi
     await deploy(daemon, "one", on_failure="rollback")
     await deploy(daemon, "sick", on_failure="rollback", healthy_within_s=within_s, for_s=5.0)
     ((host, process),) = daemon.cluster.running()
-    why = f"app: {MEMBER_RESTARTS} ended with exit code 1"
+    why = prefixed("app", say(Code.MEMBER_RESTARTS, ending="ended with exit code 1"))
     daemon.cluster._deliver(host, host.machine, HealthChecked(process.epoch, why, may_go_on=True))
     daemon.run(50.0)
     assert (await row(daemon)).rollout.state == "trial"

@@ -1,0 +1,66 @@
+"""Renders the reasons that have a code.
+
+No decision of this release depends on these sentences. Releases up to 0.4.0 compare them, though,
+so a test pins them for as long as such a release may be in a cluster.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from muster_protocol.programs.reasons import Cause, Code, Tagged
+
+SENTENCES: Final = {
+    Code.UNCHECKED: "it has not checked yet whether it can",
+    Code.CHECK_HANGS: "the last check still hangs",
+    Code.PULLING: "it pulls the image",
+    Code.LOADING: "loading ({detail})",
+    Code.BUILDING: "loading ({detail})",
+    Code.BUILD_FAILED: "its packages cannot be installed: {error}",
+    Code.LOAD_BLOCKED: "it loads the new version once the running one has ended",
+    Code.LOAD_TOO_SLOW: "its code was not loaded within {limit_s:.0f} s",
+    Code.TOO_FEW_GPUS: "the host has {gpus}",
+    Code.GPUS_BUSY: "its GPUs are in use",
+    Code.GPUS_RESERVED: "its free GPUs are reserved for programs that come first",
+    Code.NO_REPLICA: "it has no replica of its volume yet",
+    Code.COPYING: "its data go there first{left}",
+    Code.REPLICA_CHANGED: "somebody has changed the replica: {path}",
+    Code.OTHER_DIRECTORIES: "the program is about to get another directory",
+    Code.UNRESPONSIVE: "musterd does not answer there",
+    Code.CHECKING: "the hosts check whether they can run it",
+    Code.NEW_LEADER: "the new leader waits for the hosts to report",
+    Code.FORMER_CLUSTER: "it starts when nothing of the former cluster can still run",
+    Code.FENCING: "{host} is unresponsive, and is fenced before this starts elsewhere",
+    Code.AWAITS_CHOSEN_HOST: "it waits for {host}, whose data somebody has chosen",
+    Code.AWAITS_SNAPSHOT: (
+        "it waits for {hosts}, which keeps the snapshot from before the new version"
+    ),
+    Code.GPU_QUEUED: "waiting for {gpus}{ahead}",
+    Code.GPU_QUEUE_BLOCKED: "waiting for {gpus}, but services hold the GPUs",
+    Code.GPUS_HELD: "it needs {gpus}, but other services hold the GPUs",
+    Code.NO_SPARE: "no spare host is ready ({hosts})",
+    Code.NOT_DUE: "the next run is not due yet",
+    Code.RUNS_SKIPPED: "it still runs, so planned runs are left out",
+    Code.NEXT_RUN_WAITS: "it still runs, and the next run waits for its end",
+    Code.AWAITS_HEALTH: "waiting for its health check (so far: {detail})",
+    Code.UNHEALTHY: "its health check fails: {detail}",
+    Code.MEMBER_RESTARTS: "it restarts, because it {ending}",
+    Code.LOST_CHANGE: "{warning}",
+    Code.HOST_LOST: "its host was dead, cut off or too busy",
+    Code.LEASE_EXPIRED: "the cluster did not renew this host's lease",
+    Code.SESSION_CLOSED: "the session of this host was closed",
+    Code.LOAD_FAILED: "it did not load: {error}",
+    Code.LOAD_CRASHED: "it did not load",
+    Code.MOVED_BY_OPERATOR: "an operator moves it",
+    Code.HOST_DRAINED: "its host is drained",
+    Code.HOST_EXCLUDED: "it may not run there any more",
+    Code.HOST_UNWELL: "its host is not well",
+    Code.KEPT_FAILING: "it kept failing there",
+    Code.SPREAD: "its agents are spread evenly over the hosts",
+}
+
+
+def say(code: Code, *, host: str = "", detail: str = "", **words: object) -> Tagged:
+    """Make a reason. `host` and `detail` also go into its cause, and `words` only into its text."""
+    text = SENTENCES[code].format(host=host, detail=detail, **words)
+    return Tagged(Cause(code.value, host, detail), text)
