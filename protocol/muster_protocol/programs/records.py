@@ -413,8 +413,8 @@ class Program(Record, frozen=True, kw_only=True):
         task = muster.Task(command=("/bin/sleep", "600"))
         await cluster.programs.put("sleeper", muster.Program(task=task, replicas=2), replace=True)
 
-    Most fields match an option of `muster run`. The daemon sets `version`, `is_wanted`,
-    `declared_wall`, `number` and `secrets_id`.
+    Most fields match an option of `muster run`. The daemon keeps its own records in further
+    fields: leave those at their defaults.
     """
 
     task: Task

@@ -16,9 +16,10 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from msgspec.structs import replace
 
-from muster.agents.process.durable_mailbox import DurableMailbox, Respond
+from muster.agents.process.durable_mailbox import DurableMailbox
 from muster.agents.process.keyed import KeyedHost, KeyedRun
 from muster.agents.process.lifecycle import AgentRun, DurableAgentHost, Ports, TakenOver
+from muster.agents.process.open_calls import Respond
 from muster.agents.process.open_streams import OpenStreams
 from muster.agents.process.shard import ShardRun
 from muster.base.world import TrioClock
@@ -33,6 +34,7 @@ from muster_protocol.agents.shard import AwakeAgents
 from muster_protocol.agents.state import SavedState
 from muster_protocol.effects import Notify
 from muster_protocol.errors import LocalError, Refused
+from muster_protocol.programs.reasons import Cause
 from muster_protocol.worker.machine import WorkerMachine
 from muster_simulator.machines.agents_checker import STEPS, Lister, check_entries
 from muster_simulator.machines.worker_hosts import HostProcess, WorkerHost
@@ -146,12 +148,12 @@ class AgentProcess:
         else:
             self.run.receive_call(call, caller)
 
-    def caller_left(self, over: link.CallOver) -> None:
+    def caller_left(self, over: link.CancelCall) -> None:
         """The caller of this call waits no longer."""
         if not self.streams.caller_left(over):
             self._abandon(over)
 
-    def _abandon(self, over: link.CallOver) -> None:
+    def _abandon(self, over: link.CancelCall) -> None:
         self.run.caller_left(over)
 
     def start_soon(self, function: Callable[..., Coroutine[float, None, None]], *args: Any) -> None:

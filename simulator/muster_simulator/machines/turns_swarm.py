@@ -33,7 +33,7 @@ class _Call(PendingCall):
 
     def _end(self, outcome: link.CallOutcome) -> None:
         cluster = self._cluster
-        over = link.CallOver(self._agent, self._call.session, self._call.request)
+        over = link.CancelCall(self._agent, self._call.session, self._call.request)
         if outcome.refusal == "unknown-outcome" and cluster.rng.random() < 0.8:
             for daemon in self._arrived:
                 if (process := daemon.agents.get(holder_of(self._agent))) is not None:
