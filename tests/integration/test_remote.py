@@ -99,6 +99,37 @@ def test_a_limited_token_deploys_and_works_a_queue_without_linux(cluster, tmp_pa
     assert "only Linux" in python(environ, *macos, "lock", "shop", "--", "true", code=2)
 
 
+def test_a_limited_token_exports_and_applies_what_an_administrator_has_run(cluster, tmp_path):
+    node = cluster.nodes[0]
+    source = tmp_path / "jobs.py"
+    source.write_text(QUEUE)
+    script = 'echo "$WORD $(cat $MUSTER_SECRETS/key $MUSTER_FILES/* | wc -c)"; exec sleep 600'
+    options = ("--secret", f"key={source}", "--file", str(source), "--env", "WORD=old", *USER)
+    daemons.muster(node, "run", "--name", "shop-web", *options, "--", "sh", "-c", script)
+    for name in ("shop-idle", "bank"):
+        daemons.muster(node, "run", "--name", name, *USER, str(source))
+    daemons.muster(node, "stop", "shop-idle")
+    source.unlink()
+    environ = environ_of(cluster, "exporter")
+
+    def remote(*argv, code=0):
+        return python(environ, "-m", "testkit.other_systems", "macos", *argv, code=code)
+
+    text = remote("export")
+    assert "[shop-idle]" in text
+    assert "bank" not in text
+    refused = commandline.muster("export", "bank", environ=environ)
+    assert (refused.out, "deploy" in refused.stderr) == ("", True)
+    file = tmp_path / "shop.toml"
+    file.write_text(text)
+    remote("apply", str(file))  # without --yes, any change would make it fail
+    file.write_text(text.replace('"old"', '"new"'))
+    remote("apply", str(file), "--yes")
+    line = f"new {2 * len(QUEUE)}"
+    wait_for(lambda: line in remote("logs", "shop-web"), 60.0, "it lacks its secret or its file")
+    daemons.muster(node, "rm", "shop-web", "shop-idle", "bank")
+
+
 def test_a_backup_needs_no_linux(cluster, tmp_path):
     with cluster.nodes[0].client(15.0) as admin:
         token = admin.admin.create_token("backup", "admin").token

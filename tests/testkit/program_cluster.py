@@ -224,7 +224,7 @@ class ProgramsDaemon:
             return failure_of(request.id, Refused("not-found", f"there is no member {wanted!r}"))
 
         daemon.answers("info", info)
-        for method in (*PROGRAM_METHODS, *ROLLOUT_METHODS):
+        for method in (*PROGRAM_METHODS, *ROLLOUT_METHODS, "programs.export"):
             daemon.answers(method, answer)
 
     # --- the component `hosting` ------------------------------------------------------------------

@@ -21,6 +21,7 @@ from muster_protocol.control.bases import DoneResult as DoneResult
 from muster_protocol.control.bases import NoParams as NoParams
 from muster_protocol.control.bases import Params as Params
 from muster_protocol.control.bases import Result as Result
+from muster_protocol.control.declarations import DECLARATION_METHODS
 from muster_protocol.control.health import HEALTH_METHODS
 from muster_protocol.control.programs import PROGRAM_METHODS, GpuRow
 from muster_protocol.control.queues import QUEUE_METHODS
@@ -653,6 +654,7 @@ METHODS: Final[Mapping[str, Method]] = {
     **LOCK_METHODS,
     **PROGRAM_METHODS,
     **ROLLOUT_METHODS,
+    **DECLARATION_METHODS,
     **QUEUE_METHODS,
     **SHARED_METHODS,
     **SIGNAL_METHODS,

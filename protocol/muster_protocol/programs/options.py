@@ -286,6 +286,11 @@ TABLE_OPTIONS: Final = (
     Option("restart", "task.restarts_alone", "switch", choices=("group", "alone"), scope="member",
            since=5),
     Option("await-health", "task.awaits_health", "flag", scope="member", since=5),
+    # `muster export` writes these, so that its output needs no other file and starts nothing.
+    Option("inline-file", "", "files", scope="both"),
+    Option("stored-code", "", "digest"),
+    Option("stored-deps", "", "digest"),
+    Option("stopped", "", "flag"),
 )  # fmt: skip
 """The keys of a table in a file."""
 

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from muster_protocol.control.alerts import AlertsResult, AlertsTestResult
     from muster_protocol.control.backups import OriginResult, StreamItem, VolumeHostsResult
     from muster_protocol.control.bases import DoneResult
+    from muster_protocol.control.declarations import DeclarationItem
     from muster_protocol.control.health import HealthResult, HistoryResult, PerformanceResult
     from muster_protocol.control.methods import (
         AgentsResult,
@@ -281,6 +282,10 @@ class AsyncRequests:
         """Confirm that an unresponsive host is powered off, so that its fenced programs start
         elsewhere. If it is not, they may run twice."""
         return await self._client.call("hosts.confirm", node=node)
+
+    def export_programs(self, name: str = "") -> AsyncIterator[DeclarationItem]:
+        """Read the stored declarations of programs, without the contents of their secrets."""
+        return self._client._items("programs.export", name=name)
 
     async def raft(self) -> RaftResult:
         """Return the state of Raft: the voters, and the progress of each."""

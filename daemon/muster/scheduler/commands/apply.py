@@ -92,7 +92,9 @@ def run(args: argparse.Namespace, context: Context) -> int:
     listed = ask_patiently(context, "programs.list").programs
     down = [row.name for row in listed if _is_down(row, numbers.get(row.name, 0))]
     waited_for = [name for name in wanted if name in changes or name in down]
-    programs = {name: wanted[name]["program"] for name in waited_for}
+    programs = {
+        name: wanted[name]["program"] for name in waited_for if "stays_stopped" not in wanted[name]
+    }
     return _wait(context, programs, numbers, plan.removed)
 
 
@@ -131,7 +133,7 @@ def _is_down(row: ProgramRow, number: int) -> bool:
 
 def _change(context: Context, wanted: list[dict[str, Any]], removed: list[str]) -> dict[str, int]:
     """Declare and remove these programs. If the daemon fails meanwhile, a note names those that
-    are missing. Returns the number of each declaration. Errors: as `Context.ask`."""
+    are missing. Returns the number of each declaration. Errors: as `Client.call`."""
     from muster.client.errors import Forbidden
     from muster.scheduler.commands import repeats
     from muster_protocol.programs.pools import queue_name
@@ -204,6 +206,7 @@ def _read(file: str, context: Context) -> dict[str, dict[str, Any]]:
     """The parameters of `programs.put` for each program of the file. Errors: UsageError."""
     from muster.base.config.text_files import parse_toml, read_text, without_strings
     from muster.scheduler.commands.pools import queues_of
+    from muster_protocol.programs.pools import QUEUE_MODULE
 
     text = read_text(file, bytes_max=FILE_BYTES_MAX)
     try:
@@ -230,9 +233,11 @@ def _read(file: str, context: Context) -> dict[str, dict[str, Any]]:
             wanted[name] = declared(name, options, context, directory=os.path.dirname(file))
             warn_of_zone(name, options, context)
             for queue, fields in queues_of(wanted[name], context).items():
-                if queue in tables:
+                own = tables.get(queue)
+                if own is None:
+                    wanted[queue] = fields
+                elif not isinstance(own, dict) or own.get("module") != QUEUE_MODULE:
                     raise UsageError(f"the pool's queue needs the name {queue}: rename that table")
-                wanted[queue] = fields
     faults.refuse()
     return wanted
 
@@ -247,7 +252,7 @@ def _plan(
     from muster_protocol.programs.addresses import address_conflicts, check_address
     from muster_protocol.programs.declare import check_no_overlap
 
-    listed = context.ask("programs.list").programs
+    listed = context.client.programs.list().programs
     running = {row.name: row.program for row in listed if row.program is not None}
     _check_count(args.file, len(running.keys() | wanted.keys()))
     others = [name for name in running if name not in wanted]

@@ -17,7 +17,15 @@ from muster.scheduler.commands.local_files import LocalFiles
 from muster.scheduler.commands.option_tables import from_table
 from muster.scheduler.commands.run_options import add_options, fields_of, given
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.records import NAME, Container, DataRules, Health, Program, Task
+from muster_protocol.programs.records import (
+    NAME,
+    Container,
+    DataRules,
+    Dependencies,
+    Health,
+    Program,
+    Task,
+)
 
 if TYPE_CHECKING:
     import argparse
@@ -63,15 +71,25 @@ def declared(
     )
     program = Program(task=task, data=DataRules(**rules) if rules else None, **fields)
     secrets = _secrets(args.secret, context, directory)
-    return {"name": name, "program": program, "secrets": secrets, **files}
+    request = {"name": name, "program": program, "secrets": secrets, **files}
+    # An older daemon refuses these parameters, so they are sent only if they are needed.
+    if kept := getattr(args, "kept_secrets", ()):
+        for secret in kept:
+            _check_secret_name(secret)
+        request["kept_secrets"] = kept
+    if getattr(args, "stopped", False):
+        request["stays_stopped"] = True
+    return request
 
 
 def _with_code(
     name: str, task: Task, args: argparse.Namespace, context: Context, directory: str
-) -> tuple[Task, dict[str, bytes]]:
+) -> tuple[Task, dict[str, Any]]:
     """The task with its agent and dependencies, and the parameters that carry their files."""
     from muster.scheduler.commands.pools import pool_task
 
+    if "stored_code" in args and (args.stored_code or args.stored_deps):
+        return _with_stored_code(task, args), {"keeps_code": True}
     if args.pool or args.processes:
         return pool_task(name, task, args, context, directory)
     if args.deps or args.project:
@@ -87,6 +105,25 @@ def _with_code(
     return replace(task, command=(), agent=agent), {"code": code}
 
 
+def _with_stored_code(task: Task, args: argparse.Namespace) -> Task:
+    if args.deps or args.project or args.pool or args.processes or (args.module and task.command):
+        raise UsageError("to upload new code, leave out `stored-code` and `stored-deps`")
+    agent, _ = packing.agent_of([], args.module, args.python, keyed=args.keyed)
+    deps = Dependencies(lock=args.stored_deps) if args.stored_deps else None
+    if agent is not None:
+        return replace(task, agent=replace(agent, digest=args.stored_code), deps=deps)
+    if deps is None or args.python:
+        raise UsageError("stored code needs a `module`, or else `stored-deps` without `python`")
+    return replace(task, deps=replace(deps, project=args.stored_code))
+
+
+def default_stop_s(task: Task) -> float:
+    """The stop timeout of a task without `stop-after`."""
+    if task.members:
+        return sum(member.stop_within_s for member in task.members)
+    return UNIT_STOP_TIMEOUT_S if task.unit else STOP_TIMEOUT_S
+
+
 def _group(args: argparse.Namespace, local: LocalFiles) -> Task:
     if args.network not in ("", GROUP_NETWORK):
         raise UsageError(
@@ -100,12 +137,8 @@ def _group(args: argparse.Namespace, local: LocalFiles) -> Task:
             members.append(_member(member, local))
         except UsageError as error:
             raise UsageError(f"member {number}: {error}") from error
-    return replace(
-        _task(args, local),
-        members=tuple(members),
-        has_network=bool(args.network),
-        stop_within_s=args.stop_after or sum(member.stop_within_s for member in members),
-    )
+    task = replace(_task(args, local), members=tuple(members), has_network=bool(args.network))
+    return replace(task, stop_within_s=args.stop_after or default_stop_s(task))
 
 
 def _member(args: argparse.Namespace, local: LocalFiles) -> Task:
@@ -144,9 +177,10 @@ def _task(args: argparse.Namespace, local: LocalFiles) -> Task:
         args,
         "task",
         environment=local.variables(args.env_file) | dict(args.env),
-        files=local.config_files(args.file, is_container=container is not None),
+        files=local.config_files(args.file, is_container=container is not None)
+        + getattr(args, "inline_file", ()),
         health=_health(args),
-        stop_within_s=args.stop_after or (UNIT_STOP_TIMEOUT_S if args.unit else STOP_TIMEOUT_S),
+        stop_within_s=args.stop_after or default_stop_s(Task(unit=args.unit)),
         data=args.data[0] if args.data else "",
         more_data=tuple(args.data[1:]),
         name="",  # `--name` names the program, and only a member's task has a name

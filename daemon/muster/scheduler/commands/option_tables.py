@@ -4,23 +4,40 @@ from __future__ import annotations
 
 import argparse
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
+
+import msgspec
 
 from muster.control.cli.parser import GIVEN, Given, Misused, suggestion
 from muster.scheduler.commands.option_values import HEALTH_TARGET, KINDS, split_words
 from muster.scheduler.commands.run_options import unset
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.options import TABLE_OPTIONS, Option
-from muster_protocol.programs.records import Health
+from muster_protocol.programs.records import ConfigFile, Health
 
 BY_KEY: Final = {key: each for each in TABLE_OPTIONS for key in (each.key, each.old_key) if key}
+
+STORED: Final = {"stored": True}
+"""In place of the file of a secret, this keeps the content that the program has."""
+
+
+class _InlineFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    path: str
+    text: str | None = None
+    base64: bytes | None = None
+    executable: bool = False
 
 
 def from_table(table: Mapping[str, Any]) -> argparse.Namespace:
     """The options of `muster run`, read from a table. Its keys are their long names, without the
     dashes. `units` and `members` declare a group. Errors: UsageError, which names the key."""
+    kept = []
+    if isinstance(secrets := table.get("secret"), dict):
+        kept = [name for name in secrets if secrets[name] == STORED]
+        table = {**table, "secret": {name: secrets[name] for name in secrets if name not in kept}}
     options = _options({key: table[key] for key in table if key not in ("units", "members")})
+    options.kept_secrets = tuple(kept)
     units = _list(table, "units", str, '["redis-server.service", "nginx.service"]')
     members = _list(table, "members", dict, '[{ unit = "nginx.service" }]')
     options.members = []
@@ -84,6 +101,8 @@ def _value(option: Option, key: str, entry: Any, given: Given) -> Any:
         if not isinstance(entry, bool):
             raise UsageError(f"{key}: write true or false, without quotes")
         return entry
+    if option.kind == "files":
+        return tuple(_inline_files(entry))
     if option.kind == "entrypoint":
         return tuple(_words(key, entry))
     if option.kind == "health" and (words := _health_words(entry)) is not None:
@@ -105,6 +124,18 @@ def _value(option: Option, key: str, entry: Any, given: Given) -> Any:
         if "=" in (option.metavar or ""):
             given.add(f"--{option.key} {text.partition('=')[0]}", text)
     return value
+
+
+def _inline_files(entry: Any) -> Iterator[ConfigFile]:
+    try:
+        files = msgspec.convert(entry, list[_InlineFile])
+    except msgspec.ValidationError as error:
+        raise UsageError(f"inline-file: {error}") from error
+    for file in files:
+        if (file.text is None) == (file.base64 is None):
+            raise UsageError(f"inline-file {file.path!r}: give it either `text` or `base64`")
+        content = file.base64 or (file.text or "").encode()
+        yield ConfigFile(path=file.path, content=content, is_executable=file.executable)
 
 
 def _texts(option: Option, key: str, entry: Any) -> list[str]:

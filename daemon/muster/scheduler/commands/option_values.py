@@ -146,6 +146,13 @@ def shell(text: str) -> tuple[str, ...]:
     return ("/bin/sh", "-c", text)
 
 
+def digest(text: str) -> str:
+    """The SHA-256 of a file in the store."""
+    if re.fullmatch(r"[0-9a-f]{64}", text) is None:
+        raise ArgumentTypeError(f"{text!r} is not a digest from muster export")
+    return text
+
+
 def _time_text(value: float) -> str:
     """A time in the largest unit that divides it."""
     unit = next((unit for unit in "dhm" if value and value % UNITS_S[unit] == 0), "s")
@@ -159,7 +166,7 @@ def _size_text(value: int) -> str:
 
 
 def _health_entry(check: Health) -> str | dict[str, list[str]]:
-    text = check.target or check.command[-1]
+    text = check.target or "".join(check.command[-1:])
     is_text = check.target or (text and health(text).command == check.command)
     return text if is_text else {"command": list(check.command)}
 
@@ -189,6 +196,8 @@ KINDS: Final[Mapping[str, Kind]] = {
     "nodes": Kind(names, [], "extend", tuple, list),
     "emails": Kind(mail_address, [], "append", tuple, list),
     "ports": Kind(port, [], "append"),
+    "files": Kind(unset=()),
+    "digest": Kind(digest, ""),
     "count": Kind(count),
     "positive": Kind(positive, 0),
     "instances": Kind(instance_count),

@@ -41,11 +41,11 @@ def _put(context: Context, *, replace: bool, restart: bool, **fields: Any) -> Pu
         is_first = False
         result: PutResult
         try:
-            result = context.ask("programs.put", replace=replace, restart=restart, **fields)
+            result = context.requests.programs_put(replace=replace, restart=restart, **fields)
         except Conflict:
             if not may_be_stored:
                 raise
-            result = context.ask("programs.put", replace=True, dry_run=True, **fields)
+            result = context.requests.programs_put(replace=True, dry_run=True, **fields)
             if result.outcome != "unchanged":  # the program is somebody else's
                 raise
         return result
@@ -55,6 +55,8 @@ def _put(context: Context, *, replace: bool, restart: bool, **fields: Any) -> Pu
 
 def end(context: Context, method: str, name: str) -> None:
     """Stop or remove a program."""
+    programs = context.client.programs
+    send = {"programs.stop": programs.stop, "programs.remove": programs.remove}[method]
     is_first = True
 
     def attempt() -> None:
@@ -62,7 +64,7 @@ def end(context: Context, method: str, name: str) -> None:
         may_be_removed = not is_first and method == "programs.remove"
         is_first = False
         try:
-            context.ask(method, name=name)
+            send(name)
         except NotFound:
             if not may_be_removed:
                 raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import AsyncGenerator
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -18,9 +19,10 @@ from muster.scheduler.handlers.versions import Versions
 from muster.store.handlers.stored_records import StoredRecords, until_cluster_version
 from muster_protocol.control import programs as p
 from muster_protocol.control.bases import DoneResult
+from muster_protocol.control.declarations import DeclarationItem, DeclarationsParams
 from muster_protocol.control.rollouts import DeclarationRow, HistoryResult, RollbackParams
 from muster_protocol.errors import Refused, UsageError
-from muster_protocol.programs import declare, history, rollouts
+from muster_protocol.programs import declare, history, pools, rollouts
 from muster_protocol.programs.addresses import check_address
 from muster_protocol.programs.dependencies import stored_files, with_digests
 from muster_protocol.programs.images import DIGESTS_SINCE, containers
@@ -66,6 +68,8 @@ class DeclarationHandlers(LeaderHandlers):
         while True:  # again if somebody else was faster
             before = await versions.read()
             check_code(caller, before, params)
+            await _check_kept(records, before, params)
+            params, wanted = await self._with_kept_secrets(versions, params, wanted)
             resolved, note = self._with_failure_action(
                 images.with_known_digests(wanted, versions), before
             )
@@ -80,6 +84,7 @@ class DeclarationHandlers(LeaderHandlers):
             if updated is None:
                 return p.PutResult(name=name, outcome="pulling")
             after = self._next_record(versions, updated, records, params, has_new_files)
+            after = _stopped(before, after, has_new_files) if params.stays_stopped else after
             result = _put_result(name, before, after, has_new_files=has_new_files)
             declaration = None
             if before is None or result.changes:
@@ -106,6 +111,14 @@ class DeclarationHandlers(LeaderHandlers):
             result = replace(result, before=before, after=after)
         note = note or _why_unprotected(versions, after) or await self._note(params, after)
         return replace(result, number=after.number, note=note)
+
+    async def _with_kept_secrets(
+        self, versions: Versions, params: p.PutParams, wanted: Program
+    ) -> tuple[p.PutParams, Program]:
+        """The request and its declaration, as if the caller had sent the stored secrets again."""
+        kept = {file: await versions.kept_secret(file) for file in params.kept_secrets}
+        params = replace(params, secrets=params.secrets | kept)
+        return params, await self._completed(params) if kept else wanted
 
     async def _with_new_images(
         self, params: p.PutParams, caller: Caller, before: Program | None, wanted: Program
@@ -252,7 +265,24 @@ class DeclarationHandlers(LeaderHandlers):
         cluster = self._node.cluster_identity.cluster
         await records.write_if_absent(CLUSTER, cluster.encode())
 
-    # --- muster history, muster rollback ------------------------------------------------------
+    # --- muster export, muster history, muster rollback ---------------------------------------
+
+    async def programs_export(
+        self, params: DeclarationsParams, caller: Caller
+    ) -> AsyncGenerator[DeclarationItem]:
+        listed = await StoredRecords(self._node).list_prefix(PROGRAMS + params.name)
+        records = {each.key.removeprefix(PROGRAMS): each.value for each in listed}
+        if only := params.name:
+            if only not in records:
+                raise no_program(only)
+            has_queue = pools.is_pool(DECODERS[PROGRAMS].decode(records[only]).task)
+            names = (only, pools.queue_name(only)) if has_queue else (only,)
+            records = {name: records[name] for name in names if name in records}
+        for name, record in records.items():
+            if caller.rights.covers("deploy", name):
+                yield DeclarationItem(name=name, record=record)
+            elif caller.rights.covers("view", name):
+                yield DeclarationItem(name=name)
 
     async def programs_history(self, params: p.ProgramParams, _caller: Caller) -> HistoryResult:
         versions = Versions(self._node, StoredRecords(self._node), params.name)
@@ -321,6 +351,22 @@ class DeclarationHandlers(LeaderHandlers):
         program = await versions.read()
         if program is not None and versions.has_history:
             await versions.store(program, await versions.restored(program.number, caller))
+
+
+async def _check_kept(records: StoredRecords, before: Program | None, params: p.PutParams) -> None:
+    """Errors: UsageError if the stop or the code that a request wants to keep does not exist."""
+    if params.stays_stopped and before is not None and before.is_wanted:
+        raise UsageError(f"it is not stopped: leave out `stopped`, or muster stop {params.name}")
+    for digest in stored_files(params.program.task) if params.keeps_code else ():
+        if await records.read(CODE + digest) is None:
+            raise UsageError(f"there is no stored code {digest[:12]}: deploy it from its source")
+
+
+def _stopped(before: Program | None, after: Program, has_new_files: bool) -> Program:
+    """The record of a program that stays stopped."""
+    if before is None or has_new_files or declare.changes(before, after):
+        return replace(after, is_wanted=False)
+    return before
 
 
 async def _store_files(

@@ -17,7 +17,7 @@ from muster.access.users import actor
 from muster.agents.handlers.agent_code import delete_unused_code
 from muster.store.handlers.stored_records import NEW, StoredRecords, as_error
 from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE
-from muster_protocol.errors import LocalError
+from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.programs import history, rollouts
 from muster_protocol.programs.dependencies import stored_files
 from muster_protocol.programs.history import DECLARATIONS, Declaration, History, history_key
@@ -128,16 +128,25 @@ class Versions:
 
     async def has_secrets(self, secrets: Mapping[str, bytes]) -> bool:
         """Whether the present version has these files, with these contents."""
-        present = self.program.secrets_id if self.program is not None else ""
         for file, content in secrets.items():
-            key = secret_key(self._name, file, present)
-            entry = await self._records.read(key)
-            try:
-                if entry is None or unseal(self._node.keys(), key, entry.value) != content:
-                    return False
-            except LocalError:  # it was sealed with another cluster's secret
+            if await self._secret(file) != content:
                 return False
         return True
+
+    async def kept_secret(self, file: str) -> bytes:
+        """The content of a secret of the present version. Errors: UsageError if it has none."""
+        is_declared = self.program is not None and file in self.program.task.secrets
+        if not is_declared or (content := await self._secret(file)) is None:
+            raise UsageError(f"there is no stored secret {file!r} to keep: name its file instead")
+        return content
+
+    async def _secret(self, file: str) -> bytes | None:
+        key = secret_key(self._name, file, self.program.secrets_id if self.program else "")
+        entry = await self._records.read(key)
+        try:
+            return unseal(self._node.keys(), key, entry.value) if entry is not None else None
+        except LocalError:  # it was sealed with another cluster's secret
+            return None
 
     def new_secrets_id(self) -> str:
         """For secret files of which at least one is new."""
@@ -174,7 +183,7 @@ class Versions:
             others = [each for each in changes if each != "members"]
             changes = [*others, *(_changed_members(self.program.task, program.task) or ["members"])]
         return Declaration(
-            program=program,
+            program=replace(program, is_wanted=True),  # a rollback to it starts it
             wall=wall,
             user=user,
             node=node,

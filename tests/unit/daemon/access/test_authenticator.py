@@ -59,7 +59,7 @@ NEEDS = {
         shared.count shared.rivals programs.call programs.agents programs.state programs.entries
         signals.send votes.ask votes.end""",
     ("deploy", "named"): """programs.put programs.start programs.restart programs.rollback
-        programs.logs programs.output programs.sync programs.trace""",
+        programs.logs programs.output programs.sync programs.trace programs.export""",
     ("deploy", "all"): """programs.stop programs.move programs.reset programs.verify programs.use
         programs.remove programs.hold volumes.export volumes.hosts""",
     ("admin", "all"): """join leave forget safe-to-stop upgrade.finish doctor agents.unpark

@@ -6,14 +6,15 @@ import math
 import textwrap
 import tomllib
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Final
 
 from muster.scheduler.commands.compose.project import Project
 from muster.scheduler.commands.compose.stack import Stack
+from muster.scheduler.commands.table_text import entries
 from muster_protocol.programs.privileges import privileges
 from muster_protocol.programs.records import DataRules
 from muster_protocol.programs.rollouts import deadline_s
-from muster_protocol.text import toml_comment, toml_key, toml_value
+from muster_protocol.text import toml_comment, toml_key
 
 WIDTH: Final = 100
 
@@ -32,28 +33,17 @@ def stack_text(stack: Stack, project: Project, notes: list[str]) -> str:
     """The file for `muster apply`."""
     name = toml_key(stack.name)
     lines = [*_head(stack, project, notes), "", f"[{name}]"]
-    lines += _entries({key: stack.table[key] for key in stack.table if key != "members"})
+    lines += entries({key: stack.table[key] for key in stack.table if key != "members"})
     lines += _suggestions(stack)
     for member in stack.table["members"]:
         first = {key: member[key] for key in KEY_ORDER if key in member}
         variables = member.get("env", {})
         others = {key: value for key, value in member.items() if key != "env"}
-        lines += ["", f"[[{name}.members]]", *_entries(first | others)]
-        lines += [f"env.{line}" for line in _entries(variables)]
+        lines += ["", f"[[{name}.members]]", *entries(first | others)]
+        lines += [f"env.{line}" for line in entries(variables)]
     text = "\n".join(lines) + "\n"
     assert tomllib.loads(text) == {stack.name: stack.table}  # so the text is what was checked
     return text
-
-
-def _entries(table: dict[str, Any]) -> Iterator[str]:
-    for key, value in table.items():
-        if isinstance(value, dict):
-            yield from (f"{key}.{line}" for line in _entries(value))
-        elif isinstance(value, list) and len(value) > 1 and len(toml_value(value)) > WIDTH - 20:
-            items = "".join(f"    {toml_value(each)},\n" for each in value)
-            yield f"{toml_key(key)} = [\n{items}]"
-        else:
-            yield f"{toml_key(key)} = {toml_value(value)}"
 
 
 def _paragraph(text: str, mark: str = "") -> list[str]:
@@ -80,7 +70,7 @@ def _head(stack: Stack, project: Project, notes: list[str]) -> Iterator[str]:
     for note in notes:
         yield from _paragraph(note, "- ")
     yield from ("#", "# Each host has to allow this in its muster.toml:", "#   [worker]")
-    for line in "\n".join(_entries(_allowed(stack))).split("\n"):
+    for line in "\n".join(entries(_allowed(stack))).split("\n"):
         yield toml_comment(f"#   {line}")
     yield "#"
     if "data" in stack.table:
