@@ -102,7 +102,7 @@ _PROGRAMS: Final = Family(
             "cluster.agent.displaced",
             Scope.CLUSTER,
             "an instance has to leave its host: a move or failover begins. Not for keyed classes",
-            {"why": "the reason"},
+            {"why": "the reason", "reason_code": "the stable code of that reason"},
         ),
         BuiltIn(
             "cluster.agent.moved",
@@ -122,6 +122,7 @@ _PROGRAMS: Final = Family(
             {
                 "previous": "its previous host",
                 "why": "why it moved",
+                "reason_code": "the stable code of that reason",
                 "took_s": "how long the move took",
                 "away_s": "the same, with the time in which a dead host was unresponsive",
                 "is_asked": "a user asked for the move",
@@ -132,7 +133,11 @@ _PROGRAMS: Final = Family(
             "cluster.agent.stayed",
             Scope.CLUSTER,
             "a move has ended without a new host. Not for keyed classes",
-            {"why": "the reason", "to": "the host that a user asked for, if any"},
+            {
+                "why": "the reason",
+                "reason_code": "the stable code of that reason",
+                "to": "the host that a user asked for, if any",
+            },
         ),
         BuiltIn("cluster.agent.failed", Scope.CLUSTER, "an instance has failed", _ENDED),
         BuiltIn(

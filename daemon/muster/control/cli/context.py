@@ -252,14 +252,6 @@ class Context:
         """A method's result. Errors: as `Client.call`."""
         return self.client.call(method, **fields)
 
-    def items(self, method: str, **fields: Any) -> Any:
-        """The items of a stream that ends by itself. The timeout applies to each item. Errors: as
-        `Client.stream`."""
-        from muster.client.calls import TIMEOUT_S
-
-        timeout_s = self._timeout_s or TIMEOUT_S
-        return self.client.stream(method, item_timeout_s=timeout_s, **fields)
-
     def require(self, method: str, name: str = "") -> None:
         """Check the right of a command's main request. Otherwise the daemon would refuse a request
         that only prepares it, and name a lesser right. `name`: of the program, if the right is one

@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from muster.control.cli import render
 from muster.control.cli.context import Command, Exit
@@ -40,7 +40,9 @@ def _restart(args: argparse.Namespace, context: Context) -> int:
     return _begin(context, "programs.restart", args.names)
 
 
-def _begin(context: Context, method: str, names: list[str]) -> int:
+def _begin(
+    context: Context, method: Literal["programs.start", "programs.restart"], names: list[str]
+) -> int:
     """Start programs, and wait for each as `muster run` does. Returns the exit code."""
     from muster.scheduler.commands.job_streams import refuse_input
     from muster.scheduler.commands.run import await_start
@@ -51,8 +53,9 @@ def _begin(context: Context, method: str, names: list[str]) -> int:
 
     def start(name: str) -> int:
         context.require(method, name)
-        rows = context.client.programs.list(name).programs
-        done = context.ask(method, name=name)
+        programs = context.client.programs
+        rows = programs.list(name).programs
+        done = programs.restart(name) if method == "programs.restart" else programs.start(name)
         program = rows[0].program if rows else None
         if program is not None and not program.has_schedule:
             is_running = any(instance.node for instance in rows[0].copies)

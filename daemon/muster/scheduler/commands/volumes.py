@@ -43,7 +43,7 @@ def _arguments(parser: Parser) -> None:
 
 def _run(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.run import await_start
-    from muster.scheduler.commands.waiting import ask_patiently
+    from muster.scheduler.commands.waiting import call_with_retry
 
     if args.verb in ("export", "import"):
         return data_files.run(args, context)
@@ -74,7 +74,7 @@ def _run(args: argparse.Namespace, context: Context) -> int:
         return Exit.FAILED
     context.client.programs.explain(name)  # so that the hosts inspect their volumes again
     context.client.programs.use_replica(name, node)
-    (row,) = ask_patiently(context, "programs.list", name=name).programs
+    (row,) = call_with_retry(context, context.client.programs.list, name).programs
     return await_start(context, name, row.program.task, number=row.program.number)
 
 

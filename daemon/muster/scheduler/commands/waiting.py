@@ -255,7 +255,12 @@ def for_each(context: Context, names: list[str], act: Callable[[str], int]) -> i
     return next(filter(None, codes), Exit.OK)
 
 
-def end_each(context: Context, method: str, names: list[str], done: Callable[[str], str]) -> int:
+def end_each(
+    context: Context,
+    method: Literal["programs.stop", "programs.remove"],
+    names: list[str],
+    done: Callable[[str], str],
+) -> int:
     """End programs with this method, and print a message for each that has ended, which `done`
     makes. Returns the exit code."""
 
