@@ -448,8 +448,7 @@ class Program(Record, frozen=True, kw_only=True):
     ports: dict[str, Annotated[int, msgspec.Meta(ge=1, le=65_535)]] = {}
     """The ports on which clients find it, by the name of the service, such as `http`."""
     fence: bool = False
-    """If its host stops responding, it starts elsewhere only once that host is fenced
-   ."""
+    """If its host stops responding, it starts elsewhere only once that host is fenced."""
     delay_s: Seconds = 0.0
     """The runs of its schedule begin so much later. Its user gives the longest delay, and its name
     decides."""

@@ -34,7 +34,6 @@ from muster_protocol.agents.shard import AwakeAgents
 from muster_protocol.agents.state import SavedState
 from muster_protocol.effects import Notify
 from muster_protocol.errors import LocalError, Refused
-from muster_protocol.programs.reasons import Cause
 from muster_protocol.worker.machine import WorkerMachine
 from muster_simulator.machines.agents_checker import STEPS, Lister, check_entries
 from muster_simulator.machines.worker_hosts import HostProcess, WorkerHost
