@@ -69,7 +69,7 @@ def arguments(parser: Parser) -> None:
 
 
 def run(args: argparse.Namespace, context: Context) -> int:
-    from muster.scheduler.commands.waiting import ask_patiently
+    from muster.scheduler.commands.waiting import call_with_retry
 
     wanted = _read(args.file, context)
     if args.prune and not wanted:  # perhaps it was not written completely
@@ -89,7 +89,7 @@ def run(args: argparse.Namespace, context: Context) -> int:
         return Exit.FAILED
     numbers = {step.name: step.number for step in plan.programs}
     numbers |= _change(context, [wanted[name] for name in changes], plan.removed)
-    listed = ask_patiently(context, "programs.list").programs
+    listed = call_with_retry(context, context.client.programs.list).programs
     down = [row.name for row in listed if _is_down(row, numbers.get(row.name, 0))]
     waited_for = [name for name in wanted if name in changes or name in down]
     programs = {

@@ -182,7 +182,7 @@ def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any])
     from muster.scheduler.commands import repeats
     from muster.scheduler.commands.pools import queues_of
     from muster.scheduler.commands.verdicts import until_up
-    from muster.scheduler.commands.waiting import ask_hosts, ask_patiently
+    from muster.scheduler.commands.waiting import ask_hosts, call_with_retry
 
     name = fields["name"]
     program = fields["program"]
@@ -207,7 +207,9 @@ def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any])
         context.show(ask_hosts(context, name), views.explain)
     else:
         if result.outcome == "unchanged":
-            ask_patiently(context, "programs.explain", name=name)  # the hosts check it again
+            call_with_retry(
+                context, context.client.programs.explain, name
+            )  # the hosts check it again
         return await_start(context, name, program.task, number=result.number)
     return Exit.OK
 
