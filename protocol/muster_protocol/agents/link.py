@@ -294,9 +294,6 @@ class CancelCall(msgspec.Struct, frozen=True, array_like=True, tag=17):
     request: UInt
 
 
-CallOver = CancelCall
-
-
 class SaveState(msgspec.Struct, frozen=True, array_like=True, tag=8):
     """Save an agent's state, if its key still has the revision `expected`. `value`: b"" deletes the
     state of an agent with a key. `is_apart`: `value` is an encoded `Apart`, which has a key of its

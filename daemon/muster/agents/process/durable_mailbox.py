@@ -50,7 +50,6 @@ from muster.agents.process.open_calls import (
     OpenCalls,
     SendAnswer,
 )
-from muster.agents.process.open_calls import Respond as Respond
 from muster.agents.process.plans import Plans
 from muster.agents.process.schedules import Schedules
 from muster.agents.process.transactions import Transactions
