@@ -87,9 +87,9 @@ def hint_of(error: BaseException) -> str:
     """The next step after the error that ended a command; "" if it has none."""
     if hint := getattr(error, "hint", ""):
         return hint
-    from muster.control.cli.causes import Cause, causes_of
+    from muster.control.cli.failures import FailureKind, failure_kinds
 
-    return "muster ps" if Cause.UNKNOWN_NAME in causes_of(str(error)) else ""
+    return "muster ps" if FailureKind.UNKNOWN_NAME in failure_kinds(str(error)) else ""
 
 
 # --- values ---------------------------------------------------------------------------------------
@@ -247,10 +247,6 @@ class Context:
     def names_socket(self) -> bool:
         """Whether the user named a daemon. Otherwise the command asks this host's default one."""
         return bool(self.socket or self.environ.get("MUSTER_SOCKET") or self.address)
-
-    def ask(self, method: str, **fields: Any) -> Any:
-        """A method's result. Errors: as `Client.call`."""
-        return self.client.call(method, **fields)
 
     def require(self, method: str, name: str = "") -> None:
         """Check the right of a command's main request. Otherwise the daemon would refuse a request

@@ -18,9 +18,9 @@ import msgspec
 
 from muster.client.errors import Conflict, NotFound, RequestError
 from muster.control.cli import render
-from muster.control.cli.causes import Cause, causes_of
 from muster.control.cli.context import Context, Exit
 from muster.control.cli.failover import Interrupted, repeated
+from muster.control.cli.failures import FailureKind, failure_kinds
 from muster.scheduler.commands.archive_files import is_stream, parts_of, writing
 from muster.scheduler.commands.local_volume import local_export, local_volume
 from muster.scheduler.commands.run import await_start
@@ -97,7 +97,7 @@ def export(
         try:
             return repeated(context, attempt)
         except RequestError as error:
-            if Cause.TRANSFER_INTERRUPTED not in causes_of(str(error)):
+            if FailureKind.TRANSFER_INTERRUPTED not in failure_kinds(str(error)):
                 raise
             context.terminal.note(f"{name}: {error}; trying again")
     return attempt()
@@ -111,7 +111,9 @@ def _items(context: Context, name: str, timeout_s: float, *, stale: bool) -> Gen
         )
     except RequestError as error:
         # With these causes, no byte has come.
-        is_older = bool(causes_of(str(error)) & {Cause.OLD_WORKER, Cause.OLD_DAEMON})
+        is_older = bool(
+            failure_kinds(str(error)) & {FailureKind.OLD_WORKER, FailureKind.OLD_DAEMON}
+        )
         is_older &= not context.target.is_remote
         if not is_older or (items := local_export(context, name, timeout_s, stale=stale)) is None:
             raise
@@ -161,7 +163,7 @@ def run_import(args: argparse.Namespace, context: Context) -> int:
     parts = itertools.chain([next(rest, b"")], rest)  # a missing file is reported before all else
     answers = context.requests.with_timeout(REPLY_TIMEOUT_S).volumes_hosts(name=name).hosts
     hosts = {host.node: host for host in answers}
-    has_old_worker = Cause.OLD_WORKER in causes_of(hosts[result.here].why_not)
+    has_old_worker = FailureKind.OLD_WORKER in failure_kinds(hosts[result.here].why_not)
     is_local = has_old_worker and not context.target.is_remote
     metadata = local_volume(result) if is_local else None
     if metadata is not None:

@@ -42,6 +42,7 @@ def _arguments(parser: Parser) -> None:
 
 
 def _run(args: argparse.Namespace, context: Context) -> int:
+    from muster.client.errors import NotFound
     from muster.scheduler.commands.run import await_start
     from muster.scheduler.commands.waiting import call_with_retry
 
@@ -75,6 +76,8 @@ def _run(args: argparse.Namespace, context: Context) -> int:
     context.client.programs.explain(name)  # so that the hosts inspect their volumes again
     context.client.programs.use_replica(name, node)
     (row,) = call_with_retry(context, context.client.programs.list, name).programs
+    if row.program is None:  # it was removed meanwhile
+        raise NotFound(f"there is no program {name!r}", "muster ps")
     return await_start(context, name, row.program.task, number=row.program.number)
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Final, Literal, TypeVar
 
 from muster.client.errors import (
     Forbidden,
@@ -104,11 +104,6 @@ def now() -> float:
 def sleep(_result: ProgramsResult | None) -> None:
     """Wait before the next poll. `result`: the last answer."""
     time.sleep(POLL_INTERVAL_S)
-
-
-def ask_patiently(context: Context, method: str, **fields: Any) -> Any:
-    """As `call_with_retry`, for the callers that name their method."""
-    return call_with_retry(context, lambda _: context.ask(method, **fields), fields.get("name", ""))
 
 
 def call_with_retry(

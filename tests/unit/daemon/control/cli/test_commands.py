@@ -228,7 +228,7 @@ def test_watch_asks_again_and_reports_when_the_daemon_is_gone(daemon: FakeDaemon
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        watch(context, lambda: context.ask("status"), status_view, pause=pause)
+        watch(context, context.client.status, status_view, pause=pause)
     context.close()
     lines = out.detach().getvalue().decode().splitlines()  # type: ignore[attr-defined]
     assert [msgspec.json.decode(line)["term"] for line in lines] == [1, 2]

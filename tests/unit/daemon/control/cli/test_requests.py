@@ -5,7 +5,7 @@ from unittest.mock import create_autospec
 import pytest
 
 from muster.client.blocking import Client
-from muster.control.cli.causes import Cause, causes_of
+from muster.control.cli.failures import FailureKind, failure_kinds
 from muster.control.cli.requests import Requests
 
 
@@ -33,17 +33,17 @@ def test_only_a_stream_that_ends_by_itself_has_a_timeout_for_its_items():
 @pytest.mark.parametrize(
     ("message", "causes"),
     [
-        ("there is no program 'web'", {Cause.UNKNOWN_NAME}),
+        ("there is no program 'web'", {FailureKind.UNKNOWN_NAME}),
         ("there is no key 'web'", set()),
-        ("n2: the program runs there", {Cause.TRANSFER_INTERRUPTED}),
+        ("n2: the program runs there", {FailureKind.TRANSFER_INTERRUPTED}),
         (
             (
                 "n2: its musterd is older: upgrade that host; n3: its muster-worker is older: "
                 "drain that host, and restart muster-worker there"
             ),
-            {Cause.OLD_DAEMON, Cause.OLD_WORKER},
+            {FailureKind.OLD_DAEMON, FailureKind.OLD_WORKER},
         ),
     ],
 )
 def test_the_messages_of_released_daemons_have_their_causes(message, causes):
-    assert causes_of(message) == causes
+    assert failure_kinds(message) == causes

@@ -11,7 +11,7 @@ import enum
 from muster_protocol.volumes import archives
 
 
-class Cause(enum.Enum):
+class FailureKind(enum.Enum):
     """Why a request has failed."""
 
     UNKNOWN_NAME = enum.auto()
@@ -22,12 +22,14 @@ class Cause(enum.Enum):
     OLD_DAEMON = enum.auto()
 
 
-def causes_of(message: str) -> set[Cause]:
+def failure_kinds(message: str) -> set[FailureKind]:
     """The causes that a daemon's message names. It may name one for each host."""
     found = {
-        Cause.UNKNOWN_NAME: message.startswith(("there is no agent ", "there is no program ")),
-        Cause.TRANSFER_INTERRUPTED: message.endswith((archives.BROKEN, archives.RUNS_THERE)),
-        Cause.OLD_WORKER: archives.OLD_WORKER in message,
-        Cause.OLD_DAEMON: archives.OLD_DAEMON in message,
+        FailureKind.UNKNOWN_NAME: message.startswith(
+            ("there is no agent ", "there is no program ")
+        ),
+        FailureKind.TRANSFER_INTERRUPTED: message.endswith((archives.BROKEN, archives.RUNS_THERE)),
+        FailureKind.OLD_WORKER: archives.OLD_WORKER in message,
+        FailureKind.OLD_DAEMON: archives.OLD_DAEMON in message,
     }
     return {cause for cause, is_named in found.items() if is_named}
