@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
 from muster_protocol.programs.agent_names import full_name, held_name, instance_of, slots_of
-from muster_protocol.programs.loading import is_failed_load
+from muster_protocol.programs.reasons import FAILED_LOADS, code_of
 from muster_protocol.programs.records import DECODERS, PLACES, PROGRAMS, Program, place_key
 from muster_protocol.store.commands import Done, Get, KeyValue
 from muster_protocol.types import NodeId
@@ -250,7 +250,7 @@ def _unloadable(overview: Overview) -> dict[tuple[str, int], str]:
         keeps_failing = place.version == program.version and place.failures >= FAILED_LOADS_MAX
         if instance.is_unloadable:
             reasons[key] = instance.note
-        elif keeps_failing and place.ended is not None and is_failed_load(place.ended.why):
+        elif keeps_failing and place.ended and code_of(place.ended.reason) in FAILED_LOADS:
             reasons[key] = place.ended.why
         else:
             starting.add(key)

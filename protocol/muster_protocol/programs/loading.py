@@ -14,8 +14,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from muster_protocol.programs.reasons import FAILED_LOADS, Code, Reason, code_of
-from muster_protocol.programs.released_reasons import OF_END, received
+from muster_protocol.programs.reasons import Code, Reason
 from muster_protocol.programs.wording import say
 
 EARLIER_LIMIT_S: Final = 10.0
@@ -39,16 +38,6 @@ def loading(for_s: float) -> Reason:
 def building(for_s: float, step: str = "") -> Reason:
     """The answer of a host that builds a program's environment. It counts as loading."""
     return say(Code.BUILDING, detail=f"{for_s:.0f} s, {INSTALLING}{': ' if step else ''}{step}")
-
-
-def not_loaded(why: str) -> str:
-    """The reason for the end of an instance whose import or resources have failed."""
-    return str(say(Code.LOAD_FAILED, error=why))
-
-
-def is_failed_load(why: str) -> bool:
-    """Whether an instance has failed during its load, or has missed a deadline meanwhile."""
-    return code_of(received(why, None, OF_END)) in FAILED_LOADS
 
 
 def is_contended(error: str) -> bool:

@@ -36,8 +36,9 @@ from muster_protocol.agents.state import SAVED_STATES, SavedState
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import LocalError, first_of
 from muster_protocol.programs.agent_names import SHARDS, called_name, instance_of
-from muster_protocol.programs.loading import not_loaded
+from muster_protocol.programs.reasons import Code, Reason, cause_of, reason_of
 from muster_protocol.programs.records import AgentCode
+from muster_protocol.programs.wording import say
 
 WHY_MAX: Final = 1_000
 """Characters of an error in a message to the worker. Each renewal of the worker repeats it."""
@@ -61,7 +62,7 @@ class Process:
         if steps is not None:
             self._agents.ports.note = steps.note
             self._agents.ports.steps.before_step = steps.before_task_step
-        self._reported: dict[int, str] = {}  # the problems of which the worker knows, by epoch
+        self._reported: dict[int, Reason] = {}  # the problems that the worker knows, by epoch
         self._starting: dict[int, trio.CancelScope] = {}
         """The agents that wait for the import or the resources, by epoch."""
         self._has_loaded = trio.Event()
@@ -117,7 +118,7 @@ class Process:
             problems = self._agents.problems()
             for epoch, problem in problems.items():
                 if problem != self._reported.get(epoch, ""):
-                    await self._send(control.AgentRunning(epoch, problem))
+                    await self._send(control.AgentRunning(epoch, str(problem), cause_of(problem)))
             self._reported = problems
 
     async def _load(self, message: control.LoadCode) -> None:
@@ -202,7 +203,7 @@ class Process:
     async def _run_agent(self, start: control.StartAgent) -> None:
         """Run one agent until its end. An error in it does not end the others."""
         await self._has_loaded.wait()
-        why = self._load_error and not_loaded(self._load_error)
+        why: Reason = self._load_error and say(Code.LOAD_FAILED, error=self._load_error)
         EPOCH.set(start.epoch)
         with warnings.catch_warnings():
             pass  # this forgets the warnings that came while the code loaded, which no log has
@@ -210,7 +211,7 @@ class Process:
             if not (why or self._starting[start.epoch].cancel_called):
                 await self._run_with_resources(start)
         except* LocalError as group:
-            why = str(first_of(group))
+            why = reason_of(first_of(group))
         except* (Exception, SystemExit) as group:  # noqa: BLE001 (the user's code)
             error = first_of(group)
             traceback.print_exception(error)
@@ -218,7 +219,7 @@ class Process:
         self._starting.pop(start.epoch, None)
         self._agents.send(link.CloseAgent(start.agent, start.epoch))
         await self._agents.flush()  # the worker kills this process after its last agent
-        await self._send(control.AgentEnded(start.epoch, why[:WHY_MAX]))
+        await self._send(control.AgentEnded(start.epoch, str(why)[:WHY_MAX], cause_of(why)))
 
     async def _run_with_resources(self, start: control.StartAgent) -> None:
         """The state is read after the load, so a version that cannot load never converts it."""
@@ -236,7 +237,9 @@ class Process:
 
     def _running(self, epoch: int, problem: str) -> None:
         self._reported[epoch] = problem  # it lasts from the previous run, without a gap
-        self._nursery.start_soon(self._send, control.AgentRunning(epoch, problem))
+        self._nursery.start_soon(
+            self._send, control.AgentRunning(epoch, problem, cause_of(problem))
+        )
 
     async def _serve(self, descriptor: int) -> None:
         """Use a connection to the daemon until it ends, and ask for the next one."""

@@ -14,12 +14,13 @@ from typing import Any
 
 import trio
 
-from muster.agents.process.loading import CannotLoad, advice
+from muster.agents.process.loading import advice
 from muster.runtime.agent import Agent
 from muster.runtime.asyncio_actions import call_plain
 from muster.runtime.resources import ResourceFailed, loaded, resources_of, with_values
-from muster_protocol.programs.loading import not_loaded
+from muster_protocol.programs.reasons import Code, TaggedError
 from muster_protocol.programs.records import AgentCode
+from muster_protocol.programs.wording import say
 
 
 class Load:
@@ -35,10 +36,11 @@ class Load:
         self.kind = kind
 
     async def maker(self, code: AgentCode) -> Callable[[], Agent]:
-        """Wait for the load. Returns what makes agents with the resources. Errors: CannotLoad."""
+        """Wait for the load. Returns what makes agents with the resources. Errors: LocalError."""
         await self.has_ended.wait()
         if (error := self.error) is not None:
-            raise CannotLoad(not_loaded(f"{error}{advice(error.__cause__ or error, code)}"))
+            text = f"{error}{advice(error.__cause__ or error, code)}"
+            raise TaggedError(say(Code.LOAD_FAILED, error=text))
         return functools.partial(with_values, self.kind, self.values)
 
 

@@ -28,6 +28,8 @@ from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import RemoteError, UsageError
 from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.programs.agent_names import holder_of, key_of
+from muster_protocol.programs.reasons import Code, Reason
+from muster_protocol.programs.wording import say
 
 if TYPE_CHECKING:
     from muster.base.endpoints import ByteStream
@@ -134,15 +136,16 @@ class RunningAgents:
         self._stopped_at.setdefault(epoch, self.ports.clock.now())
         self.runs[epoch].stop()
 
-    def problems(self) -> dict[int, str]:
+    def problems(self) -> dict[int, Reason]:
         """The problem of each agent and shard, by epoch; "" if it has none."""
-        lost = self.ports.lost_changes
+        warnings = self.ports.lost_changes.items()
+        lost = {name: say(Code.LOST_CHANGE, warning=text) for name, text in warnings}
         stuck = {
             holder_of(agent): _stuck_thread(agent, action)
             for agent, action in self.ports.slots.stuck(self.ports.clock.now()).items()
         }
         return {
-            epoch: stuck.get(run.start.agent)
+            epoch: stuck.get(run.start.agent, "")
             or run.problem
             or lost.get(run.start.agent.partition("/")[0], "")
             for epoch, run in self.runs.items()
