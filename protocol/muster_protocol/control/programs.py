@@ -692,6 +692,10 @@ class DataRow(Result, frozen=True, kw_only=True):
     kept_on: list[str] = []
     """While a version is on trial: the hosts that keep the snapshot for its rollback."""
     cause: Cause | None = None
+    outside: str | None = None
+    """The warning about a link that leads outside, or "". None from an earlier release."""
+    failed_on: list[str] = []
+    """The hosts that `failure` is about."""
 
     @property
     def directories(self) -> list[str]:

@@ -8,7 +8,7 @@ a frozen copy of the released wording: do not change them with `wording`, and ad
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from muster_protocol.programs.reasons import Cause, Code, Reason, Tagged
@@ -74,6 +74,16 @@ OF_END: Final = {
     "it did not load": Code.LOAD_CRASHED,
     "([^:]*: )?(it did not load(: .*)?|loading .*)": Code.LOAD_FAILED,
 }
+
+
+def link_warning(warnings: Iterable[str]) -> str:
+    """`DataRow.outside`, from the warnings of a daemon that lacks that field."""
+    return next((each for each in warnings if each.startswith("the link ")), "")
+
+
+def failed_hosts(failure: str) -> list[str]:
+    """`DataRow.failed_on`, from the text of a daemon or a leader that lacks that field."""
+    return re.findall(r"(?:^|; )(\S+): ", failure)
 
 
 def received(text: str, cause: Cause | None, patterns: Mapping[str, Code]) -> Reason:

@@ -117,6 +117,7 @@ class DataView(msgspec.Struct, frozen=True, array_like=True):
     """As in `DataOrder`."""
     failure: str = ""
     """Why the final snapshot of its last run has not arrived on a host."""
+    failed_on: tuple[str, ...] = ()
     cause: Cause | None = None
 
     @property

@@ -150,8 +150,8 @@ class Replicas:
         """The time of the newest repair that was announced, by program and sending node."""
         self._failed_keepers: dict[str, tuple[int, list[NodeId]]] = {}
         """By program: the epoch of its last run, and the hosts that took no copy since."""
-        self._failures: dict[str, str] = {}
-        """See `DataView.failure`."""
+        self._failures: dict[str, dict[str, str]] = {}
+        """`DataView.failure`, by program and name of the host."""
         self._wanted_replicas: dict[InstanceKey, None] = {}
         """Those for which the last decision has called `request_replica`."""
         self.hand_overs: dict[str, HandOver] = {}
@@ -238,8 +238,7 @@ class Replicas:
         state = self._sessions.workers[entry.record.session].states.get(entry.revision)
         if state is not None and state.phase is Phase.ENDED:
             failed = [each for each in report.replicas if each.why_not]
-            whys = (f"{self._hosts.name(each.node)}: {each.why_not}" for each in failed)
-            self._failures[name] = "; ".join(whys)
+            self._failures[name] = {self._hosts.name(each.node): each.why_not for each in failed}
 
     def order(self, entry: StoredRecord[Place], *, is_trial: bool) -> DataOrder | None:
         """The order for a program. One that has not started yet must know its data. None: its host
@@ -564,6 +563,7 @@ class Replicas:
             receivers = self._receivers.get((name, "0"))
             runs = receivers is not None and receivers.epoch in self.orders
             reason = receivers.refusals if receivers and runs else self.waits.get(name, "")
+            failures = self._failures.get(name, {})
             views[name] = DataView(
                 newest=stored_newest.record if stored_newest is not None else None,
                 hosts={each.node: each.data[name] for each in workers if name in each.data},
@@ -571,6 +571,7 @@ class Replicas:
                 why_not=str(reason),
                 cause=cause_of(reason),
                 verify=self._verify.get((name, receivers.epoch), 0) if receivers else 0,
-                failure=self._failures.get(name, ""),
+                failure="; ".join(f"{host}: {text}" for host, text in failures.items()),
+                failed_on=tuple(failures),
             )
         return views

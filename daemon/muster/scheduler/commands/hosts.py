@@ -10,7 +10,7 @@ from muster.control.cli.context import Command, Exit
 from muster.control.cli.render import Block, Table
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.programs.reasons import CAUSES_SINCE_MINOR
-from muster_protocol.programs.released_reasons import OF_NOTE, received
+from muster_protocol.programs.released_reasons import OF_NOTE, failed_hosts, link_warning, received
 
 if TYPE_CHECKING:
     import argparse
@@ -55,11 +55,9 @@ def _move(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.waiting import NotDone, call_with_retry
 
     def volume() -> DataRow | None:
-        rows = (
-            call_with_retry(context, context.client.programs.volumes).programs
-            if before is not None
-            else ()
-        )
+        if before is None:
+            return None
+        rows = call_with_retry(context, context.client.programs.volumes).programs
         return next((row for row in rows if row.name == args.name), None)
 
     context.require("programs.move")
@@ -73,10 +71,12 @@ def _move(args: argparse.Namespace, context: Context) -> int:
         if before is None:
             error.hint = f"muster ps {args.name} shows its instances, and --instance N chooses one"
         raise
-    for warning in before.warnings if before is not None else ():
-        context.terminal.note(f"{args.name}: {warning}")
-        must_confirm = warning.startswith("the link ") and context.may_prompt
-        if must_confirm and not context.is_confirmed(f"Move {args.name} without these files?"):
+    if before is not None:
+        for warning in before.warnings:
+            context.terminal.note(f"{args.name}: {warning}")
+        outside = link_warning(before.warnings) if before.outside is None else before.outside
+        question = f"Move {args.name} without these files?"
+        if outside and context.may_prompt and not context.is_confirmed(question):
             return Exit.FAILED
     if before is not None and not before.node:
         volume_status.until_volume_moved(context, args.name, host)
@@ -86,7 +86,7 @@ def _move(args: argparse.Namespace, context: Context) -> int:
         until_moved(context, args.name, host)
     except NotDone as error:
         row = volume()
-        if row is None or f"{host}: " not in row.failure:
+        if row is None or host not in (row.failed_on or failed_hosts(row.failure)):
             raise
         why = f"{args.name} stays on {row.home}: its final snapshot failed on {row.failure}"
         raise NotDone(why, f"muster data {args.name} shows its replicas") from error
@@ -98,7 +98,7 @@ def _move(args: argparse.Namespace, context: Context) -> int:
 
 def _begin_move(context: Context, name: str, *, to: str, slot: str) -> DoneResult:
     """Ask for a move. A daemon of an earlier release refuses it while that host gets ready, so this
-    repeats the request. Errors: as `Context.ask`; NotDone if the host does not get ready."""
+    repeats the request. Errors: as `Client.call`; NotDone if the host does not get ready."""
     from muster.client.errors import Conflict
     from muster.scheduler.commands import waiting
     from muster.scheduler.commands.progress import Activity, Reporter

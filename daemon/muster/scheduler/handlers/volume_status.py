@@ -74,6 +74,8 @@ def data_row(overview: Overview, name: str, names: Mapping[NodeId, str]) -> Data
         warnings=list(filter(None, (here.outside, here.warning))),
         home=place.node and known.label(place.node),
         failure=view.failure,
+        failed_on=list(view.failed_on),
+        outside=here.outside,
         more_directories=list(program.task.more_data),
         kept_on=[known.name(each) for each in kept_on],
     )

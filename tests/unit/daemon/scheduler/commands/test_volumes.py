@@ -138,6 +138,24 @@ def test_move_names_why_the_final_snapshot_failed(
     outcome = at("move", "wiki", "--to", "n2")
     assert outcome.code == 1
     assert f"wiki stays on n1: its final snapshot failed on {row.failure}" in outcome.stderr
+    elsewhere = replace(row, failure="n3: it cannot write a; n2: b", failed_on=["n3"])
+    daemon.answers("programs.data", DataResult(programs=[elsewhere]))
+    assert "final snapshot" not in at("move", "wiki", "--to", "n2").stderr
+
+
+@pytest.mark.parametrize(
+    ("warning", "outside", "asks"),
+    [("reworded", "reworded", True), ("the link a", "", False), ("the link a", None, True)],
+)
+def test_move_asks_about_a_link_that_leads_outside(at, daemon, monkeypatch, warning, outside, asks):
+    monkeypatch.setattr("muster.scheduler.commands.waiting.STALL_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("muster.control.cli.context.Context.may_prompt", True)
+    answer_run(daemon, UP)
+    daemon.answers("programs.move", DoneResult(message="wiki moves to n2"))
+    (row,) = wiki(host("n1", 7, LIVE)).programs
+    row = replace(row, warnings=[warning], outside=outside)
+    daemon.answers("programs.data", DataResult(programs=[row]))
+    assert ("without these files?" in at("move", "wiki").stderr) is asks
 
 
 def test_data_shows_why_a_program_waits(at: Muster, daemon: FakeDaemon) -> None:
