@@ -28,8 +28,8 @@ from muster_protocol.programs.exchange import (
     WorkerRenewal,
 )
 from muster_protocol.programs.records import (
+    ALLOCATIONS,
     DECODERS,
-    PLACES,
     AgentCode,
     Program,
     StoredRecord,
@@ -85,8 +85,8 @@ class Leader:
         return self._director.decide(self.stored, self.names, now=self._now, wall=self._now)
 
     def place(self, names: list[str]) -> tuple[float, float]:
-        """Declare these agents, and place them. Returns the CPU time of the hosts' answers, and
-        that of the decision."""
+        """Declare these agents, and allocation them. Returns the CPU time of the hosts' answers,
+        and that of the decision."""
         program = StoredRecord(
             self.stored.revision + 1, Program(task=Task(agent=AgentCode(module="m")))
         )
@@ -102,16 +102,16 @@ class Leader:
         return heard_s, took_s
 
     def _commit(self, steps: list[PlannedChange]) -> None:
-        places = dict(self.stored.places)
+        allocations = dict(self.stored.allocations)
         before = self.stored.revision
         for revision, step in enumerate(steps, start=before + 1):
             assert isinstance(step.operation, Put)
-            place = DECODERS[PLACES].decode(step.operation.value)
-            name, _, slot = step.operation.key.removeprefix(PLACES).partition("/")
-            places[name, slot] = StoredRecord(revision, place)
+            place = DECODERS[ALLOCATIONS].decode(step.operation.value)
+            name, _, slot = step.operation.key.removeprefix(ALLOCATIONS).partition("/")
+            allocations[name, slot] = StoredRecord(revision, place)
             state = InstanceState(name, slot, revision, Phase.RUNNING, 1.0)
             self._states[place.node] = (*self._states[place.node], state)
-        self.stored = replace(self.stored, places=places, revision=before + len(steps))
+        self.stored = replace(self.stored, allocations=allocations, revision=before + len(steps))
 
     def explain(self, name: str) -> float:
         """Evaluate all hosts for an agent, as for `muster explain`. Returns the CPU time."""

@@ -1,7 +1,7 @@
 """What a component gets of its node: the clock, settings, identity, members, bus and streams.
 
 No component holds the node. It takes a `NodeContext`, or a `HostContext` if it also uses the disk
-or packets. If it needs an answer of another component, it extends the protocol by a *port*: a
+or packets. If it needs a reply of another component, it extends the protocol by a *port*: a
 method that returns that component, typed as narrowly as is useful. `agents/ports.py` is a short
 example. `node/ports.py` implements all of these protocols, and is the only place that connects two
 components.

@@ -89,7 +89,7 @@ BARRED_MAX: Final = 64
 electorate carries the whole list."""
 
 WAITING_COMMANDS_MAX: Final = 10_000
-"""Commands that wait in one node for a batch, their commit or the leader's answer. At the highest
+"""Commands that wait in one node for a batch, their commit or the leader's reply. At the highest
 measured rate, this many arrive within seconds. The node refuses further ones, so that a slow disk
 or a lost majority causes errors and not growing memory."""
 

@@ -36,7 +36,7 @@ SLOW_READ_S: Final = (0.5, 2.5)
 another SWIM library."""
 
 REQUEST_TIMEOUT_S: Final = 5.0
-"""How long an operator waits for an answer."""
+"""How long an operator waits for a reply."""
 
 REFUSAL_TIMEOUT_S: Final = 10.0
 """How long the injector watches a node that starts with a damaged file. By then the node has read

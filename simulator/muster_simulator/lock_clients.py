@@ -32,7 +32,7 @@ LOCKS: Final = {"one": 1, "two": 2}
 
 RENEW_INTERVAL_S: Final = 2.0
 REPLY_TIMEOUT_S: Final = 5.0
-"""After this time without an answer, a client retries."""
+"""After this time without a reply, a client retries."""
 
 RETRY_INTERVAL_S: Final = 0.2
 HOLD_S: Final = 2.0
@@ -135,7 +135,7 @@ class _LockClient:
             await self._call(LockHandlers.locks_give, p.GiveParams(lease=lease.id, name=lock))
 
     async def _take(self, lease: HeldLease, lock: str) -> bool:
-        """Wait for a lock. Without an answer, the claim may be there, so the client repeats it."""
+        """Wait for a lock. Without a reply, the claim may be there, so the client repeats it."""
         places = LOCKS[lock]
         within_s = self._rng.choice(LOCK_TIMEOUTS_S)
         params = p.TakeParams(lease=lease.id, name=lock, places=places, within_s=within_s)

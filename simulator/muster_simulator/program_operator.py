@@ -31,7 +31,7 @@ GAP_S: Final = 10.0
 
 RETRY_INTERVAL_S: Final = 1.0
 REPLY_TIMEOUT_S: Final = 5.0
-"""How long the operator waits for an answer."""
+"""How long the operator waits for a reply."""
 
 GROUP: Final = (
     p.DeclaredTask(unit="mnt-nas.mount"),

@@ -450,9 +450,9 @@ class Simulation:
         self._linearizability = result.verdict.value
         self._why_undecided = result.why_unknown
         if result.explanation is not None:
-            why = result.explanation
-            operations = "; ".join(line.strip() for line in timeline(why.operations))
-            raise Violated("linearizability", f"key {why.key}: {why.why} {operations}")
+            reason = result.explanation
+            operations = "; ".join(line.strip() for line in timeline(reason.operations))
+            raise Violated("linearizability", f"key {reason.key}: {reason.why} {operations}")
 
     # --- observation ----------------------------------------------------------------------------
 

@@ -140,11 +140,11 @@ def check_plan(plan: SimulationPlan, path: str) -> None:
     if plan.witness and plan.nodes == 1:
         raise UsageError(f"{path}: a witness alone founds no cluster")
     for timed in plan.faults:
-        why = check_fault(timed.fault, plan.nodes)
+        reason = check_fault(timed.fault, plan.nodes)
         if timed.at_s >= plan.for_s:
-            why = f"the run has {plan.for_s:g} s"
-        if why:
-            raise UsageError(f"{path}: {describe(timed.fault)} at {timed.at_s:g} s: {why}")
+            reason = f"the run has {plan.for_s:g} s"
+        if reason:
+            raise UsageError(f"{path}: {describe(timed.fault)} at {timed.at_s:g} s: {reason}")
 
 
 def _timed(table: dict[str, Any], where: str) -> list[Timed]:

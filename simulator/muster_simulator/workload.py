@@ -1,4 +1,4 @@
-"""The clients of a simulated cluster, their requests and the answers.
+"""The clients of a simulated cluster, their requests and the replies.
 
 A client sends one request at a time, to any running node. It retries changes as the real clients
 do, until its time is up: with its session, its number and the revision that was known before the

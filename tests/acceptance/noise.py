@@ -29,7 +29,7 @@ from muster_protocol.health.problem_list import merged
 from muster_protocol.health.problems import Message, moved
 from muster_protocol.membership.member import MemberView
 from muster_protocol.programs.reasons import Code
-from muster_protocol.programs.records import InstanceEnd, Place, Program, Task
+from muster_protocol.programs.records import Allocation, InstanceEnd, Program, Task
 from muster_protocol.programs.schedule import run_due
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.kinds import kind_of
@@ -84,8 +84,14 @@ WORK: Final = (
 AWAY: Final = (
     *(("laptop", When([day], 19.0, 13.0), STOPPED) for day in DAYS if day % 7 < 4),
     ("laptop", When(DAYS[4::7], 19.0, 61.0), STOPPED),
-    *((host, When([8, 22], 4 + place / 6, 0.06), STOPPED) for place, host in enumerate(VOTERS)),
-    *((host, When([15], 10 + place / 20, 0.02), STOPPED) for place, host in enumerate(VOTERS)),
+    *(
+        (host, When([8, 22], 4 + allocation / 6, 0.06), STOPPED)
+        for allocation, host in enumerate(VOTERS)
+    ),
+    *(
+        (host, When([15], 10 + allocation / 20, 0.02), STOPPED)
+        for allocation, host in enumerate(VOTERS)
+    ),
     ("web", When([18], 22.2, 10.5), FAILED),
 )
 """Nights and weekends, reboots for new kernels, a rolling upgrade, and the host that dies."""
@@ -123,7 +129,7 @@ class Month:
         self.rng = random.Random(1)
         self.health = {name: ClusterHealth(node, name) for name, node in IDS.items()}
         self.states = dict.fromkeys(IDS, (ALIVE, 0.0))
-        self.places = dict.fromkeys(PROGRAMS, Place())
+        self.allocations = dict.fromkeys(PROGRAMS, Allocation())
         self.policy = AlertPolicy("office", {}, now=BEGIN)
         self.published: Problems = {}
         self.moves: list[Happened] = []
@@ -206,23 +212,27 @@ class Month:
         wall = self.wall()
         instances = []
         for name, program in PROGRAMS.items():
-            place = self.places[name]
+            allocation = self.allocations[name]
             hours = CRONS.get(name, ("", 0.0))[1]
-            state, since = self.states.get(place.node, (ALIVE, 0.0))
+            state, since = self.states.get(allocation.node, (ALIVE, 0.0))
             # The worker goes on while musterd restarts.
             is_lost = state is FAILED or (state is STOPPED and self.at > since + MINUTE)
-            if place.session and (is_lost or (hours and wall - place.due_wall >= hours * HOUR)):
+            if allocation.session and (
+                is_lost or (hours and wall - allocation.due_wall >= hours * HOUR)
+            ):
                 code = int(name == "backup" and int(self.at / DAY) in FAILING_NIGHTS)
                 ended = InstanceEnd(node="", epoch=1, wall=wall, code=code, was_interrupted=is_lost)
                 if state is FAILED and not hours:
                     why = {"why": say(Code.HOST_LOST).text, "away_s": 12.0, "wall": wall}
-                    self.moves.append(Happened(moved(name, previous=place.node, node="nas", **why)))
-                place = kind_of(program).freed(place, ended, lived_s=HOUR)
-            if not place.session and (not hours or run_due(program, place, wall)):
+                    self.moves.append(
+                        Happened(moved(name, previous=allocation.node, node="nas", **why))
+                    )
+                allocation = kind_of(program).freed(allocation, ended, lived_s=HOUR)
+            if not allocation.session and (not hours or run_due(program, allocation, wall)):
                 host = next(each for each in ("web", "nas") if self.states[each][0] is ALIVE)
-                place = kind_of(program).assigned(place, "session", NodeId(host), wall)
-            self.places[name] = place
-            instances.append(InstanceView(name, "0", int(bool(place.session)), place))
+                allocation = kind_of(program).assigned(allocation, "session", NodeId(host), wall)
+            self.allocations[name] = allocation
+            instances.append(InstanceView(name, "0", int(bool(allocation.session)), allocation))
         return Overview(True, programs=PROGRAMS, instances=tuple(instances))
 
     def tell(self) -> Iterator[tuple[float, Message]]:

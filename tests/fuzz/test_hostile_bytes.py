@@ -18,10 +18,10 @@ from muster_protocol.base.crypto.keyring import InsecureKeys, Keyring
 from muster_protocol.base.crypto.sealing import PacketKeys, PacketKind, PacketSealer
 from muster_protocol.base.wire.datagram import decode_datagram, encode_datagram
 from muster_protocol.base.wire.diagnosis import (
-    DiagnosisAnswer,
     DiagnosisQuestion,
-    decode_answer,
+    DiagnosisReply,
     decode_question,
+    decode_reply,
     encode_diagnosis,
 )
 from muster_protocol.base.wire.framing import Decoder, FrameDecoder, encode, frame
@@ -158,13 +158,13 @@ def frames_of(pieces: list[bytes]) -> tuple[list[bytes], str, bool]:
 
 
 QUESTION = encode_diagnosis(DiagnosisQuestion(5, "1", 1, {"a": "b"}, ME, SOURCE))
-ANSWER = encode_diagnosis(DiagnosisAnswer(5, 1, "1", 1, {"a": "b"}, SOURCE.host))
+ANSWER = encode_diagnosis(DiagnosisReply(5, 1, "1", 1, {"a": "b"}, SOURCE.host))
 
 
 @given(data=damaged(QUESTION) | damaged(ANSWER) | values.map(encode) | st.binary(max_size=5_000))
 def test_a_diagnosis_survives_anything(data: bytes) -> None:
     survives(lambda: decode_question(data))
-    survives(lambda: decode_answer(data))
+    survives(lambda: decode_reply(data))
 
 
 payloads = st.lists(st.binary(min_size=1, max_size=100), max_size=5)

@@ -176,7 +176,7 @@ SAMPLES: Final[Mapping[str, tuple[Any, ...]]] = {
         diagnosis.DiagnosisQuestion(
             1_700_000_000_250, "1.2.3", 1, {"gossip.profile": "lan"}, A, HERE
         ),
-        diagnosis.DiagnosisAnswer(
+        diagnosis.DiagnosisReply(
             1_700_000_000_251,
             7,
             "1.2.3",

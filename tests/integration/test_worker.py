@@ -29,7 +29,7 @@ from muster_protocol.programs.exchange import (
     Order,
     Phase,
     Poke,
-    RenewalAnswer,
+    RenewalReply,
     RunInstance,
     StopInstance,
     WorkerRenewal,
@@ -98,7 +98,7 @@ class Leader:
             assert isinstance(renew, WorkerRenewal)
             digest = digest_of(self._orders)
             orders = None if digest == renew.orders_digest else self._orders
-            self._connection.send(RenewalAnswer(renew.number, renew.session, digest, orders))
+            self._connection.send(RenewalReply(renew.number, renew.session, digest, orders))
             if condition(renew):
                 return renew
         raise AssertionError("the worker has closed the connection")

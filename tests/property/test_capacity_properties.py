@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from muster_protocol.programs.exchange import HostFacts, HostLoad, WorkerRenewal
-from muster_protocol.programs.records import Place, Program, Task
+from muster_protocol.programs.records import Allocation, Program, Task
 from muster_protocol.scheduler.capacity import Memory
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.worker_sessions import ReportedWorker
@@ -59,9 +59,9 @@ def test_what_fits_has_an_arrangement(
     hosts = Hosts(
         workers={node: ReportedWorker(node, renew) for node, renew in renews.items()},
         counts={N1: len(held), N2: len(others)},
-        places=[
-            *((name, Place(session="1", node=N1)) for name in names),
-            *((name, Place(session="2", node=N2)) for name in sorted(others)),
+        allocations=[
+            *((name, Allocation(session="1", node=N1)) for name in names),
+            *((name, Allocation(session="2", node=N2)) for name in sorted(others)),
         ],
         drains={},
         names=NAMES,

@@ -45,7 +45,7 @@ def test_a_run_with_turns_holds_and_is_the_same_again() -> None:
     for run in runs:
         run.run()
     ledger = runs[0].cluster.ledger
-    assert any(item in ledger.places for item in ledger.talks)
+    assert any(item in ledger.allocations for item in ledger.talks)
     assert runs[0].cluster.registry.digest() == runs[1].cluster.registry.digest()
 
 

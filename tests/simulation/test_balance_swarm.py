@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from muster_protocol.programs.records import MOVES, Place, place_key, record_bytes
+from muster_protocol.programs.records import MOVES, Allocation, allocation_key, record_bytes
 from muster_protocol.store.commands import Put
 from muster_protocol.types import NodeId
 from muster_simulator.checkers.violated import Violated
@@ -42,8 +42,8 @@ def test_generated_runs_have_all_cuts() -> None:
 
 
 def put(node: int) -> Put:
-    place = Place(session="a" * 32, node=f"{node:032x}")
-    return Put(place_key("web"), record_bytes(place))
+    allocation = Allocation(session="a" * 32, node=f"{node:032x}")
+    return Put(allocation_key("web"), record_bytes(allocation))
 
 
 def test_only_a_plan_moves_an_agent_and_only_once() -> None:

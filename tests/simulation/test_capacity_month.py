@@ -18,7 +18,7 @@ from muster_protocol.programs.exchange import (
     Phase,
     WorkerRenewal,
 )
-from muster_protocol.programs.records import Place, Program, StoredRecord, Task
+from muster_protocol.programs.records import Allocation, Program, StoredRecord, Task
 from muster_protocol.scheduler.capacity import MemoryHistory
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.overview import HostView, Overview
@@ -88,37 +88,39 @@ class Month:
             else Program(task=Task())
             for name in NEEDS
         }
-        places = {}
+        allocations = {}
         for epoch, (name, program) in enumerate(programs.items(), 1):
             home = NODES[epoch % 3] if NODES[epoch % 3] in alive else alive[0]
-            place = Place(session=home, node=home, version=program.version)
-            places[name, "0"] = StoredRecord(epoch, place)
+            allocation = Allocation(session=home, node=home, version=program.version)
+            allocations[name, "0"] = StoredRecord(epoch, allocation)
         stored = {name: StoredRecord(1, program) for name, program in programs.items()}
-        workers = {node: self._worker(node, places) for node in alive}
-        self._history.read(workers, places, now=self.now)
+        workers = {node: self._worker(node, allocations) for node in alive}
+        self._history.read(workers, allocations, now=self.now)
         hosts = Hosts(
             workers=workers,
             counts={},
-            places=[(name, entry.record) for (name, _), entry in places.items()],
+            allocations=[(name, entry.record) for (name, _), entry in allocations.items()],
             drains={},
             names=NAMES,
-            memory=lambda: self._history.now(stored, places),
+            memory=lambda: self._history.now(stored, allocations),
         )
         views = []
         for node in alive:
-            held = [(n, programs[n]) for (n, _), each in places.items() if each.record.node == node]
+            held = [
+                (n, programs[n]) for (n, _), each in allocations.items() if each.record.node == node
+            ]
             views.append(HostView(node, 1, False, "b", shortage=hosts.shortage(node, held)))
         return Overview(is_leader=True, hosts=tuple(views))
 
     def _worker(
-        self, node: NodeId, places: Mapping[tuple[str, str], StoredRecord[Place]]
+        self, node: NodeId, allocations: Mapping[tuple[str, str], StoredRecord[Allocation]]
     ) -> ReportedWorker:
         """The report of a host. If its memory is full, it swaps."""
         is_backup = 1 <= self.now % DAY_S / HOUR_S < 4
         own = 1.0 + 0.7 * is_backup + 0.1 * self._rng.random()
         held = {
             entry.revision: (name, used(name, self.now, self._rng))
-            for (name, _), entry in places.items()
+            for (name, _), entry in allocations.items()
             if entry.record.node == node
         }
         total = sum(gib for _, gib in held.values())

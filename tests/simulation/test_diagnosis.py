@@ -10,10 +10,10 @@ import trio
 
 from muster.health.doctor.peer_check import CHECK_TIMEOUT_S
 from muster_protocol.base.wire.diagnosis import (
-    CONCURRENT_ANSWERS_MAX,
+    CONCURRENT_REPLIES_MAX,
     UNTRIED,
     DiagnosisQuestion,
-    decode_answer,
+    decode_reply,
     encode_diagnosis,
 )
 from muster_protocol.base.wire.hello import Purpose
@@ -171,7 +171,7 @@ async def test_no_more_than_so_many_are_answered_at_a_time(autojump_clock: objec
         one, two, _ = cluster.nodes
         held = [
             await streams_of(one).dial(two.me, address_of(two), Purpose.DIAGNOSE)
-            for _ in range(CONCURRENT_ANSWERS_MAX)
+            for _ in range(CONCURRENT_REPLIES_MAX)
         ]
         seen = await diagnosis(one)
         assert (seen[two.name].stream, seen[two.name].told) == ("fine", "busy")
@@ -189,7 +189,7 @@ async def test_nobody_is_made_to_knock_at_a_third_door(autojump_clock: object) -
         connection = await streams_of(one).dial(two.me, address_of(two), Purpose.DIAGNOSE)
         outsider = Address("127.0.0.77", 22)
         await connection.send(encode_diagnosis(DiagnosisQuestion(0, "", 0, {}, back=outsider)))
-        answer = decode_answer(await connection.receive())
+        answer = decode_reply(await connection.receive())
         await connection.aclose()
         assert (answer.back_stream, answer.back_packets) == ("", "")  # type: ignore[union-attr]
         assert streams_of(two).statistics().dialled == dialled

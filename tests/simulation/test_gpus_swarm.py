@@ -47,7 +47,7 @@ class GpuCluster(ProgramCluster):
 
     def free(self) -> Counter[str]:
         free = Counter({host.node: len(host.gpus) for host in self.hosts})
-        for entry in self.stored().places.values():
+        for entry in self.stored().allocations.values():
             if entry.record.session:
                 free[entry.record.node] -= entry.record.gpus
         return free
@@ -108,9 +108,11 @@ def test_no_host_is_overbooked_and_no_instance_waits_beside_free_gpus(seed: int)
     stored = cluster.stored()
     for name, entry in stored.programs.items():
         program = entry.record
-        places = [each.record for key, each in stored.places.items() if key[0] == name]
-        nodes = [place.node for place in places if place.session]
-        done = [each for each in places if program.task.once and each.version == program.version]
+        allocations = [each.record for key, each in stored.allocations.items() if key[0] == name]
+        nodes = [allocation.node for allocation in allocations if allocation.session]
+        done = [
+            each for each in allocations if program.task.once and each.version == program.version
+        ]
         if len(done or nodes) < program.replicas:
             spare = [count for node, count in cluster.free().items() if node not in nodes]
             assert max(spare) < program.task.gpus, (name, cluster.leader.director.notes)

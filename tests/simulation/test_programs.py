@@ -279,17 +279,17 @@ async def test_no_program_moves_twice_while_loads_swing() -> None:
         await daemon.ask("programs.put", name=params.name, program=params.program)
     daemon.run(5.0)
     moves: dict[str, list[float]] = {}
-    before = cluster.stored().places
+    before = cluster.stored().allocations
     for second in range(0, 1500, 5):
         busy = second // 200 % 3
         for host in range(3):
             cluster.measure(host, HostLoad(cpu=0.0 if host == busy else 0.9, memory=0.5))
         daemon.run(5.0)
-        places = cluster.stored().places
-        for instance, entry in places.items():
+        allocations = cluster.stored().allocations
+        for instance, entry in allocations.items():
             if entry.record.node != before[instance].record.node:
                 moves.setdefault(instance[0], []).append(cluster.heap.now)
-        before = places
+        before = allocations
     assert moves, "it helps to move some"
     for times in moves.values():
         assert all(b - a >= COOLDOWN_S for a, b in itertools.pairwise(times))

@@ -136,8 +136,8 @@ def test_the_shards_of_a_class_with_keys_are_spread_evenly_after_all_faults(
         run = ProgramsRun(replace_options(options, seed=seed))
         run.programs = {"cart": Program(task=Task(agent=AgentCode(module="cart", keyed=True)))}
         run.run()
-        places = run.cluster.stored().places.values()
-        held = collections.Counter(each.record.node for each in places if each.record.session)
+        allocations = run.cluster.stored().allocations.values()
+        held = collections.Counter(each.record.node for each in allocations if each.record.session)
         assert sum(held.values()) == 8
         assert max(held.values()) - min(held[host.node] for host in run.cluster.hosts) <= 1
 

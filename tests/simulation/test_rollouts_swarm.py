@@ -71,7 +71,7 @@ class Story:
 
     @property
     def keepers(self):
-        nodes = self.cluster.stored().places["wiki", "0"].record.origin.kept_on
+        nodes = self.cluster.stored().allocations["wiki", "0"].record.origin.kept_on
         return [host for host in self.cluster.hosts if host.node in nodes]
 
     @property

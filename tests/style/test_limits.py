@@ -199,7 +199,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "`muster run` waits for a command to stay up": [protocol("programs.rollouts:UP_S")],
         "a command waits for a leader": [daemon("scheduler.commands.waiting:LEADER_TIMEOUT_S")],
         "a command waits for hosts that are checking a program or may be dead": [
-            daemon("scheduler.commands.progress:ANSWER_TIMEOUT_S")],
+            daemon("scheduler.commands.progress:REPLY_TIMEOUT_S")],
         "a command waits for a start, a stop, or a copy that does not advance": [
             daemon("scheduler.commands.progress:WORK_TIMEOUT_S")],
         "grace period for the start": [protocol("programs.records:START_GRACE_S")],
@@ -302,9 +302,9 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "`async` actions may finish at a stop": [
             daemon("scheduler.commands.declaring:STOP_TIMEOUT_S"),
             daemon("agents.process.lifecycle:LAST_SAVE_RESERVE_S")],
-        "results remembered for retried calls": [protocol("agents.state:ANSWERS_MAX"),
-                                                 protocol("agents.state:ANSWERS_BYTES_MAX"),
-                                                 protocol("agents.state:ANSWER_RETENTION_S")],
+        "results remembered for retried calls": [protocol("agents.state:REPLIES_MAX"),
+                                                 protocol("agents.state:REPLIES_BYTES_MAX"),
+                                                 protocol("agents.state:REPLY_RETENTION_S")],
         "backoff of a failed planned action": [protocol("agents.planned:BACKOFF_FIRST_S"),
                                                protocol("agents.planned:BACKOFF_MAX_S"),
                                                protocol("agents.planned:FAILURES_FOR_PROBLEM")],

@@ -33,11 +33,11 @@ from muster_protocol.access.table import ACCESS, TABLES, AccessTable, Entry
 from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE, Token, parse_token
 from muster_protocol.errors import Refused
 from muster_protocol.programs.records import (
+    ALLOCATIONS,
     DECODERS,
-    PLACES,
     PROGRAMS,
-    Place,
-    place_key,
+    Allocation,
+    allocation_key,
     secret_key,
 )
 from muster_protocol.scheduler.secret_files import unseal
@@ -181,15 +181,17 @@ class Authenticator:
 
         secret = await self._confirmed(Get(key), token_in)
         program = await self._confirmed(Get(PROGRAMS + name), DECODERS[PROGRAMS].decode)
-        places = await self._confirmed(List(place_key(name, "")), DECODERS[PLACES].decode)
+        allocations = await self._confirmed(
+            List(allocation_key(name, "")), DECODERS[ALLOCATIONS].decode
+        )
 
         def now() -> Caller:
-            for stored in (secret, program, places):
+            for stored in (secret, program, allocations):
                 stored.used_at = self._clock.now()
             if not (secret.is_known and program.is_known):
                 raise _no_quorum()
             present = program.value.task.may if program.value is not None else ()
-            may = _grants_of(token, secret.value, present, places.values)
+            may = _grants_of(token, secret.value, present, allocations.values)
             if not may:
                 raise unauthenticated(f"the program {name} has no rights: give it --may")
             return replace(caller, kind="program", name=name, rights=rights_of(may))
@@ -204,7 +206,7 @@ class Authenticator:
 
 
 def _grants_of(
-    token: Token, stored: Token | None, present: tuple[str, ...], places: list[Place]
+    token: Token, stored: Token | None, present: tuple[str, ...], allocations: list[Allocation]
 ) -> tuple[str, ...]:
     """The grants for which a program's token was derived, while they are declared or an instance
     runs with them. Errors: Refused."""
@@ -212,7 +214,9 @@ def _grants_of(
         raise unauthenticated(INVALID)
     if hmac.compare_digest(stored.secret, token.secret):
         return present  # its instance started before `OWN_GRANTS_SINCE`
-    for may in itertools.chain([present], (place.may for place in places if place.session)):
+    for may in itertools.chain(
+        [present], (allocation.may for allocation in allocations if allocation.session)
+    ):
         if hmac.compare_digest(stored.with_grants(may).secret, token.secret):
             return may
     raise unauthenticated(INVALID)

@@ -84,8 +84,8 @@ def _users_of_units(units: Sequence[str]) -> dict[str, str]:
         try:
             output = subprocess.check_output(command, timeout=SYSTEMD_TIMEOUT_S)  # noqa: S603 (no shell)
         except (OSError, subprocess.SubprocessError) as error:
-            why = "systemd does not say which users its units have, so no release can be checked"
-            raise LocalError(f"{why}: does dbus run on this host?") from error
+            reason = "systemd does not say which users its units have, so no release can be checked"
+            raise LocalError(f"{reason}: does dbus run on this host?") from error
         user = output.decode().strip()
         with contextlib.suppress(KeyError):  # no program can name a user that has only a number
             user = pwd.getpwuid(int(user)).pw_name if user.isdecimal() else user

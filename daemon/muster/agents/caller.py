@@ -105,16 +105,16 @@ class AgentCaller(Agent):
         self.writer: StateWriter
         self._timer = DeadlineTimer(self._clock, self._expire)
         self.call_seconds = Histogram()
-        """How long calls took that this node was asked for, from the request to the answer."""
+        """How long calls took that this node was asked for, from the request to the reply."""
         self.recent: dict[str, RecentCalls] = {}
         """The calls to the agents of each program on this host, whoever asked for them."""
 
     # --- interface ----------------------------------------------------------------------------
 
     def begin(
-        self, call: link.AgentCall, answer: Callable[[OutcomeOrRetry], object], *, deadline: float
+        self, call: link.AgentCall, reply: Callable[[OutcomeOrRetry], object], *, deadline: float
     ) -> Callable[[], None] | None:
-        """Like `call`, but without a task for the first attempt. `answer` is called once, with the
+        """Like `call`, but without a task for the first attempt. `reply` is called once, with the
         outcome, or with a function that retries the call. Returns a function for a caller who
         cancels during the first attempt."""
         try:
@@ -124,7 +124,7 @@ class AgentCaller(Agent):
             target = None
         line = self._line_to(target) if target is not None else None
         if target is None or line is None:  # the agent takes no calls now, or this is a retry
-            answer(functools.partial(self.call, call, deadline=deadline))
+            reply(functools.partial(self.call, call, deadline=deadline))
             return None
         load = target.load
         begun_at = self._clock.now()
@@ -137,7 +137,7 @@ class AgentCaller(Agent):
             outcome = attempts.ended(ending)
             if outcome is not None:
                 self.call_seconds.observe(self._clock.now() - begun_at)
-            answer(outcome or functools.partial(self._retry, attempts, deadline, begun_at))
+            reply(outcome or functools.partial(self._retry, attempts, deadline, begun_at))
 
         number = line.begin(attempts.begin(target.agent, target.node), ended, deadline=deadline)
         self._timer.at(deadline)
@@ -235,10 +235,12 @@ class AgentCaller(Agent):
         """The timeout of a call to an agent that has a host."""
         host = self._node.names().get(node, node[:8])
         program = agent.partition("/")[0]
-        why = f"{agent} takes no calls on {host}, as while it starts or stops: muster ps {program}"
+        reason = (
+            f"{agent} takes no calls on {host}, as while it starts or stops: muster ps {program}"
+        )
         if not is_reached and node != self._me:
-            why = f"{agent} is on {host}, to which this host gets no connection: muster status"
-        return Refused("timed-out", why)
+            reason = f"{agent} is on {host}, to which this host gets no connection: muster status"
+        return Refused("timed-out", reason)
 
     async def _fail_over(
         self, attempts: CallAttempts, deadline: float, begun_at: float
@@ -446,5 +448,5 @@ class AgentCaller(Agent):
         return AgentProcessLink(self._node, services, sender, nursery)
 
 
-def _forward_reply(sender: FrameBatcher, number: int, answer: link.Ending) -> None:
-    sender.add(msgspec.structs.replace(answer, number=number))
+def _forward_reply(sender: FrameBatcher, number: int, reply: link.Ending) -> None:
+    sender.add(msgspec.structs.replace(reply, number=number))

@@ -25,7 +25,13 @@ from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
 from muster_protocol.programs.agent_names import full_name, held_name, instance_of, slots_of
 from muster_protocol.programs.reasons import FAILED_LOADS, code_of
-from muster_protocol.programs.records import DECODERS, PLACES, PROGRAMS, Program, place_key
+from muster_protocol.programs.records import (
+    ALLOCATIONS,
+    DECODERS,
+    PROGRAMS,
+    Program,
+    allocation_key,
+)
 from muster_protocol.store.commands import Done, Get, KeyValue
 from muster_protocol.types import NodeId
 
@@ -38,7 +44,7 @@ if TYPE_CHECKING:
 
 ASK_LEADER_INTERVAL_S: Final = 0.5
 """How often a node asks the leader why agents do not run, however many calls wait, and how long it
-waits for the answer."""
+waits for the reply."""
 
 UNREADY_S: Final = 0.5
 """How long new calls avoid an instance that has not taken one. It is idle, so each would try it."""
@@ -47,7 +53,7 @@ FAILED_LOADS_MAX: Final = 3
 """After so many failed loads in a row, calls no longer wait for an instance."""
 
 PLACES_MAX: Final = 1_024
-"""Decoded places that are cached: the shards of 16 keyed classes."""
+"""Decoded allocations that are cached: the shards of 16 keyed classes."""
 
 
 class Load:
@@ -86,7 +92,7 @@ class AgentFinder:
         self._store = store
         self._names = node.names
         self._program = functools.lru_cache(DECODERS[PROGRAMS].decode)
-        self._place = functools.lru_cache(PLACES_MAX)(DECODERS[PLACES].decode)
+        self._allocation = functools.lru_cache(PLACES_MAX)(DECODERS[ALLOCATIONS].decode)
         self._no_load = Load()
         """For all agents without instances: nobody reads it."""
         self._loads: dict[str, Load] = {}
@@ -113,14 +119,14 @@ class AgentFinder:
         target = self._target(call, program, node_of)
         if target is None and program.is_wanted and not call.may_be_done:
             await self._ask_leader()
-            if why := self._unloadable.get((name, program.version)):
-                raise Refused("not-loaded", f"{name} does not run: {why}")
+            if reason := self._unloadable.get((name, program.version)):
+                raise Refused("not-loaded", f"{name} does not run: {reason}")
         if target is None and self.has_lost_host(call):
             await self._ask_leader()
             if self._expected is not None and instance_of(call.instance) not in self._expected:
                 host = self._names().get(NodeId(call.node), call.node[:8])
-                why = f"{host} has failed while {call.agent} did this, and no host takes it over"
-                raise OutcomeUnknown(f"{why}: muster explain {name}")
+                reason = f"{host} has failed while {call.agent} did this, and no host takes it over"
+                raise OutcomeUnknown(f"{reason}: muster explain {name}")
         return target
 
     def note_unready(self, target: Target) -> None:
@@ -217,9 +223,9 @@ class AgentFinder:
 
     def _node_of(self, replica: Registry | None, name: str, slot: str) -> NodeId | None:
         """As `NodeOf`."""
-        entry = _entry(replica, place_key(name, slot))
-        place = self._place(entry.value) if entry is not None else None
-        return NodeId(place.node) if place is not None and place.session else None
+        entry = _entry(replica, allocation_key(name, slot))
+        allocation = self._allocation(entry.value) if entry is not None else None
+        return NodeId(allocation.node) if allocation is not None and allocation.session else None
 
     async def _placement(self, name: str, deadline: float) -> tuple[Program, NodeOf]:
         placement = self._local_placement(name)
@@ -234,7 +240,7 @@ class AgentFinder:
         instances = [
             instance for instance in overview.instances if instance.name == name and instance.epoch
         ]
-        return overview.programs[name], {c.slot: NodeId(c.place.node) for c in instances}.get
+        return overview.programs[name], {c.slot: NodeId(c.allocation.node) for c in instances}.get
 
 
 def _unloadable(overview: Overview) -> dict[tuple[str, int], str]:
@@ -246,15 +252,19 @@ def _unloadable(overview: Overview) -> dict[tuple[str, int], str]:
         if program is None or instance.epoch:
             continue
         key = instance.name, program.version
-        place = instance.place
-        keeps_failing = place.version == program.version and place.failures >= FAILED_LOADS_MAX
+        allocation = instance.allocation
+        keeps_failing = (
+            allocation.version == program.version and allocation.failures >= FAILED_LOADS_MAX
+        )
         if instance.is_unloadable:
             reasons[key] = instance.note
-        elif keeps_failing and place.ended and code_of(place.ended.reason) in FAILED_LOADS:
-            reasons[key] = place.ended.why
+        elif (
+            keeps_failing and allocation.ended and code_of(allocation.ended.reason) in FAILED_LOADS
+        ):
+            reasons[key] = allocation.ended.why
         else:
             starting.add(key)
-    return {key: why for key, why in reasons.items() if key not in starting}
+    return {key: reason for key, reason in reasons.items() if key not in starting}
 
 
 def _entry(replica: Registry | None, key: str) -> KeyValue | None:

@@ -91,7 +91,7 @@ class ProcessServices(NamedTuple):
 
 class _MeasuredLine(Line):
     """Measures the calls to the agents of one process, from their arrival on this host until the
-    answer."""
+    reply."""
 
     def __init__(self, sender: FrameBatcher, clock: Clock, recent: dict[str, RecentCalls]) -> None:
         super().__init__(sender)
@@ -150,7 +150,7 @@ class AgentProcessLink:
         """The calls that agents of this process make, by session and request."""
         start = nursery.start_soon
         self._receivers: Mapping[type, Callable[[Any], object]] = {
-            link.CallAnswer: self._line.answered,
+            link.CallReply: self._line.answered,
             link.NotHere: self._line.answered,
             link.CallLost: self._line.answered,
             link.OpenAgent: self._open,
@@ -166,13 +166,13 @@ class AgentProcessLink:
     def without_foreign(self, messages: Sequence[link.Message]) -> list[link.Message]:
         """Drop and log the messages that are about other programs. Errors: RemoteError."""
         reasons = [self.rights.why_foreign(message) for message in messages]
-        for why in filter(None, reasons):
-            self.log_refusal("it names another program", why)
-        return [message for message, why in zip(messages, reasons, strict=True) if not why]
+        for reason in filter(None, reasons):
+            self.log_refusal("it names another program", reason)
+        return [message for message, reason in zip(messages, reasons, strict=True) if not reason]
 
-    def log_refusal(self, kind: str, why: object) -> None:
-        """Log a message that is refused without an answer, once a minute for each `kind`."""
-        fields = {"program": self.rights.program, "reason": f"{kind}: {why}"}
+    def log_refusal(self, kind: str, reason: object) -> None:
+        """Log a message that is refused without a reply, once a minute for each `kind`."""
+        fields = {"program": self.rights.program, "reason": f"{kind}: {reason}"}
         self._notices.report(kind, Notify("agents.refused", Severity.WARNING, fields))
 
     def receive(self, messages: Sequence[link.Message]) -> None:
@@ -207,8 +207,8 @@ class AgentProcessLink:
         if not write.entries or self._store.has_version(ENTRIES_SINCE):
             return False
         have = self._node.cluster_version()
-        why = f"entries need cluster version {ENTRIES_SINCE}, and the cluster uses {have}"
-        self._sender.add(link.StateSaved(write.agent, write.epoch, write.expected, 0, why))
+        reason = f"entries need cluster version {ENTRIES_SINCE}, and the cluster uses {have}"
+        self._sender.add(link.StateSaved(write.agent, write.epoch, write.expected, 0, reason))
         return True
 
     def _saved(self, write: link.SaveState, saved: link.StateSaved) -> None:
@@ -219,9 +219,9 @@ class AgentProcessLink:
                 self._save_revisions[saved.epoch], saved.revision
             )
         if saved.revision and write.answers:
-            for answer in write.answers:
-                self._line.answered(answer)
-            numbers = tuple(answer.number for answer in write.answers)
+            for reply in write.answers:
+                self._line.answered(reply)
+            numbers = tuple(reply.number for reply in write.answers)
             saved = msgspec.structs.replace(saved, answered=numbers)
         self._sender.add(saved)
 
@@ -440,7 +440,7 @@ class AgentProcessLink:
             del self._outgoing_calls[key]
         if not scope.cancelled_caught:
             outcome = link.for_caller(outcome, call, self.rights.rights)
-            self._sender.add(link.CallAnswer(call.number, encode(outcome)))
+            self._sender.add(link.CallReply(call.number, encode(outcome)))
 
 
 def _is_measured(call: link.AgentCall, ending: link.Ending) -> bool:

@@ -14,7 +14,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from muster.api.http.errors import ApiError, Error
 from muster.api.http.reading import token_of
 from muster.api.logins import REQUEST_BYTES, Login, Logins
-from muster.api.visitors import TooMany, Visitor, Visitors
+from muster.api.visitors import ClientConnection, ClientConnections, TooMany
 from muster.base.world import Clock
 
 BODY_TIMEOUT_S: Final = 30.0
@@ -41,14 +41,20 @@ class Exchange:
         self._is_complete = False
         self._handling = trio.CancelScope()
 
-    async def run(self, app: ASGIApp, scope: Scope, visitor: Visitor, visitors: Visitors) -> None:
-        visitor.set_idle()  # the whole time of a request without a valid token
+    async def run(
+        self,
+        app: ASGIApp,
+        scope: Scope,
+        connection: ClientConnection,
+        connections: ClientConnections,
+    ) -> None:
+        connection.set_idle()  # the whole time of a request without a valid token
         token = _token_of(scope)
         try:
-            login = await self._logins.check(token, visitor) if token else None
+            login = await self._logins.check(token, connection) if token else None
             if isinstance(login, Login):
-                visitors.authenticate(visitor)
-                visitor.set_busy()
+                connections.authenticate(connection)
+                connection.set_busy()
                 await self._logins.pace(login, requests=1)
                 self._login = login
         except TooMany as error:
@@ -57,13 +63,13 @@ class Exchange:
         try:
             await self._call(app, scope)
         finally:
-            visitor.set_idle()  # before the response ends, since the next request may begin then
+            connection.set_idle()  # before the response ends, since the next request may begin then
             if token and self.status == 401:
                 self.refusal = "the token is not valid"
                 self._logins.forget(token)
         if self._handling.cancelled_caught and not self.status:
-            why = f"the body did not arrive within {BODY_TIMEOUT_S:.0f} s"
-            late = self._refuse(408, Error("too-slow", why, ""))
+            reason = f"the body did not arrive within {BODY_TIMEOUT_S:.0f} s"
+            late = self._refuse(408, Error("too-slow", reason, ""))
             await late(scope, self._receive, self._send)
         elif self._is_complete:
             await self._finish()

@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 import trio
 
-from muster.api.visitors import TooMany, Visitor
+from muster.api.visitors import ClientConnection, TooMany
 from muster.base.world import Clock
 from muster_protocol.control.connection import UNAUTHENTICATED, Failure, ServerHello
 from muster_protocol.limits import TOKEN_CHARACTERS_MAX
@@ -45,7 +45,7 @@ CONNECTION_COST: Final = 5
 """A new connection takes the daemon about as long as so many small requests."""
 
 Greeting = ServerHello | Failure | None
-"""The daemon's answer to a hello. None: it does not answer."""
+"""The daemon's reply to a hello. None: it does not answer."""
 
 
 class Attempts:
@@ -94,7 +94,7 @@ class Logins:
     def has_open_requests(self) -> bool:
         return any(login.open_requests for login in self._valid.values())
 
-    async def check(self, token: str, visitor: Visitor) -> Login | Failure | None:
+    async def check(self, token: str, connection: ClientConnection) -> Login | Failure | None:
         """The login of a valid token, else the daemon's refusal, or None if the daemon does not
         answer. Errors: TooMany after too many failures."""
         token = token[:TOKEN_CHARACTERS_MAX]  # a hello takes no more, and no token has so many
@@ -102,14 +102,14 @@ class Logins:
         if login := self._valid.get(digest):
             if self._clock.now() - login.checked_at > RECHECK_INTERVAL_S:
                 login.checked_at = self._clock.now()
-                greeting = await self._greet(token, visitor.host)
+                greeting = await self._greet(token, connection.host)
                 if isinstance(greeting, Failure) and greeting.details.get(UNAUTHENTICATED):
                     self.forget(token)
                     return greeting
             return login
-        self._check_attempts(visitor.peer, digest)
+        self._check_attempts(connection.peer, digest)
         async with self._slots:
-            return self._valid.get(digest) or await self._check_unknown(token, visitor)
+            return self._valid.get(digest) or await self._check_unknown(token, connection)
 
     def forget(self, token: str) -> None:
         """The daemon has refused this token."""
@@ -130,14 +130,16 @@ class Logins:
         self._paid_until = start + cost_s
         return start
 
-    async def _check_unknown(self, token: str, visitor: Visitor) -> Login | Failure | None:
+    async def _check_unknown(
+        self, token: str, connection: ClientConnection
+    ) -> Login | Failure | None:
         digest = _digest(token)
-        self._check_attempts(visitor.peer, digest)  # others may have failed meanwhile
+        self._check_attempts(connection.peer, digest)  # others may have failed meanwhile
         with trio.CancelScope(shield=True):  # a client that hangs up must not free the slot sooner
-            greeting = await self._greet(token, visitor.host)
+            greeting = await self._greet(token, connection.host)
             if isinstance(greeting, Failure) and greeting.details.get(UNAUTHENTICATED):
-                self._by_peer.fail(visitor.peer, now=self._clock.now())
-                self._by_token.fail((visitor.peer, digest), now=self._clock.now())
+                self._by_peer.fail(connection.peer, now=self._clock.now())
+                self._by_token.fail((connection.peer, digest), now=self._clock.now())
             if not isinstance(greeting, ServerHello):
                 await self._clock.sleep(FAILURE_PAUSE_S)
                 return greeting

@@ -95,11 +95,11 @@ def prepare(config: Config, directory: Path, *, user: str, logger: Logger) -> Pr
         with replacing(directory / PREPARED_FILE, mode=mode, owner=owner) as file:
             file.write(msgspec.json.encode(prepared))
     except OSError as error:
-        why = f"cannot write to {directory}: {error.strerror}"
+        reason = f"cannot write to {directory}: {error.strerror}"
         is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
         if not (is_full and last and _is_only_renewed(last, prepared)):
-            raise LocalError(why) from error
-        logger.warning("api.certificate.not-renewed", why=why)
+            raise LocalError(reason) from error
+        logger.warning("api.certificate.not-renewed", why=reason)
         return last
     return prepared
 

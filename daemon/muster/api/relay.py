@@ -13,7 +13,7 @@ import msgspec
 import trio
 
 from muster.api.logins import CONNECTION_COST, REQUEST_BYTES, Greeting, Login, Logins
-from muster.api.visitors import TooMany, Visitor, Visitors
+from muster.api.visitors import ClientConnection, ClientConnections, TooMany
 from muster.base.net.tcp import SocketStream, dial_unix
 from muster.base.world import Clock
 from muster_protocol.base.wire.framing import Decoder, FrameDecoder, frame
@@ -37,7 +37,7 @@ from muster_protocol.limits import CONTROL_FRAME_BYTES_MAX, HELLO_FRAME_BYTES_MA
 RECEIVE_BYTES: Final = 64 * 1024
 
 GREETING_TIMEOUT_S: Final = 6.0
-"""For the daemon's answer to a hello. It ends before the anonymous connection that waits for it."""
+"""For the daemon's reply to a hello. It ends before the anonymous connection that waits for it."""
 
 OPEN_REQUESTS_MAX: Final = 4_096
 """Unanswered requests and streams of one token on this host: sixteen full connections."""
@@ -79,11 +79,15 @@ class Relay:
     """One client's connection."""
 
     def __init__(
-        self, client: trio.abc.Stream, visitor: Visitor, visitors: Visitors, logins: Logins
+        self,
+        client: trio.abc.Stream,
+        connection: ClientConnection,
+        connections: ClientConnections,
+        logins: Logins,
     ) -> None:
         self._client = client
-        self._visitor = visitor
-        self._visitors = visitors
+        self._connection = connection
+        self._connections = connections
         self._logins = logins
         self._frames = FrameDecoder(bytes_max=HELLO_FRAME_BYTES_MAX)
         self._open: set[int] = set()
@@ -97,9 +101,9 @@ class Relay:
         """
         try:
             hello = await self._read_hello()
-            login = await self._logins.check(hello.token, self._visitor)
+            login = await self._logins.check(hello.token, self._connection)
             if isinstance(login, Login):
-                self._visitors.authenticate(self._visitor)
+                self._connections.authenticate(self._connection)
         except RemoteError as error:
             login = Failure(0, Code.USAGE, f"expected a hello of muster's protocol: {error}")
         except TooMany as error:
@@ -117,17 +121,17 @@ class Relay:
                 raise trio.BrokenResourceError("closed before the hello")
             self._frames.receive(bytes(data))
         self._frames.raise_limit(CONTROL_FRAME_BYTES_MAX)
-        return msgspec.structs.replace(_HELLO.decode(payload), peer=self._visitor.host)
+        return msgspec.structs.replace(_HELLO.decode(payload), peer=self._connection.host)
 
     async def _relay(self, path: str, hello: ClientHello, login: Login) -> None:
-        self._visitor.set_idle()
+        self._connection.set_idle()
         await self._logins.pace(login, requests=CONNECTION_COST)
         async with contextlib.aclosing(await dial_unix(path)) as daemon:
             await daemon.send_all(to_bytes(hello))
             try:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._pass_requests, daemon, login, nursery.cancel_scope)
-                    await self._pass_answers(daemon, login, hello.token)
+                    await self._pass_replies(daemon, login, hello.token)
                     nursery.cancel_scope.cancel()
             finally:
                 login.open_requests -= len(self._open)
@@ -142,8 +146,10 @@ class Relay:
                 if head.tag != _REQUEST_TAG or self._begin(head.id, login):
                     frames.append(frame(payload, bytes_max=CONTROL_FRAME_BYTES_MAX))
                 else:
-                    why = f"this token has {OPEN_REQUESTS_MAX} open requests on this host already"
-                    await self._send(to_bytes(Failure(head.id, Code.FAILED, why)))
+                    reason = (
+                        f"this token has {OPEN_REQUESTS_MAX} open requests on this host already"
+                    )
+                    await self._send(to_bytes(Failure(head.id, Code.FAILED, reason)))
             if batch := b"".join(frames):
                 await self._logins.pace(login, requests=len(frames), size_bytes=len(batch))
                 try:
@@ -155,7 +161,7 @@ class Relay:
                 return
             self._frames.receive(bytes(data))
 
-    async def _pass_answers(self, daemon: SocketStream, login: Login, token: str) -> None:
+    async def _pass_replies(self, daemon: SocketStream, login: Login, token: str) -> None:
         decoder = FrameDecoder(bytes_max=CONTROL_FRAME_BYTES_MAX)
         while data := await daemon.receive_some(RECEIVE_BYTES):
             decoder.receive(data)
@@ -179,7 +185,7 @@ class Relay:
         if request_id not in self._open:  # else the daemon closes the connection
             self._open.add(request_id)
             login.open_requests += 1
-        self._visitor.set_busy()
+        self._connection.set_busy()
         return True
 
     def _end(self, request_id: int, login: Login) -> None:
@@ -187,7 +193,7 @@ class Relay:
             self._open.remove(request_id)
             login.open_requests -= 1
         if not self._open:
-            self._visitor.set_idle()
+            self._connection.set_idle()
 
     async def _send(self, data: bytes) -> None:
         async with self._sending:

@@ -30,7 +30,7 @@ from muster.api.exchange import Exchange
 from muster.api.logins import Logins
 from muster.api.prepared import RELAY_PROTOCOL, Prepared, tls_context
 from muster.api.relay import LOST, RECEIVE_BYTES, Relay, greet
-from muster.api.visitors import Visitor, Visitors
+from muster.api.visitors import ClientConnection, ClientConnections
 from muster.base.logs import Logger, log_notify
 from muster.base.net.tcp import KEEP_ALIVE_OPTIONS
 from muster.base.notices import NOTIFY_PERIOD_S, RateLimitedNotices
@@ -80,7 +80,7 @@ class _RequestParser(h11.Connection):
 
 
 class _HttpConnection(TCPServer):
-    """Leaves the timeouts to the connection's `Visitor`."""
+    """Leaves the timeouts to the connection's `ClientConnection`."""
 
     async def protocol_send(self, event: Event) -> None:
         """Skip the idle timer, and the empty write at the end of a response: each costs a request
@@ -106,7 +106,7 @@ class Server:
         self._logger = logger
         self._path = prepared.socket
         self._tls = tls_context(prepared.pem)
-        self._visitors = Visitors(prepared.api)
+        self._connections = ClientConnections(prepared.api)
         ask = functools.partial(greet, prepared.socket, clock)
         self._logins = Logins(clock, ask, prepared.api.requests_per_s_max)
         self._notices = RateLimitedNotices(clock, functools.partial(log_notify, logger))
@@ -118,7 +118,7 @@ class Server:
     def reload(self, prepared: Prepared) -> None:
         """Take over the certificate and the limits. Open connections stay."""
         self._tls = tls_context(prepared.pem)
-        self._visitors.settings = prepared.api
+        self._connections.settings = prepared.api
         self._logins.requests_per_s = prepared.api.requests_per_s_max
 
     def stop(self) -> None:
@@ -140,7 +140,7 @@ class Server:
                 with self._clock.move_on_after(DRAIN_TIMEOUT_S):
                     while self._logins.has_open_requests:
                         await self._clock.sleep(DRAIN_POLL_INTERVAL_S)
-                self._visitors.end_all()
+                self._connections.end_all()
                 connections.cancel_scope.cancel()
             await lifespan.wait_for_shutdown()
             background.cancel_scope.cancel()
@@ -151,7 +151,7 @@ class Server:
         self._notices.report("bug", Notify("api.internal-error", Severity.ERROR, fields))
 
     async def _listen(self) -> list[trio.SocketListener]:
-        api = self._visitors.settings
+        api = self._connections.settings
         try:
             return await trio.open_tcp_listeners(api.port, host=api.bind or None)
         except OSError as error:
@@ -173,27 +173,27 @@ class Server:
                 stream.setsockopt(level, option, value)
         except OSError:  # reset before we accepted it
             return
-        visitor = Visitor(host, self._clock, stream.socket.close)
-        if displaced := self._visitors.add(visitor):
+        connection = ClientConnection(host, self._clock, stream.socket.close)
+        if displaced := self._connections.add(connection):
             self._refused(displaced, "crowd", "too many connections without a valid token")
         try:
-            with visitor.scope:
-                await self._dispatch(stream, visitor)
+            with connection.scope:
+                await self._dispatch(stream, connection)
         except* LOST:
             self._logger.debug("api.client.lost", peer=host)
         except* RemoteError:
-            self._refused(visitor, "protocol", "its frames are not muster's protocol")
+            self._refused(connection, "protocol", "its frames are not muster's protocol")
         except* Exception:  # noqa: BLE001 (a bug in one connection must not end the others)
             self.log_bug()
         finally:
-            self._visitors.end(visitor)
+            self._connections.end(connection)
 
-    async def _dispatch(self, stream: trio.SocketStream, visitor: Visitor) -> None:
+    async def _dispatch(self, stream: trio.SocketStream, connection: ClientConnection) -> None:
         first = await stream.socket.recv(1, socket.MSG_PEEK)
         if not first:  # a load balancer's check
             return
         if first != _TLS_HANDSHAKE:
-            self._refused(visitor, "plain", "it does not speak TLS")
+            self._refused(connection, "plain", "it does not speak TLS")
             await stream.send_all(_PLAIN_REPLY)
             await stream.send_eof()
             await stream.receive_some(RECEIVE_BYTES)  # unread input would cause a reset
@@ -201,27 +201,29 @@ class Server:
         tls = trio.SSLStream(stream, self._tls, server_side=True, https_compatible=True)
         await tls.do_handshake()
         if tls.selected_alpn_protocol() == RELAY_PROTOCOL:
-            refusal = await Relay(tls, visitor, self._visitors, self._logins).run(self._path)
+            refusal = await Relay(tls, connection, self._connections, self._logins).run(self._path)
             if refusal is not None:
-                self._refused(visitor, f"relay {refusal.code}", refusal.message)
+                self._refused(connection, f"relay {refusal.code}", refusal.message)
             return
-        app = ASGIWrapper(cast("Any", functools.partial(self._request, visitor)))
+        app = ASGIWrapper(cast("Any", functools.partial(self._request, connection)))
         await _HttpConnection(app, self._config, self._context, self._state, tls).run()
 
-    async def _request(self, visitor: Visitor, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _request(
+        self, connection: ClientConnection, scope: Scope, receive: Receive, send: Send
+    ) -> None:
         if scope["http_version"] == "2":  # the limits assume one request at a time
             await PlainTextResponse("muster-api speaks HTTP/1.1\n", 505)(scope, receive, send)
         else:
             exchange = Exchange(receive, send, self._logins, self._clock)
             try:
-                await exchange.run(self._app, scope, visitor, self._visitors)
+                await exchange.run(self._app, scope, connection, self._connections)
             finally:  # a client may hang up as soon as it has its response
                 if exchange.refusal:
-                    self._refused(visitor, f"http {exchange.status}", exchange.refusal)
+                    self._refused(connection, f"http {exchange.status}", exchange.refusal)
 
-    def _refused(self, visitor: Visitor, kind: str, why: str) -> None:
+    def _refused(self, connection: ClientConnection, kind: str, reason: str) -> None:
         """Log a refusal, once a minute for each kind."""
-        fields = {"peer": visitor.host, "why": without_tokens(why)}
+        fields = {"peer": connection.host, "why": without_tokens(reason)}
         self._notices.report(kind, Notify("api.client.refused", Severity.WARNING, fields))
 
 

@@ -46,7 +46,7 @@ def peer_of(host: str) -> str:
     return str(ipaddress.ip_network((host.partition("%")[0], IPV6_PREFIX), strict=False))
 
 
-class Visitor:
+class ClientConnection:
     """One connection. It is served inside `scope`, whose deadline is its timeout."""
 
     def __init__(self, host: str, clock: Clock, close: Callable[[], None]) -> None:
@@ -74,22 +74,22 @@ class Visitor:
         self._close()
 
 
-class Visitors:
+class ClientConnections:
     """All connections. `settings` may be replaced."""
 
     def __init__(self, settings: ApiSection) -> None:
         self.settings = settings
-        self._all: dict[Visitor, None] = {}
-        self._anonymous: dict[str, dict[Visitor, None]] = {}
+        self._all: dict[ClientConnection, None] = {}
+        self._anonymous: dict[str, dict[ClientConnection, None]] = {}
         """By peer, oldest first."""
         self._authenticated: collections.Counter[str] = collections.Counter()
         self._authenticated_count = 0
 
-    def add(self, visitor: Visitor) -> Visitor | None:
+    def add(self, connection: ClientConnection) -> ClientConnection | None:
         """Count a new connection. Returns the one that was ended for it, if any."""
-        own = self._anonymous.setdefault(visitor.peer, {})
-        own[visitor] = None
-        self._all[visitor] = None
+        own = self._anonymous.setdefault(connection.peer, {})
+        own[connection] = None
+        self._all[connection] = None
         if len(own) > self.settings.peer_connections_max:
             crowd = own
         elif len(self._all) - self._authenticated_count > self.settings.connections_max:
@@ -100,40 +100,40 @@ class Visitors:
         self.end(oldest)
         return oldest
 
-    def authenticate(self, visitor: Visitor) -> None:
+    def authenticate(self, connection: ClientConnection) -> None:
         """The client has shown a valid token. Errors: TooMany."""
-        if visitor.is_authenticated or visitor not in self._all:
+        if connection.is_authenticated or connection not in self._all:
             return
-        if self._authenticated[visitor.peer] >= self.settings.peer_connections_max:
+        if self._authenticated[connection.peer] >= self.settings.peer_connections_max:
             limit = f"[api] peer_connections_max is {self.settings.peer_connections_max}"
-            raise TooMany(f"too many connections from {visitor.peer}: {limit}")
+            raise TooMany(f"too many connections from {connection.peer}: {limit}")
         if self._authenticated_count >= self.settings.connections_max:
             limit = f"[api] connections_max is {self.settings.connections_max}"
             raise TooMany(f"too many connections to this host: {limit}")
-        self._forget_anonymous(visitor)
-        visitor.is_authenticated = True
-        self._authenticated[visitor.peer] += 1
+        self._forget_anonymous(connection)
+        connection.is_authenticated = True
+        self._authenticated[connection.peer] += 1
         self._authenticated_count += 1
 
-    def end(self, visitor: Visitor) -> None:
+    def end(self, connection: ClientConnection) -> None:
         """Close a connection, unless that was done, and free its slot."""
-        if visitor not in self._all:
+        if connection not in self._all:
             return
-        del self._all[visitor]
-        visitor.end()
-        if not visitor.is_authenticated:
-            self._forget_anonymous(visitor)
+        del self._all[connection]
+        connection.end()
+        if not connection.is_authenticated:
+            self._forget_anonymous(connection)
             return
         self._authenticated_count -= 1
-        self._authenticated[visitor.peer] -= 1
-        if not self._authenticated[visitor.peer]:
-            del self._authenticated[visitor.peer]
+        self._authenticated[connection.peer] -= 1
+        if not self._authenticated[connection.peer]:
+            del self._authenticated[connection.peer]
 
     def end_all(self) -> None:
-        for visitor in list(self._all):
-            self.end(visitor)
+        for connection in list(self._all):
+            self.end(connection)
 
-    def _forget_anonymous(self, visitor: Visitor) -> None:
-        del self._anonymous[visitor.peer][visitor]
-        if not self._anonymous[visitor.peer]:
-            del self._anonymous[visitor.peer]
+    def _forget_anonymous(self, connection: ClientConnection) -> None:
+        del self._anonymous[connection.peer][connection]
+        if not self._anonymous[connection.peer]:
+            del self._anonymous[connection.peer]

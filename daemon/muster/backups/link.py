@@ -70,8 +70,8 @@ class Transfer(msgspec.Struct, eq=False):
         self.why_ended = a.BROKEN
         return message
 
-    def _failed(self, why: str) -> Refused:
-        return Refused("failed", f"{self.host}: {why}")
+    def _failed(self, reason: str) -> Refused:
+        return Refused("failed", f"{self.host}: {reason}")
 
 
 @contextlib.asynccontextmanager
@@ -81,15 +81,15 @@ async def transfer(
     """Send a request to this host or another one. Errors: Refused."""
     host = node.names().get(to, to[:8])
     stream = None
-    why_not = f"no connection within {CONNECT_TIMEOUT_S:.0f} s"
+    reason = f"no connection within {CONNECT_TIMEOUT_S:.0f} s"
     try:
         with node.clock.move_on_after(CONNECT_TIMEOUT_S):
             stream = await (_worker(node) if to == node.me else _member(node, to))
     except CONNECTION_ERRORS as error:
         is_older = isinstance(error, RemoteError) and error.cause == "purpose"
-        why_not = a.OLD_DAEMON if is_older else str(error)
+        reason = a.OLD_DAEMON if is_older else str(error)
     if stream is None:
-        raise Refused("failed", f"{host}: {why_not}")
+        raise Refused("failed", f"{host}: {reason}")
     try:
         opened = Transfer(node, host, stream)
         await opened.send(request)

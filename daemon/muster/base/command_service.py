@@ -44,18 +44,18 @@ async def serve(accepted: socket.socket, settings: Path, environment: Path) -> i
     variables = _variables(request, settings, environment)
     if variables is None:
         return 0
-    answer: CommandResult | str = ""
+    reply: CommandResult | str = ""
     with contextlib.suppress(trio.BrokenResourceError):  # musterd may go at any moment
         await connection.send_all(b"\n")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_cancel_with, connection, nursery.cancel_scope)
             try:
-                answer = await run_here(request, variables)
+                reply = await run_here(request, variables)
             except OSError as error:
-                answer = error.strerror or str(error)
+                reply = error.strerror or str(error)
             nursery.cancel_scope.cancel()
-        await connection.send_all(msgspec.json.encode(answer))
-    return 0 if isinstance(answer, CommandResult) else 1
+        await connection.send_all(msgspec.json.encode(reply))
+    return 0 if isinstance(reply, CommandResult) else 1
 
 
 def _variables(request: CommandRequest, settings: Path, environment: Path) -> dict[str, str] | None:

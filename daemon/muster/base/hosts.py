@@ -183,7 +183,7 @@ def _execute(kind: int, flags: int, body: bytes) -> None:
 
 
 def _request(kind: int, flags: int, body: bytes) -> Iterator[bytes]:
-    """Send a request to the kernel. Returns the bodies of its answers. Errors: OSError."""
+    """Send a request to the kernel. Returns the bodies of its replies. Errors: OSError."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as kernel:
         kernel.send(MESSAGE.pack(MESSAGE.size + len(body), kind, flags, 1, 0) + body)
         while True:

@@ -62,7 +62,7 @@ async def run_command(
 
 async def _run_outside(request: CommandRequest) -> CommandResult | None:
     """None if that service does not exist, or does not run this command."""
-    answer = bytearray()
+    reply = bytearray()
     try:
         connection = await trio.open_unix_socket(SERVICE)
     except OSError:
@@ -71,11 +71,11 @@ async def _run_outside(request: CommandRequest) -> CommandResult | None:
         with contextlib.suppress(trio.BrokenResourceError):  # the service has ended
             await connection.send_all(msgspec.json.encode(request) + b"\n")
             async for data in connection:
-                answer += data
-    if not answer:
+                reply += data
+    if not reply:
         return None
     try:
-        ended = msgspec.json.decode(answer, type=CommandResult | str)
+        ended = msgspec.json.decode(reply, type=CommandResult | str)
     except msgspec.DecodeError as error:
         raise OSError("the service that ran the command was killed") from error
     if isinstance(ended, str):

@@ -18,7 +18,7 @@ RENEW_S: Final = 2.0
 """The interval of renewals. A lease survives two that are lost."""
 
 RENEW_TIMEOUT_S: Final = 2.0
-"""How long the client waits for the answer to a renewal."""
+"""How long the client waits for the reply to a renewal."""
 
 _CLOCK: Final[int | None] = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 """On macOS, CLOCK_MONOTONIC goes on during sleep, but `time.monotonic` does not."""

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from muster_protocol.control.programs import CallResult
 
 MARGIN_S = 2.0
-"""How much longer the client waits than the daemon. The daemon's answer gives the reason, which the
+"""How much longer the client waits than the daemon. The daemon's reply gives the reason, which the
 client's own timeout cannot."""
 
 

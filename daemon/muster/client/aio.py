@@ -374,7 +374,7 @@ class AsyncClient(AsyncCluster):
         deadline = backend.now() + timeout_s
         while True:
             try:
-                answer = await state.pool.ask(call, deadline)
+                reply = await state.pool.ask(call, deadline)
             except Lost:
                 error = call.lost()
             except Unreachable as unreachable:
@@ -382,9 +382,9 @@ class AsyncClient(AsyncCluster):
             except RequestError as refusal:
                 error = call.not_admitted(refusal)
             else:
-                if isinstance(answer, Reply):
-                    return call.replied(answer)
-                error = call.out_of_time(timeout_s) if answer is None else call.failed(answer)
+                if isinstance(reply, Reply):
+                    return call.replied(reply)
+                error = call.out_of_time(timeout_s) if reply is None else call.failed(reply)
             if error is not None:
                 raise error
             await backend.waiter().wait(min(call.next_wait_s(), deadline - backend.now()))

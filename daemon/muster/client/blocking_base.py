@@ -162,7 +162,7 @@ class BaseClient:
         deadline = time.monotonic() + timeout_s
         while True:
             try:
-                answer = channel.attempt(call, deadline)
+                reply = channel.attempt(call, deadline)
             except _DeadlinePassed:
                 channel.close()
                 raise call.out_of_time(timeout_s) from None
@@ -177,9 +177,9 @@ class BaseClient:
                 channel.close()
                 raise
             else:
-                if isinstance(answer, Reply):
-                    return call.replied(answer)
-                error = call.failed(answer)
+                if isinstance(reply, Reply):
+                    return call.replied(reply)
+                error = call.failed(reply)
             if error is not None:
                 raise error
             wait_s = call.next_wait_s()
@@ -290,7 +290,7 @@ class _Channel:
             self.connection = None
 
     def attempt(self, call: Call, deadline: float) -> Reply | Failure:
-        """Send a request once, and wait for its answer. Errors: Lost, _TimeUp, Unreachable,
+        """Send a request once, and wait for its reply. Errors: Lost, _TimeUp, Unreachable,
         Incompatible, RequestError."""
         if self.connection is not None and self.connection.pid != os.getpid():
             self.close()  # this process was forked, and the connection is its parent's

@@ -8,12 +8,12 @@ window for each method.
 
 An agent without capacity *defers* a call: it answers that the call has not begun
 (`CallOutcome.progress`). The call returns to its place in the queue, and the window shrinks to the
-calls that the agent has taken. It grows again by one call for each round of answers, and by one
+calls that the agent has taken. It grows again by one call for each round of replies, and by one
 every `PROBE_S`, because other clients may have left.
 
 An agent may keep its callers waiting by design, as in a long poll or a barrier. So a window in
 which hardly a call ends is widened, if the agent answers a ping. It must stay narrow if the agent
-is unreachable: more sessions would push out the answers that the retries need.
+is unreachable: more sessions would push out the replies that the retries need.
 
 A call's timeout restarts whenever the agent makes progress. So a queued call times out only if the
 agent is unreachable, or finishes nothing.
@@ -125,16 +125,16 @@ class Bursts:
                     await agent_window.ping(send)
                     continue
                 try:
-                    answer = await self._send(ticket, agent_window, class_window, send)
+                    reply = await self._send(ticket, agent_window, class_window, send)
                 except BaseException as error:
                     if isinstance(error, NotFound):  # the others would only find the same
                         agent_window.fail_queued(error)
                     agent_window.leave()
                     raise
-                if answer.progress is None:
-                    agent_window.leave(is_progress=_is_progress(answer))
-                    return answer
-                agent_window.deferred(answer.progress)
+                if reply.progress is None:
+                    agent_window.leave(is_progress=_is_progress(reply))
+                    return reply
+                agent_window.deferred(reply.progress)
                 ticket.was_held = True
         finally:
             self._drop(agent_window)
@@ -176,17 +176,17 @@ class Bursts:
                 agent_window.blocked_on.pop()
                 agent_window.progress_at = max(agent_window.progress_at, class_window.progress_at)
             replied_at = max(agent_window.replied_at, class_window.replied_at)
-        answer = None
+        reply = None
         try:
             left_s = ticket.left_s(replied_at, self._backend)
-            answer = await send(action, left_s, may_defer=class_window.users > 1)
+            reply = await send(action, left_s, may_defer=class_window.users > 1)
         except NotFound as error:
             class_window.fail_queued(error)  # before `leave` admits the next one
             raise
         finally:
             agent_window.progress_at = max(agent_window.progress_at, class_window.progress_at)
-            class_window.leave(is_progress=answer is not None and _is_progress(answer))
-        return answer
+            class_window.leave(is_progress=reply is not None and _is_progress(reply))
+        return reply
 
     def _window(self, key: tuple[str, str], calls_max: int) -> _Window:
         if (window := self._windows.get(key)) is None:
@@ -200,10 +200,10 @@ class Bursts:
             del self._windows[window.key]
 
 
-def _is_progress(answer: Answer) -> bool:
-    if answer.refusal == "unknown-outcome":
-        return chunks.is_large_reply(answer.refusal, answer.value)
-    return answer.progress is None
+def _is_progress(reply: Answer) -> bool:
+    if reply.refusal == "unknown-outcome":
+        return chunks.is_large_reply(reply.refusal, reply.value)
+    return reply.progress is None
 
 
 class _Ticket:
@@ -254,7 +254,7 @@ class _Window:
         self.pinger: _Ticket | None = None
         """The queued call that pings the agent."""
         self._replies = self._pings = 0
-        """The answers since the last check for a stall, and the pings since the last progress."""
+        """The replies since the last check for a stall, and the pings since the last progress."""
         self._failures = 0
         self._not_found = NotFound("")
 
@@ -335,8 +335,8 @@ class _Window:
     async def ping(self, send: Send[Answer]) -> None:
         """Widen the window if the agent keeps its callers waiting. The pinger calls this."""
         try:
-            answer = await send(PING, STALL_S, may_defer=False)
-            is_alive = answer.refusal in ("", "usage")  # an earlier release knows no ping
+            reply = await send(PING, STALL_S, may_defer=False)
+            is_alive = reply.refusal in ("", "usage")  # an earlier release knows no ping
         except MusterError:
             is_alive = False
         finally:

@@ -9,12 +9,12 @@ The blocking and the async client share these decisions. They depend on the kind
 deduplicates a change, and repeats its first answer. So the client retries
   them too, also after a lost connection or an unknown outcome. A retry carries the revision from
   the daemon's hello before the first attempt.
-* **Commands** (join, leave, forget ...) are sent once. If the connection is lost before the answer,
+* **Commands** (join, leave, forget ...) are sent once. If the connection is lost before the reply,
   the outcome is unknown.
 
-The answer to an attempt is not always the answer to the change. Suppose that the answer to the
+The reply to an attempt is not always the reply to the change. Suppose that the reply to the
 first attempt is lost, and the second attempt is refused because the node has lost its quorum: the
-first may still be committed. So once an attempt is in doubt, only an answer from the store itself
+first may still be committed. So once an attempt is in doubt, only a reply from the store itself
 (committed, conflict, not found) is definitive. If none comes in time, the client reports an
 unknown outcome.
 """
@@ -68,7 +68,7 @@ from muster_protocol.limits import CONTROL_FRAME_BYTES_MAX
 
 TIMEOUT_S: Final = 15.0
 """The timeout of a whole call with its retries. A daemon waits up to 10 s for the quorum, and its
-answer then says more than a timeout here."""
+reply then says more than a timeout here."""
 
 TIDY_S: Final = 2.0
 """The timeout of a call that releases a lock or a lease, which would expire soon anyway."""
@@ -214,7 +214,7 @@ class Seen:
         return self._newest[0]
 
     def heard(self, revision: int, *, known: int = 0) -> None:
-        """Note the revision of an answer. `known`: the lowest that it can have. If it has less, the
+        """Note the revision of a reply. `known`: the lowest that it can have. If it has less, the
         store was restored from a backup, and its revisions count from there."""
         if revision < known <= self.revision:
             self._newest[0] = revision
@@ -249,7 +249,7 @@ class Call:
         """No attempt was sent before the present one."""
         self._in_doubt = False
         self._may_have_written = False
-        """An attempt of one of `WRITES` got no answer."""
+        """An attempt of one of `WRITES` got no reply."""
         self._since = params.since if isinstance(params, ChangeParams) else None
         self._wait_s = RETRY_MIN_S
         self._was_reached = was_reached
@@ -340,7 +340,7 @@ class Call:
 
     def away(self, error: Unreachable) -> Unreachable | None:
         """No daemon can be reached, because of `error`. If an overloaded daemon turned the client
-        away, the wait is as long as after an answer, since each attempt costs that daemon work."""
+        away, the wait is as long as after a reply, since each attempt costs that daemon work."""
         if not self._was_reached:
             return error
         if not isinstance(error, TurnedAway):
@@ -363,8 +363,8 @@ class Call:
     def out_of_time(self, timeout_s: float) -> MusterError:
         """The error if there is no time for another attempt, or to finish this one."""
         if self._may_have_written or self._is_writing:
-            why = f"no answer within {timeout_s:g} s: the write may or may not have been made"
-            return Unknown(why, "it is safe to repeat")
+            reason = f"no answer within {timeout_s:g} s: the write may or may not have been made"
+            return Unknown(reason, "it is safe to repeat")
         if self._in_doubt or (self._in_flight and not self._is_read):
             return self._unknown(f"no final answer within {timeout_s:g} s")
         if self._refusals and not self._in_flight:
@@ -426,7 +426,7 @@ def _encoded_request(method: str, params: Params, request_id: int) -> tuple[Requ
 
 
 def _min_revision(params: Params, seen: Seen) -> int:
-    """The revision that the answer to a new request has at least; 0 if it may have any. The answer
+    """The revision that the reply to a new request has at least; 0 if it may have any. The reply
     to a repeated change is as old as the change."""
     if isinstance(params, ChangeParams):
         return seen.revision if params.since is None else 0
@@ -511,12 +511,12 @@ def unreachable(path: str, error: OSError) -> Unreachable:
         return Unreachable(
             f"{path} is not a socket", "name the daemon's socket with --socket or MUSTER_SOCKET"
         )
-    why = {
+    reason = {
         FileNotFoundError: "the socket does not exist",
         ConnectionRefusedError: "nobody listens on the socket",
     }.get(type(error), os.strerror(error.errno) if error.errno else str(error))
     return Unreachable(
-        f"no daemon at {path}: {why}",
+        f"no daemon at {path}: {reason}",
         f"{_how_to_start(path)}. For another socket, use --socket or MUSTER_SOCKET",
     )
 
@@ -548,7 +548,7 @@ def turned_away(path: str) -> TurnedAway:
 
 
 def no_answer(timeout_s: float) -> TimedOut:
-    """The error if no answer came and nothing can have changed."""
+    """The error if no reply came and nothing can have changed."""
     return TimedOut(
         f"no answer within {timeout_s:g} s", "the daemon may be busy: use --timeout to wait longer"
     )

@@ -82,8 +82,8 @@ def arguments(
     payload = values.encoded(params, f"the call of {agent} {action}", around=1)
     if len(payload) > bytes_max:
         limit = f"{bytes_max} fit (about {bytes_max / 2**20:.0f} MiB)"
-        why = f"its parameters have {len(payload)} bytes, and {limit}"
-        raise BadRequest(f"cannot call {agent}: {why}")
+        reason = f"its parameters have {len(payload)} bytes, and {limit}"
+        raise BadRequest(f"cannot call {agent}: {reason}")
     return payload
 
 
@@ -170,9 +170,13 @@ class ChunkedCall:
         # An earlier release has no code for an unknown action, and only names it in the text.
         reserved = (chunks.RESERVE, chunks.UPLOAD, chunks.ARGUMENT)
         if outcome.refusal == "usage" and any(repr(name) in outcome.why for name in reserved):
-            why = f"its process has an earlier release, which takes {CALL_BYTES_MAX} bytes at most"
+            reason = (
+                f"its process has an earlier release, which takes {CALL_BYTES_MAX} bytes at most"
+            )
             hint = "upgrade muster on its host, and restart muster-worker"
-            raise BadRequest(f"cannot send {ticket.size} bytes to {self._call.agent}: {why}", hint)
+            raise BadRequest(
+                f"cannot send {ticket.size} bytes to {self._call.agent}: {reason}", hint
+            )
         return outcome
 
     def _upload(self, ticket: Ticket) -> Steps[Outcome]:
@@ -203,12 +207,12 @@ class ChunkedCall:
         if self._lost >= LOST_MAX:  # this call may be what ends the process
             raise self._given_up("the agent has ended twice meanwhile")
 
-    def _given_up(self, why: str) -> MusterError:
+    def _given_up(self, reason: str) -> MusterError:
         called = f"{self._call.agent} {self._call.action}"
         hint = f"muster ps {self._call.agent.partition('/')[0]}"
         if self._lost:
-            return Unknown(f"{called} may have begun, and could not be repeated: {why}", hint)
-        return TimedOut(f"{called} has changed nothing: {why}", hint)
+            return Unknown(f"{called} may have begun, and could not be repeated: {reason}", hint)
+        return TimedOut(f"{called} has changed nothing: {reason}", hint)
 
     def _name_of(self, instance: str) -> str:
         """The name by which only the agent with this full name is called."""

@@ -11,8 +11,8 @@ is closed instead: a daemon that was stalled then drops the request unread.
 
 **A connection takes requests for `Target.fresh_s`.** A retry of a write carries the revision from
 the hello of its first connection (`calls`). The older that is, the more often the cluster cannot
-tell whether it has applied the write. Revisions from answers would not do: the answers of agents
-have none, and an idle client gets no answers.
+tell whether it has applied the write. Revisions from answers would not do: the replies of agents
+have none, and an idle client gets no replies.
 
 **Commands get a new connection,** because they are not idempotent, and are sent only once. A daemon
 that stops reads no more from its old connections, so the outcome of a command there would be
@@ -68,7 +68,7 @@ class Pool:
         self.connections: list[_Connection] = []
 
     async def ask(self, call: Call, deadline: float) -> Reply | Failure | None:
-        """Send a request once, and wait for its answer. None if the deadline has passed.
+        """Send a request once, and wait for its reply. None if the deadline has passed.
 
         Errors: Lost, Unreachable, Incompatible, RequestError.
         """

@@ -73,9 +73,9 @@ class Values(Generic[T]):
         except (msgspec.MsgspecError, RecursionError) as error:
             raise self._wrong(text, error) from None
 
-    def _wrong(self, text: str, why: Any) -> UsageError:
+    def _wrong(self, text: str, reason: Any) -> UsageError:
         kind = self._kind.__name__ if isinstance(self._kind, type) else self._kind
-        return UsageError(f"{self.key}: {text[:40]} is not a valid {kind}: {why}")
+        return UsageError(f"{self.key}: {text[:40]} is not a valid {kind}: {reason}")
 
 
 def batches(parts: Mapping[str, str]) -> Iterator[dict[str, str]]:

@@ -108,8 +108,8 @@ class StreamedCall:
             raise self._broken(outcome.why)
         # An earlier release has no code for an unknown action, and only names it in the text.
         if outcome.refusal == "usage" and streams.OPEN in outcome.why:
-            why = f"{self._agent} cannot stream: its process has an earlier release"
-            raise BadRequest(why, "upgrade muster on its host, and restart muster-worker")
+            reason = f"{self._agent} cannot stream: its process has an earlier release"
+            raise BadRequest(reason, "upgrade muster on its host, and restart muster-worker")
         try:
             batch = self._answer(outcome)
         except MusterError as error:
@@ -119,7 +119,7 @@ class StreamedCall:
         while self._reader.has_item(now=self._now()):
             yield self._called.typed_item(self._reader.take())
 
-    def _broken(self, why: str) -> MusterError:
+    def _broken(self, reason: str) -> MusterError:
         what = f"the stream of {self._agent} {self._called.name}"
-        text = f"{what} broke off after item {self._reader.count}: {why}"
+        text = f"{what} broke off after item {self._reader.count}: {reason}"
         return traces.attach(Unknown(text, "ask the agent for its state"), self._trace_id, ())

@@ -88,19 +88,21 @@ class Service:
 
     def __post_init__(self) -> None:
         held_mib = requests.HELD_BYTES_MAX // 1024**2
-        why = f"all clients together had {held_mib} MiB of unread replies and unfinished requests, "
-        why += "and this one has made no progress for longest"
+        reason = (
+            f"all clients together had {held_mib} MiB of unread replies and unfinished requests, "
+        )
+        reason += "and this one has made no progress for longest"
         self.budget = requests.ByteBudget(
             requests.HELD_BYTES_MAX,
-            lambda connection: connection.abort("control.client.closed", why),
+            lambda connection: connection.abort("control.client.closed", reason),
         )
 
-    def log_client(self, event: str, caller: requests.Caller, why: str) -> None:
+    def log_client(self, event: str, caller: requests.Caller, reason: str) -> None:
         """Log that the daemon refused or closed a connection, but not too often."""
-        fields = {"pid": caller.pid, "uid": caller.uid, "reason": why}
+        fields = {"pid": caller.pid, "uid": caller.uid, "reason": reason}
         if caller.peer:
             fields["peer"] = caller.peer
-        self.notices.report((event, why), Notify(event, Severity.WARNING, fields))
+        self.notices.report((event, reason), Notify(event, Severity.WARNING, fields))
 
     def log_refusal(self, caller: requests.Caller, failure: Failure) -> None:
         """Log that a caller lacked a right, but not too often. The text has names that the caller
@@ -264,9 +266,9 @@ class Connection:
         self._unread.clear()
         service.budget.record(self, 0)
 
-    def abort(self, event: str, why: str) -> None:
+    def abort(self, event: str, reason: str) -> None:
         """Close the connection, and log the reason."""
-        self._service.log_client(event, self._caller, why)
+        self._service.log_client(event, self._caller, reason)
         self.close()
 
     def time_out(self) -> None:
@@ -518,6 +520,6 @@ class Connection:
 
 
 def _cancel(request: trio.CancelScope | requests.PendingRequest) -> None:
-    """The client waits no longer for the answer."""
+    """The client waits no longer for the reply."""
     if request.cancel is not None:
         request.cancel()

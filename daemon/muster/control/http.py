@@ -1,7 +1,7 @@
 """A read-only HTTP listener on loopback: `/metrics`, `/healthz`, `/readyz`, and a status page.
 
 Each connection serves one request, read by h11. The Host header must name a loopback address, so
-that a page in a browser cannot read the answers through a name that it points here (DNS rebinding).
+that a page in a browser cannot read the replies through a name that it points here (DNS rebinding).
 Browsers always send this header. HTTP/1.0 does not need it, and health checks leave it out.
 """
 
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 REQUEST_TIMEOUT_S: Final = 10.0
 REQUEST_BYTES_MAX: Final = 16 * 1024
 CONNECTIONS_MAX: Final = 64
-"""Enough for a scraper and some probes. Beyond it the server closes the oldest connection. An
-answer takes milliseconds, so the oldest is a client that connected and sends nothing."""
+"""Enough for a scraper and some probes. Beyond it the server closes the oldest connection. A
+reply takes milliseconds, so the oldest is a client that connected and sends nothing."""
 
 
 @dataclass(frozen=True, slots=True)

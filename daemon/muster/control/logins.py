@@ -51,9 +51,9 @@ class Logins(Protocol):
         """Authenticate any other client. Errors: Refused."""
 
 
-def unauthenticated(why: str) -> Refused:
+def unauthenticated(reason: str) -> Refused:
     """The error for a client that is not who it claims, or has no rights at all."""
-    return Refused("permission", why, {UNAUTHENTICATED: True})
+    return Refused("permission", reason, {UNAUTHENTICATED: True})
 
 
 def groups_of(sock: socket.socket, caller: Caller) -> tuple[int, ...] | None:

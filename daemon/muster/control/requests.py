@@ -116,15 +116,15 @@ def _notice(
 
 
 # --- cache ----------------------------------------------------------------------------------------
-# A cache for answers that are expensive to make, such as a node's metrics.
+# A cache for replies that are expensive to make, such as a node's metrics.
 
 COST_FRACTION: Final = 0.1
 """The fraction of the time that may go into making one answer, however often users ask for it. So
-the cache keeps an answer for nine times as long as it took to make. Metrics take some 10 ms, in
+the cache keeps a reply for nine times as long as it took to make. Metrics take some 10 ms, in
 which the node does nothing else, and any user of the host may ask for them."""
 
 AGE_MAX_S: Final = 1.0
-"""The cache keeps no answer for longer. Making it may have taken long only because the host was
+"""The cache keeps no reply for longer. Making it may have taken long only because the host was
 suspended or stalled."""
 
 T = TypeVar("T")
@@ -206,7 +206,7 @@ class PendingRequest(msgspec.Struct, eq=False):
     caller: Caller
     connection: RequestOrigin
     cancel: Callable[[], object] | None = None
-    """Called if the client cancels the request, or is gone, before an answer has come."""
+    """Called if the client cancels the request, or is gone, before a reply has come."""
 
     def answer(self, outcome: Outcome) -> None:
         """Answer the request, once. Nothing happens if the client has cancelled it, or is gone."""
@@ -217,7 +217,7 @@ class RequestOrigin(Protocol):
     """The connection of an `PendingRequest`."""
 
     def awaits(self, ask: PendingRequest) -> bool:
-        """Whether the client still waits for the answer."""
+        """Whether the client still waits for the reply."""
 
     def answer(self, ask: PendingRequest, outcome: Outcome) -> None:
         """See `PendingRequest.answer`."""
@@ -323,8 +323,10 @@ def params_of(request: RawRequest, caller: Caller) -> Params:
     try:
         params = decoder.decode(request.params)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
-        why = re.sub(r"^Expected `str` matching regex .* - at `\$\.(.*)`", NOT_ALLOWED, str(error))
-        raise UsageError(f"{request.method}: {why}") from error
+        reason = re.sub(
+            r"^Expected `str` matching regex .* - at `\$\.(.*)`", NOT_ALLOWED, str(error)
+        )
+        raise UsageError(f"{request.method}: {reason}") from error
     for name in METHODS[request.method].for_root:
         if getattr(params, name) and (caller.uid != 0 or caller.kind != "user"):
             raise Refused("permission", f"{request.method}: only root may give {name!r}")
@@ -341,7 +343,7 @@ def check_right(method: str, params: Params, caller: Caller) -> None:
 
 
 def failure_of(request_id: int, error: Exception) -> Failure:
-    """The answer to a request that failed."""
+    """The reply to a request that failed."""
     if isinstance(error, Refused):
         code = _REFUSAL_CODES.get(error.reason, Code.FAILED)
         hint = getattr(error, "hint", "")

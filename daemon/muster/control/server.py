@@ -222,8 +222,8 @@ class ControlServer:
         for sock in accepted:
             caller = requests.caller_of(sock)
             if slots := self._taken_slots(door, caller.uid):
-                why = f"all {slots} connection slots for its user are taken"
-                self._service.log_client("control.client.refused", caller, why)
+                reason = f"all {slots} connection slots for its user are taken"
+                self._service.log_client("control.client.refused", caller, reason)
                 sock.close()
             else:
                 Connection(self._service, sock, caller, door)

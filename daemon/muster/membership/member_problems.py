@@ -37,12 +37,12 @@ def classify_absence(member: MemberView) -> Absence | None:
     if member.state is MemberState.STOPPED:
         return Absence(f"{member.name} was stopped", "it was stopped", start)
     no_daemon = is_off(member)
-    why = REASONS[REFUSED] if no_daemon else f"nothing answers at {member.address}"
+    reason = REASONS[REFUSED] if no_daemon else f"nothing answers at {member.address}"
     if member.state is MemberState.SUSPECT:
         fix = "wait ten seconds: it is back by then, or has failed"
-        return Absence(f"{member.name} may have failed: {why}", why, fix)
+        return Absence(f"{member.name} may have failed: {reason}", reason, fix)
     fix = start if no_daemon else check_host(str(member.address))
-    return Absence(f"{member.name} has failed: {why}", why, fix)
+    return Absence(f"{member.name} has failed: {reason}", reason, fix)
 
 
 def fix_missing(voters: Mapping[str, MemberView | None]) -> str:

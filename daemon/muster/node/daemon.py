@@ -260,7 +260,7 @@ def _report_error(error: BaseException, logger: Logger | None = None) -> int:
     return EXIT_INTERNAL
 
 
-def _print_error(why: str) -> None:
+def _print_error(reason: str) -> None:
     """Print a line. If stderr is closed, the exit code still shows the kind of error."""
     with contextlib.suppress(OSError):
-        print(f"musterd: {why}", file=sys.stderr)
+        print(f"musterd: {reason}", file=sys.stderr)

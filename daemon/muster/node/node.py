@@ -226,7 +226,7 @@ class Node(NodeView):
             with self.world.clock.move_on_after(DEPARTURE_TIMEOUT_S):
                 while not components.failure.swim.has_departed:
                     await self.world.clock.sleep(0.05)
-        # The clients get the answers that they still wait for.
+        # The clients get the replies that they still wait for.
         for hook in self._stop_hooks:
             await hook()
         if components.shared is not None:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 CHECK_INTERVAL_S: Final = 1.0
 
 SUSPENSION_MIN_S: Final = 2.0
-"""A shorter suspension has no effect: the answer to a probe may take as long."""
+"""A shorter suspension has no effect: the reply to a probe may take as long."""
 
 CLOCK_STEP_MIN_S: Final = 5.0
 """A clock that changes by more than this has jumped. NTP corrects smaller errors slowly."""

@@ -74,9 +74,9 @@ class Reloader(msgspec.Struct, eq=False, kw_only=True):
         changed.
         """
         if not self.is_ready:
-            why = "this node is still starting"
-            self.node.notify(Notify("config.not.reloaded", fields={"why": why}))
-            raise Refused("timed-out", f"nothing was reloaded: {why}")
+            reason = "this node is still starting"
+            self.node.notify(Notify("config.not.reloaded", fields={"why": reason}))
+            raise Refused("timed-out", f"nothing was reloaded: {reason}")
         async with self._lock:
             return await self._reload(secrets)
 
@@ -90,9 +90,9 @@ class Reloader(msgspec.Struct, eq=False, kw_only=True):
             raise UsageError(str(error)) from error
         except Exception as error:  # neither a bad file nor a bug here may end a running daemon
             self.logger.exception("daemon.reload.failed")
-            why = f"internal error: {type(error).__name__}: {error}"
-            self.node.refuse_reload(why)
-            raise UsageError(why) from error
+            reason = f"internal error: {type(error).__name__}: {error}"
+            self.node.refuse_reload(reason)
+            raise UsageError(reason) from error
         finally:
             self.notifier.ready()
 
@@ -112,16 +112,16 @@ class Reloader(msgspec.Struct, eq=False, kw_only=True):
         reloaded = self.node.reload(loaded, keyring)
         self._passed_keyring = passed
         self.threshold.set(self.node.config.log.level)
-        why = ""
+        reason = ""
         if is_credential and not secrets:
-            why = CREDENTIAL_STAYS
+            reason = CREDENTIAL_STAYS
         elif secrets and keyring is None:
-            why = NONE_YET
-        if why:
-            self.logger.info("secret.not.reloaded", why=why)
+            reason = NONE_YET
+        if reason:
+            self.logger.info("secret.not.reloaded", why=reason)
         return ReloadResult(
             applied=list(reloaded.applied),
             waiting=list(reloaded.waiting),
             secrets=list(reloaded.secrets),
-            note=f"the secret: {why}" if why else "",
+            note=f"the secret: {reason}" if reason else "",
         )

@@ -75,9 +75,9 @@ def has_constraints(kind: Any) -> bool:
 
 
 @functools.lru_cache
-def _warn_once(name: str, why: str) -> None:
+def _warn_once(name: str, reason: str) -> None:
     """Call this during an action, because an agent has no log while its code loads."""
-    logging.getLogger("muster").warning("a constraint of %s is not checked: %s", name, why)
+    logging.getLogger("muster").warning("a constraint of %s is not checked: %s", name, reason)
 
 
 def _decodes(metadata: Any) -> bool:
@@ -218,8 +218,8 @@ class _Field:
             if isinstance(error, _WRONG_TYPE) and may_skip:
                 _warn_once(self._name, f"it cannot be applied to the type {type(value).__name__}")
                 return value
-            why = pydantic_models.explained(error, place, skipped=1)
-            raise msgspec.ValidationError(why) from error
+            reason = pydantic_models.explained(error, place, skipped=1)
+            raise msgspec.ValidationError(reason) from error
 
 
 def _default_of(field: Any) -> Callable[[], Any]:

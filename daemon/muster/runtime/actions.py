@@ -267,7 +267,7 @@ class Action:
     ends_with_call: bool = False
     """The action is cancelled if its caller waits no longer."""
     answer: Any = None
-    """The type of the answer of a method."""
+    """The type of the reply of a method."""
     asyncio: bool = False
     """It runs with asyncio (`asyncio_actions`), not with trio."""
     read_only: bool = False
@@ -564,15 +564,15 @@ async def attempt(
     for number in range(declared.retries + 1):
         try:
             if not await slots.wait(declared.timeout_s):
-                why = "it got no slot, because the thread of a cancelled action still runs"
-                raise ActionTimedOut(f"action {declared.name}: {why}")
+                reason = "it got no slot, because the thread of a cancelled action still runs"
+                raise ActionTimedOut(f"action {declared.name}: {reason}")
             with clock.move_on_after(declared.timeout_s):
                 result = await slots.run(declared.name, declared.timeout_s, once)
                 if declared.read_only:
                     _check_unchanged(declared, before, state)
                 if declared.is_stream and encode(state) != before:  # its end would mean "saved"
-                    why = f"{declared.name} changes the state: declare it with exclusive=True"
-                    raise Refused("unsupported", why)
+                    reason = f"{declared.name} changes the state: declare it with exclusive=True"
+                    raise Refused("unsupported", reason)
                 lost_change = _warn_of_lost_change(declared, state, before, result)
                 return Outcome(result, None, number + 1, lost_change)
             raise ActionTimedOut(f"action {declared.name}: took longer than {declared.timeout_s} s")

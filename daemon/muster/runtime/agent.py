@@ -572,8 +572,8 @@ class Agent(Acting):
         key = self._wiring.state_keys.get(declared.name)
         before = getattr(self.state, key) if key else self.state
         if declared.read_only:
-            why_not = f"action {declared.name} is read_only, so it cannot change entries"
-            context = replace(context, entries=self.own_entries.read_only(why_not))
+            reason = f"action {declared.name} is read_only, so it cannot change entries"
+            context = replace(context, entries=self.own_entries.read_only(reason))
         try:
             after, effects = apply(declared, before, params, context)
         except UnreadableEntry as error:
@@ -637,14 +637,14 @@ class _Wiring:
             self._add_declarations(skill, priority=SKILL_PRIORITY, state_key=skill.state_key)
         for name in (*self.outcomes, *self.failures):
             if name in self.actions and self.actions[name].read_only:
-                why = "so it can have no `outcomes` or `failures`"
-                raise UsageError(f"agent {agent.name}: {name} is read_only, {why}")
+                reason = "so it can have no `outcomes` or `failures`"
+                raise UsageError(f"agent {agent.name}: {name} is read_only, {reason}")
         for name, target in self.failures.items():
             self._check_failure(name, target)
         for name in self.outcomes:
             if name in agent.exclusive_actions:
-                why = "so it can have no `outcomes`: let it change the state, or plan an action"
-                raise UsageError(f"agent {agent.name}: {name} is exclusive, {why}")
+                reason = "so it can have no `outcomes`: let it change the state, or plan an action"
+                raise UsageError(f"agent {agent.name}: {name} is exclusive, {reason}")
             try:
                 self._check_step("outcomes", name)
             except UsageError as error:
@@ -699,16 +699,16 @@ class _Wiring:
         """A mistake here would show only when something has failed."""
         step = self._check_step("failures", name)
         if missing := _missing(step.params, target.params):
-            why = f"{target.name} needs {missing!r}, which {name} does not have"
-            raise UsageError(f"agent {self._agent.name}: failures: {why}")
+            reason = f"{target.name} needs {missing!r}, which {name} does not have"
+            raise UsageError(f"agent {self._agent.name}: failures: {reason}")
 
     def _check_step(self, table: str, name: str) -> Action:
         step = self.actions.get(name)
         if step is None or not step.is_effectful:
-            why = (
+            reason = (
                 "is no async action" if step else f"is not in `actions`: {', '.join(self.actions)}"
             )
-            raise UsageError(f"agent {self._agent.name}: {table}: {name!r} {why}")
+            raise UsageError(f"agent {self._agent.name}: {table}: {name!r} {reason}")
         return step
 
     def _check_slice(self, skill: Skill) -> None:

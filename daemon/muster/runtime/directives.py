@@ -50,7 +50,7 @@ class RunAction(Effect):
     """Run an effectful action beside the agent. `ActionSucceeded` or `ActionFailed` comes back,
     with the same `token`.
 
-    If there is a `request`, its caller gets the outcome as the answer. `call_id`: as in
+    If there is a `request`, its caller gets the outcome as the reply. `call_id`: as in
     `ActionContext`.
     """
 
@@ -152,7 +152,7 @@ class Invoke:
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """A command from a caller that waits. The answer is a `Reply` or a `Fail` to `request`."""
+    """A command from a caller that waits. The reply is a `Reply` or a `Fail` to `request`."""
 
     request: RequestId
     command: Any

@@ -1,7 +1,7 @@
 """The driver: the one place that knows in which order things happen around a machine.
 
 1. **Input before timers.** Input that is ready is handled, at most `DRAIN_EVENTS_MAX` events or
-   `DRAIN_S`, before a due deadline fires. If the loop was late, the answers to its probes are in
+   `DRAIN_S`, before a due deadline fires. If the loop was late, the replies to its probes are in
    the socket buffer. If the timer fired first, the peer would be blamed for the loop's own delay
    (found by kinship and, independently, in DAOS). So the driver asks the sources once more, without
    waiting. Before that it lets other tasks run, since a pump may hold an event that just came.

@@ -73,8 +73,8 @@ class AgentEntries(MutableMapping[str, Any]):
         """For operators: why an entry cannot be read, until it is replaced or deleted."""
         if self._unreadable is None:
             return ""
-        key, stored, why = self._unreadable
-        return why if self.encoded.get(key) == stored else ""
+        key, stored, reason = self._unreadable
+        return reason if self.encoded.get(key) == stored else ""
 
     def read_only(self, why_not: str) -> AgentEntries:
         """The same entries for somebody who may not change them."""
@@ -84,8 +84,8 @@ class AgentEntries(MutableMapping[str, Any]):
         """An independent copy."""
         return self._view(self.encoded.fork(), self.why_not)
 
-    def _view(self, entries: Entries, why_not: str) -> AgentEntries:
-        view = AgentEntries(self.kind, entries, why_not)
+    def _view(self, entries: Entries, reason: str) -> AgentEntries:
+        view = AgentEntries(self.kind, entries, reason)
         view.migrate = self.migrate
         return view
 
@@ -99,8 +99,8 @@ class AgentEntries(MutableMapping[str, Any]):
             value = self._decoder.decode(stored)
         except msgspec.ValidationError as error:
             hint = "correct `migrate_entry`" if self.migrate else "convert it in `migrate_entry`"
-            why = f"the entry {key} does not fit `entry_schema` ({error})"
-            unreadable = UnreadableEntry(f"{why}: {hint}")
+            reason = f"the entry {key} does not fit `entry_schema` ({error})"
+            unreadable = UnreadableEntry(f"{reason}: {hint}")
             unreadable.key = key
             raise unreadable from None
         if self.kind is not Any and encode(value) != stored:
@@ -148,9 +148,11 @@ class AgentEntries(MutableMapping[str, Any]):
             is_equal = self._decoder.decode(merged) == self._decoder.decode(data)
             if is_equal or self._reencoded(merged) == data:  # NaN does not equal itself
                 return merged
-        why = f"this change of the entry {key} would erase fields that this version does not know"
+        reason = (
+            f"this change of the entry {key} would erase fields that this version does not know"
+        )
         hint = "add them to `entry_schema`, or convert the entry in `migrate_entry`"
-        raise Refused("unknown-field", f"{why}, such as {field!r}: {hint}")
+        raise Refused("unknown-field", f"{reason}, such as {field!r}: {hint}")
 
     def __setitem__(self, key: str, value: Any) -> None:
         """Errors: Refused; UsageError if no entry can have this key."""

@@ -49,8 +49,10 @@ def as_coroutine(method: Callable[..., AsyncGenerator[Any]]) -> Callable[..., An
         outlet: Outlet = agent.current.outlet or Outlet()
         if not await in_trio(outlet.begin_try):
             error = outlet.error
-            why = f"{type(error).__name__}: {error}" if error else "it took too long"
-            raise Refused("failed", f"{name} is not retried after its first item: {why}") from error
+            reason = f"{type(error).__name__}: {error}" if error else "it took too long"
+            raise Refused(
+                "failed", f"{name} is not retried after its first item: {reason}"
+            ) from error
         outlet.error = None
         try:
             async with aclosing(method(agent, **params)) as items:
@@ -69,6 +71,6 @@ def _encoded(item: Any, action: str) -> bytes:
     except CannotEncode as error:  # it is not the caller's mistake
         raise Refused("failed", str(error)) from None
     if len(data) > ITEM_BYTES_MAX:
-        why = f"an item of {action} has {len(data)} bytes, and {ITEM_BYTES_MAX} fit"
-        raise Refused("too-large", why)
+        reason = f"an item of {action} has {len(data)} bytes, and {ITEM_BYTES_MAX} fit"
+        raise Refused("too-large", reason)
     return data

@@ -6,7 +6,7 @@
 
 A host runs once. If any part of it raises an error, `run` ends with that error, and the agent's
 state and the events in its mailbox are lost. The supervisor then makes a new agent. Callers that
-wait for an answer get `OutcomeUnknown`.
+wait for a reply get `OutcomeUnknown`.
 
 **Quiescing** stops an agent without ending it, to move or inspect it. `quiesce` waits until the
 running actions have ended, the agent has handled their outcomes, and all records are on the disk.
@@ -247,7 +247,7 @@ class AgentHost:
         params)`, or one of the agent's own.
 
         Errors: Refused "stopped" or "overloaded" if the agent did not get the command; the error of
-        the agent's `Fail`; OutcomeUnknown if no answer came in time, or if the agent ended before
+        the agent's `Fail`; OutcomeUnknown if no reply came in time, or if the agent ended before
         it answered.
         Cancellation: the agent may still carry out the command.
         """
@@ -387,7 +387,7 @@ class AgentHost:
     def _answer(self, effect: Reply | Fail, cause: Cause | None) -> None:  # noqa: ARG002
         call = self._calls.get(effect.request)
         if call is None or call.answered.is_set():
-            return  # the caller has given up, or has its answer already
+            return  # the caller has given up, or has its reply already
         if isinstance(effect, Reply):
             call.value = effect.value
         else:
@@ -412,8 +412,8 @@ class AgentHost:
         try:
             caller = self.caller_of(effect) if declared.ends_with_call else None
             if not has_slot:
-                why = f"agent {self.name} already runs {self.agent.async_actions_max} actions"
-                outcome = Outcome(None, Refused("busy", why), 0)
+                reason = f"agent {self.name} already runs {self.agent.async_actions_max} actions"
+                outcome = Outcome(None, Refused("busy", reason), 0)
             elif caller is not None:
                 outcome = await self._outcome_for(caller, declared, effect, cause)
             else:
@@ -464,8 +464,8 @@ class AgentHost:
         prepared = self._prepared(declared)
         full_context = self._surrounded(context)
         if declared.read_only and self.agent.exclusive_actions:  # a turn may end meanwhile
-            why_not = f"action {declared.name} is read_only, so it cannot change entries"
-            snapshot = self.agent.own_entries.read_only(why_not).fork()
+            reason = f"action {declared.name} is read_only, so it cannot change entries"
+            snapshot = self.agent.own_entries.read_only(reason).fork()
             full_context = replace(full_context, entries=snapshot)
         outcome = await attempt(
             prepared, state, params, full_context, clock=clock, rng=self._rng, slots=self.slots

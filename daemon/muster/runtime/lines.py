@@ -1,4 +1,4 @@
-"""Connections between the processes of one host: whole frames, and calls that wait for answers."""
+"""Connections between the processes of one host: whole frames, and calls that wait for replies."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import trio
 from muster.base.endpoints import ByteStream
 from muster.base.net.frames import FrameStream
 from muster.runtime._frame_batcher import FrameBatcher
-from muster_protocol.agents.link import AgentCall, CallAnswer, CallLost, CancelCall, Ending
+from muster_protocol.agents.link import AgentCall, CallLost, CallReply, CancelCall, Ending
 from muster_protocol.errors import RemoteError
 from muster_protocol.limits import FRAME_BYTES_MAX, HELLO_FRAME_BYTES_MAX
 
@@ -30,11 +30,11 @@ class Line:
         self._has_ended = False
         self._numbers = itertools.count(1)
         self._waiting: dict[int, tuple[Callable[[Ending], object], float, AgentCall]] = {}
-        """For each call by its number: the function that gets the answer, and the deadline."""
+        """For each call by its number: the function that gets the reply, and the deadline."""
         self.supports_cancel = False
         """The other end understands `CancelCall`."""
         self.busy_percent = 0
-        """How busy the process at the other end is, by its last answer (`link.CallAnswer`)."""
+        """How busy the process at the other end is, by its last answer (`link.CallReply`)."""
 
     @property
     def hears_ends(self) -> bool:
@@ -48,7 +48,7 @@ class Line:
     def begin(
         self, call: AgentCall, done: Callable[[Ending], object], *, deadline: float = math.inf
     ) -> int:
-        """Send a call. `done` gets its answer, or `CallLost` if the connection ends or `expire` is
+        """Send a call. `done` gets its reply, or `CallLost` if the connection ends or `expire` is
         called after the `deadline`. Returns the number of the call, for `leave`."""
         if self._has_ended:
             done(LOST)
@@ -59,12 +59,12 @@ class Line:
         return number
 
     async def ask(self, call: AgentCall) -> Ending:
-        """Send a call, and wait for its answer. Cancellation: as `leave`."""
-        answers: list[Ending] = []
+        """Send a call, and wait for its reply. Cancellation: as `leave`."""
+        replies: list[Ending] = []
         done = trio.Event()
 
         def take(answer: Ending) -> None:
-            answers.append(answer)
+            replies.append(answer)
             done.set()
 
         number = self.begin(call, take)
@@ -72,11 +72,11 @@ class Line:
             await done.wait()
         finally:
             self.leave(number)
-        return answers[0]
+        return replies[0]
 
     def answered(self, answer: Ending) -> None:
-        """Give an answer to the call with its number. If nobody waits for it any more, drop it."""
-        if isinstance(answer, CallAnswer) and answer.busy_percent:
+        """Give a reply to the call with its number. If nobody waits for it any more, drop it."""
+        if isinstance(answer, CallReply) and answer.busy_percent:
             self.busy_percent = answer.busy_percent
         waiting = self._waiting.pop(answer.number, None)
         if waiting is not None:
@@ -84,7 +84,7 @@ class Line:
             done(answer)
 
     def leave(self, number: int) -> None:
-        """Cancel a call. If this call has no answer yet, it ends with `CallLost`, and
+        """Cancel a call. If this call has no reply yet, it ends with `CallLost`, and
         the agent is notified."""
         if number in self._waiting:
             _, _, call = self._waiting[number]

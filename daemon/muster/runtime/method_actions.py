@@ -11,7 +11,7 @@
 `declared` makes each of them an ordinary `Action` once, when the class is made: its parameters are
 those of the method, and its function calls the method with the agent of the context. So nothing
 else in the runtime knows two kinds of actions. The method itself stays as it is, and has its
-`Action` in the attribute `muster_action`, from which callers know its name and its answer's type.
+`Action` in the attribute `muster_action`, from which callers know its name and its reply's type.
 
 An `async` method runs beside the agent. So it gets a copy of the agent, with a copy of the state.
 """
@@ -142,8 +142,8 @@ def declared(kind: type, base: type, names: Mapping[str, Any]) -> dict[str, Acti
                 continue
             is_taken = hasattr(base, name) or name in inspect.get_annotations(base)
             if is_taken and name != "migrate_entry":  # older agents may have such an action
-                why = "each agent has something else of this name"
-                raise UsageError(f"{kind.__name__}.{name} cannot be an action: {why}")
+                reason = "each agent has something else of this name"
+                raise UsageError(f"{kind.__name__}.{name} cannot be an action: {reason}")
             if not action.name:
                 known = names if cls is kind else {}
                 action = _completed(action, value, f"{kind.__name__}.{name}", known)
@@ -188,13 +188,13 @@ def _completed(action: Action, method: Any, place: str, names: Mapping[str, Any]
             kind = types.get(parameter.name, Any)
             fields.append((parameter.name, *_constraints.parameter(kind, *default)))
     params = msgspec.defstruct(method.__name__, fields, frozen=True, kw_only=True)
-    answer = types.get("return", Any)
+    reply = types.get("return", Any)
     if is_stream := inspect.isasyncgenfunction(method):
-        answer = generators.item_type(answer, place)
+        reply = generators.item_type(reply, place)
         method = generators.as_coroutine(method)
     is_async = inspect.iscoroutinefunction(method)
     with _checking_types(place):
-        values.check_annotations(params, answer)
+        values.check_annotations(params, reply)
     return replace(
         action,
         name=method.__name__,
@@ -202,7 +202,7 @@ def _completed(action: Action, method: Any, place: str, names: Mapping[str, Any]
         if is_async
         else _as_pure(method),
         params=params,
-        answer=answer,
+        answer=reply,
         asyncio=is_async,
         is_stream=is_stream,
     )
@@ -243,9 +243,9 @@ def _as_pure(method: Callable[..., Any]) -> Callable[..., Any]:
         effects = list[Effect]()
         request = context.request
         _begin(agent, state, context, effects)
-        answer = method(agent, **msgspec.structs.asdict(params))
+        reply = method(agent, **msgspec.structs.asdict(params))
         if request is not None and not any(is_answer(effect, request) for effect in effects):
-            effects.append(Reply(request, answer))
+            effects.append(Reply(request, reply))
         return agent.state, tuple(effects)
 
     return decide
@@ -260,19 +260,19 @@ def _as_effectful(method: Callable[..., Any], *, exclusive: bool) -> Callable[..
 
     async def call(agent: Any, params: Any) -> Any:
         before = {**vars(agent)}
-        answer = await method(agent, **msgspec.structs.asdict(params))
+        reply = await method(agent, **msgspec.structs.asdict(params))
         for name, value in vars(agent).items():
             if name != "state" and (name not in before or before[name] is not value):
                 warn_once(name)
-        return answer
+        return reply
 
     async def act(state: Any, params: Any, context: ActionContext) -> Any:
         agent = copy.copy(context.instance)
         _begin(agent, state, context, None)
-        answer = await call(agent, params)
+        reply = await call(agent, params)
         for name, value in msgspec.structs.asdict(agent.state).items():
             msgspec.structs.force_setattr(state, name, value)  # `attempt` warns of lost changes
-        return answer
+        return reply
 
     async def take_turn(state: Any, params: Any, context: ActionContext) -> TurnResult:
         agent = copy.copy(context.instance)
@@ -281,11 +281,11 @@ def _as_effectful(method: Callable[..., Any], *, exclusive: bool) -> Callable[..
         # A retry gets the same `state`, and must not see what this try has done to it.
         own_state = msgspec.msgpack.decode(encode(state), type=type(state))
         _begin(agent, own_state, replace(context, entries=entries), effects)
-        answer = await call(agent, params)
+        reply = await call(agent, params)
         try:
             after = encoded(agent.state, "the state")
         except CannotEncode as error:  # a mistake of the agent, not of its caller
             raise SerializationError(f"action {method.__name__}: {error}") from None
-        return TurnResult(answer, after, entries.encoded.changes(), tuple(effects))
+        return TurnResult(reply, after, entries.encoded.changes(), tuple(effects))
 
     return take_turn if exclusive else act

@@ -7,7 +7,7 @@
 This class has the callers that wait: consumers for a job, others for a result. They are in memory
 only. When the queue moves, their calls are retried.
 
-A cancelled call of `take` gets no job. If one is retried, because its answer got
+A cancelled call of `take` gets no job. If one is retried, because its reply got
 lost with a host, it gets the same jobs again.
 
 **Ids.** Consumers give the id of a job to other services, as an idempotency key. So no
@@ -149,7 +149,7 @@ class Queue(Agent):
         self._groups: dict[Group, dict[int, None]] = {}
         """The same calls by what they wait for."""
         self._deadlines: list[tuple[float, int]] = []
-        """A heap of their deadlines, also of calls that have their answer."""
+        """A heap of their deadlines, also of calls that have their reply."""
         self._wake_at: float | None = None
         self._clock_offset = 0.0
         """The queue's own clock minus that of the events."""
@@ -189,8 +189,8 @@ class Queue(Agent):
         Errors: Refused with the reason "full", or "unsupported" before all hosts are upgraded;
         UsageError for an invalid `id`, `kind` or `in_s`.
         """
-        if why_not := self.own_entries.why_not:
-            raise Refused("unsupported", why_not)
+        if reason := self.own_entries.why_not:
+            raise Refused("unsupported", reason)
         for text in filter(None, (id, kind)):
             check_key(text)
         _check_delay("in_s", in_s)
@@ -259,15 +259,15 @@ class Queue(Agent):
         earlier. For the others, it returns the reason, or False if they have no token."""
         if len(ended) > ENDED_MAX:
             raise UsageError(f"{len(ended)} jobs cannot end at a time, but {ENDED_MAX}")
-        answers: list[bool | str] = []
+        replies: list[bool | str] = []
         for attempt in ended:
             _check_delay("again_in_s", attempt.again_in_s or 0.0)
-            why_not = self._end_attempt(attempt)
-            if why_not and attempt.token:
-                answers.append(why_not)
+            reason = self._end_attempt(attempt)
+            if reason and attempt.token:
+                replies.append(reason)
             else:
-                answers.append(not why_not)
-        return answers
+                replies.append(not reason)
+        return replies
 
     @action
     def keep(
@@ -403,7 +403,7 @@ class Queue(Agent):
         return tuple(effects)
 
     def _ready(self, at: float) -> Iterator[int]:
-        """The calls that get an answer now. Whoever iterates takes each out of `_waiters`."""
+        """The calls that get a reply now. Whoever iterates takes each out of `_waiters`."""
         while self._deadlines and self._deadlines[0][0] <= at:
             if self._deadlines[0][1] in self._waiters:
                 yield self._deadlines[0][1]
@@ -451,8 +451,8 @@ class Queue(Agent):
         if not self.own_entries.stores_traces:
             attempt = msgspec.structs.replace(attempt, traceback="")
         before = self._jobs.row(attempt.id, self._now, 0.0)
-        why_not = self._jobs.end(attempt, self._now)
-        if before is not None and not (why_not or before.why):
+        reason = self._jobs.end(attempt, self._now)
+        if before is not None and not (reason or before.why):
             fields = {
                 "call": before.trace_id,
                 "job": before.id,
@@ -460,7 +460,7 @@ class Queue(Agent):
                 "error": error,
             }
             self.do(Notify("job.failed", Severity.WARNING, fields))
-        return why_not
+        return reason
 
     def _change_jobs(
         self,
@@ -481,7 +481,7 @@ class Queue(Agent):
         return len(ids)
 
     def _reply_later(self, wait: Waiter) -> Any:
-        """Answer the caller of this action as soon as there is an answer. If nobody waits, return
+        """Answer the caller of this action as soon as there is a reply. If nobody waits, return
         the one of this moment."""
         if (request := self.current.request) is None:
             return getattr(self._answer(0, wait, self._now), "value", None)

@@ -100,8 +100,8 @@ def check_names(kind: type, base: type) -> None:
     """Errors: UsageError if a resource hides a member of `base`, the class of all agents."""
     for name in resources_of(kind):
         if hasattr(base, name) or name in inspect.get_annotations(base):
-            why = "each agent has something else of this name"
-            raise UsageError(f"{kind.__name__}.{name} cannot be a resource: {why}")
+            reason = "each agent has something else of this name"
+            raise UsageError(f"{kind.__name__}.{name} cannot be a resource: {reason}")
 
 
 def with_values(kind: Callable[[], T], values: Mapping[str, Any]) -> T:

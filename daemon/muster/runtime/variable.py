@@ -204,11 +204,11 @@ class Variable(Agent):
 def _with_value(state: VariableState, value: Any, context: ActionContext) -> Step:
     """Change the state to `value`, and answer with it. If it differs from the old one, publish
     it."""
-    answer = context.reply(value)
+    reply = context.reply(value)
     if value == state.value:
-        return state, (answer,)
+        return state, (reply,)
     state = msgspec.structs.replace(state, value=value)
-    return state, (_changed(context.agent, value), answer)
+    return state, (_changed(context.agent, value), reply)
 
 
 def _changed(name: str, value: Any) -> Emit:

@@ -2,7 +2,7 @@
 
 `Director` decides, with a new one in each term. This component gives it the renewals, and the
 leader's replica of the store. It commits the steps that the director returns, and sends its
-answers.
+replies.
 
 **Two holders are impossible** because of the rules in `worker_sessions`. This component keeps those
 that concern the log:
@@ -86,7 +86,7 @@ POKE_BURST_S: Final = 1.0
 `POKE_INTERVAL_S`, after a burst of a hundred. Each new program is news for every host, and each
 poke brings renewals. So during a large `muster apply`, one poke covers several programs."""
 
-ANSWERS_MAX: Final = 4
+REPLIES_MAX: Final = 4
 """Answers that wait for one stream. A worker needs only the newest."""
 
 
@@ -157,8 +157,10 @@ class ProgramLeader(Agent):
         term = self._term
         if term is None or term.leadership.has_ended:
             return {"leads": False}
-        places = self._stored(term.leadership).places.values()
-        held = collections.Counter(place.record.node for place in places if place.record.session)
+        allocations = self._stored(term.leadership).allocations.values()
+        held = collections.Counter(
+            allocation.record.node for allocation in allocations if allocation.record.session
+        )
         return {"leads": True, "agent_distribution": dict(held)}
 
     # --- interface ----------------------------------------------------------------------------
@@ -209,10 +211,10 @@ class ProgramLeader(Agent):
         if not await self._is_confirmed(term.leadership) or self._term is not term:
             return  # another node may lead by now
         stored = self._stored(term.leadership)
-        answer = term.director.answer(renew, stored, now=self._clock.now())
-        if answer is not None:
+        reply = term.director.answer(renew, stored, now=self._clock.now())
+        if reply is not None:
             secrets_of = functools.partial(self._secrets, term.leadership)
-            send(fitted(answer, renew, secrets_of, functools.partial(self._token, term.leadership)))
+            send(fitted(reply, renew, secrets_of, functools.partial(self._token, term.leadership)))
 
     async def _is_confirmed(self, leadership: Leadership) -> bool:
         """Whether a majority confirms this leader, in a round that begins now."""
@@ -320,16 +322,19 @@ class ProgramLeader(Agent):
             if host.node in [each.record.node for each in stored.sessions.values()]:
                 return  # it is back
             last = stored.fences.get(host.node)
-            why = await fence_host(self._node, host)
-            fence = Fence(session=host.session, wall=self._clock.wall(), why=why)
+            reason = await fence_host(self._node, host)
+            fence = Fence(session=host.session, wall=self._clock.wall(), why=reason)
             name = self._node.names().get(host.node, host.node[:8])
-            fields = {"name": "", "node": name, "programs": host.programs, "why": why}
-            signal = ClusterSignal(f"cluster.host.{'unfenced' if why else 'fenced'}", fields)
-            is_news = last is None or (last.record.session, last.record.why) != (host.session, why)
+            fields = {"name": "", "node": name, "programs": host.programs, "why": reason}
+            signal = ClusterSignal(f"cluster.host.{'unfenced' if reason else 'fenced'}", fields)
+            is_new = last is None or (last.record.session, last.record.why) != (
+                host.session,
+                reason,
+            )
             # Meanwhile, an operator may have confirmed that the host is off.
             expected = last.revision if last is not None else 0
             put = Put(FENCES + host.node, record_bytes(fence), expected=expected)
-            await self._commit(term, [PlannedChange(put, (signal,) if is_news else ())])
+            await self._commit(term, [PlannedChange(put, (signal,) if is_new else ())])
             self._news.set()
         finally:
             del self._fencing[host.node]
@@ -350,7 +355,7 @@ class ProgramLeader(Agent):
         if self._term is not None and self._term.leadership is leadership:
             return False
         stored = self._stored(leadership)
-        return not (stored.programs or stored.places or stored.sessions)
+        return not (stored.programs or stored.allocations or stored.sessions)
 
     async def _lead(self) -> _Term | None:
         """The present term, which begins here if it is new. None if another node leads, or if this
@@ -413,9 +418,9 @@ class ProgramLeader(Agent):
     def _stored(self, leadership: Leadership) -> StoredPrograms:
         """The records in this node's replica of the store."""
         stored = self._reader.read(leadership.read, self._node.cluster_identity.cluster)
-        for key, why in self._reader.damaged.items():
+        for key, reason in self._reader.damaged.items():
             if key not in self._damaged:
-                fields = {"key": key.removeprefix(PREFIX), "reason": why}
+                fields = {"key": key.removeprefix(PREFIX), "reason": reason}
                 self._node.log(
                     self.name, Notify("programs.record.unreadable", Severity.ERROR, fields)
                 )
@@ -427,14 +432,14 @@ class ProgramLeader(Agent):
     async def _serve(self, connection: PeerConnection) -> None:
         """Answer another node's renewals and queries. Errors: RemoteError."""
         node = NodeId(connection.peer.node_id)
-        outbox = MessageOutbox(connection.send, messages_max=ANSWERS_MAX)
+        outbox = MessageOutbox(connection.send, messages_max=REPLIES_MAX)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(outbox.run)
             while data := await connection.receive():
                 message = _REQUESTS.decode(data)
-                # Each renewal gets a task of its own, because its answer waits for a majority.
+                # Each renewal gets a task of its own, because its reply waits for a majority.
                 if isinstance(message, WorkerRenewal):
-                    self.receive_renewal(node, message, lambda answer: outbox.add(encode(answer)))
+                    self.receive_renewal(node, message, lambda reply: outbox.add(encode(reply)))
                     continue
                 overview = encode(await self.overview(message))
                 if len(overview) > FRAME_BYTES_MAX:

@@ -213,9 +213,9 @@ class MoveHistory(Agent):
     def _completed(
         self, state: Migrations, step: MoveStep, _context: ActionContext
     ) -> ActionResult:
-        why = f"{step.why}; {step.lost}" if step.lost else step.why
+        reason = f"{step.why}; {step.lost}" if step.lost else step.why
         moved = Moved(
-            step.name, step.slot, step.previous, step.node, why, step.took_s, self._wall(),
+            step.name, step.slot, step.previous, step.node, reason, step.took_s, self._wall(),
             step.lost_since, step.lost_until, step.reason_code,
         )  # fmt: skip
         return _ended(state, step, moved)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from muster.context import HostContext
 from muster.store.access import StoreAccess
-from muster_protocol.programs.exchange import Poke, RenewalAnswer
+from muster_protocol.programs.exchange import Poke, RenewalReply
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from muster_protocol.types import NodeId
 
 
-SendToWorker = Callable[[RenewalAnswer | Poke], object]
+SendToWorker = Callable[[RenewalReply | Poke], object]
 """Sends a message to a worker. It never waits, and the message may get lost."""
 
 

@@ -64,20 +64,20 @@ class VolumeLink(msgspec.Struct, eq=False):
             wanted.node, wanted.name, secrets.token_bytes(KEY_BYTES), is_sender=True
         )
         connection = None
-        why_not = f"no connection within {CONNECT_TIMEOUT_S:.0f} s"
+        reason = f"no connection within {CONNECT_TIMEOUT_S:.0f} s"
         try:
             with self.clock.move_on_after(CONNECT_TIMEOUT_S):
                 connection = await self._dial(stream)
         except RemoteError as error:
-            why_not = OLD_DAEMON if error.cause == "purpose" else str(error)
+            reason = OLD_DAEMON if error.cause == "purpose" else str(error)
         except OSError as error:
-            why_not = f"no connection: {error.strerror or error}"
+            reason = f"no connection: {error.strerror or error}"
         except trio.BrokenResourceError:
-            why_not = "the connection was lost"
+            reason = "the connection was lost"
         try:
             with contextlib.suppress(RemoteError):  # the worker has ended, or needs it no more
                 if connection is None:
-                    await self._offer(replace(stream, why_not=why_not))
+                    await self._offer(replace(stream, why_not=reason))
                 else:
                     await _hand_over(connection, await self._offer(stream))
         finally:
@@ -106,8 +106,8 @@ class VolumeLink(msgspec.Struct, eq=False):
         connection = await self.streams.dial(stream.node, address, Purpose.PROGRAM_DATA)
         try:
             await connection.send(encode(stream))
-            if why_not := DATA_STREAMS.decode(await connection.receive()).why_not:
-                raise RemoteError("refused", why_not)
+            if reason := DATA_STREAMS.decode(await connection.receive()).why_not:
+                raise RemoteError("refused", reason)
         except BaseException:
             await connection.aclose()
             raise
@@ -116,20 +116,20 @@ class VolumeLink(msgspec.Struct, eq=False):
     async def _offer(self, stream: DataStream) -> FrameStream:
         """Offer a connection to this host's worker. It then waits for the socket. Errors:
         RemoteError with the reason if it does not take it."""
-        why_not = NO_WORKER
+        reason = NO_WORKER
         worker = None
         try:
             with self.clock.move_on_after(WORKER_TIMEOUT_S):
                 worker = await self.greet_worker(WorkerHello("data"))
                 await worker.send(encode(stream))
-                if answer := await worker.receive():
-                    why_not = DATA_STREAMS.decode(answer).why_not
+                if reply := await worker.receive():
+                    reason = DATA_STREAMS.decode(reply).why_not
         except (OSError, trio.BrokenResourceError):
             pass
-        if worker is not None and why_not:
+        if worker is not None and reason:
             await worker.aclose()
-        if worker is None or why_not:
-            raise RemoteError("refused", why_not)
+        if worker is None or reason:
+            raise RemoteError("refused", reason)
         return worker
 
 

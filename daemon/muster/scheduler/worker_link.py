@@ -1,12 +1,12 @@
 """Connects the worker of this host with the leader, wherever that is.
 
 The worker sends a renewal of its session, and this component passes it to every voter. Only the
-leader answers, and the answer goes back. Without a worker, this component only carries queries.
+leader answers, and the reply goes back. Without a worker, this component only carries queries.
 
 **A renewal must not wait for anything else**, or the lease ends and all programs with it. So each
 voter has a stream of its own, which only ever sends the newest renewal. No error reports a cut
 cable, and after a heal the kernel may wait for seconds before it sends again. So if a renewal has
-waited for its answer for `RENEWAL_TIMEOUT_S`, each voter gets a new stream. The old one is used
+waited for its reply for `RENEWAL_TIMEOUT_S`, each voter gets a new stream. The old one is used
 until the new one is there.
 
 This component runs no programs, and keeps no output. It carries queries about them, from any node
@@ -48,7 +48,7 @@ from muster_protocol.programs.exchange import (
     FromWorker,
     InstanceState,
     Poke,
-    RenewalAnswer,
+    RenewalReply,
     WorkerRenewal,
 )
 from muster_protocol.programs.images import ImageLookup
@@ -76,7 +76,7 @@ WORKER_MISSING_AFTER_S: Final = 10.0
 
 DIAL_TIMEOUT_S: Final = 2.0
 RENEWAL_TIMEOUT_S: Final = 2.0
-"""After this time without an answer, the voters get new streams. An election takes 1.3 s at
+"""After this time without a reply, the voters get new streams. An election takes 1.3 s at
 most."""
 
 BACKOFF_MAX_S: Final = 4.0
@@ -88,7 +88,7 @@ LAST_RENEWAL_LINGER_S: Final = 0.2
 """How long the daemon waits until a worker's last renewal has left. This renewal reports that all
 instances have ended, so that they start elsewhere at once."""
 
-ANSWERS_MAX: Final = 16
+REPLIES_MAX: Final = 16
 QUERY_TIMEOUT_S: Final = 3.0
 """How long one voter may take to answer a query. After that, another one is asked."""
 
@@ -243,9 +243,9 @@ class WorkerLink(Agent):
         for voter, address in self.voters().items():
             # A voter that is down or unresponsive: ask the next one.
             with self.clock.move_on_after(QUERY_TIMEOUT_S), contextlib.suppress(*CONNECTION_ERRORS):
-                answer = await self._ask(voter, address, ask)
-                if answer is not None and answer.is_leader:
-                    return answer
+                reply = await self._ask(voter, address, ask)
+                if reply is not None and reply.is_leader:
+                    return reply
         return None
 
     async def _ask(self, voter: NodeId, address: Address, ask: OverviewRequest) -> Overview | None:
@@ -257,14 +257,14 @@ class WorkerLink(Agent):
             connection = None
         if connection is None:
             connection = await self.streams.dial(voter, address, Purpose.PROGRAMS)
-        answer = None
+        reply = None
         try:
             await connection.send(encode(ask))
             data = await connection.receive()
-            answer = OVERVIEWS.decode(data) if data else None
-            return answer
+            reply = OVERVIEWS.decode(data) if data else None
+            return reply
         finally:
-            if answer is not None and answer.is_leader and self._to_leader is None:
+            if reply is not None and reply.is_leader and self._to_leader is None:
                 self._to_leader = connection
             else:
                 await connection.aclose()
@@ -349,7 +349,7 @@ class WorkerLink(Agent):
         return await _begin(FrameStream(stream, bytes_max=FRAME_BYTES_MAX), hello)
 
     async def _relay_renewals(self, worker: FrameStream) -> None:
-        """Pass on the worker's renewals and their answers, until it ends."""
+        """Pass on the worker's renewals and their replies, until it ends."""
         relay = RenewalRelay(worker, self)
         self._has_worker = True
         try:
@@ -363,12 +363,12 @@ class WorkerLink(Agent):
             self._no_worker_since = self.clock.now()
             self.renewal = None
 
-    def _log_refusal(self, why: str) -> None:
-        notice = Notify("programs.worker.refused", Severity.ERROR, {"reason": why})
+    def _log_refusal(self, reason: str) -> None:
+        notice = Notify("programs.worker.refused", Severity.ERROR, {"reason": reason})
         self._notices.report("worker", notice)
 
     def renew_locally(
-        self, renew: WorkerRenewal, send: Callable[[RenewalAnswer | Poke], object]
+        self, renew: WorkerRenewal, send: Callable[[RenewalReply | Poke], object]
     ) -> None:
         """Pass a renewal to this node's own scheduler, which answers if it leads."""
         self.renewal = renew
@@ -399,13 +399,13 @@ class _Lane(msgspec.Struct, eq=False):
 
 
 class RenewalRelay:
-    """Carries the renewals of one connection to the worker, and their answers."""
+    """Carries the renewals of one connection to the worker, and their replies."""
 
     def __init__(self, worker: FrameStream, link: WorkerLink) -> None:
         self._worker = worker
         self._link = link
         self._clock = link.clock
-        self._answers = MessageOutbox(worker.send, messages_max=ANSWERS_MAX)
+        self._replies = MessageOutbox(worker.send, messages_max=REPLIES_MAX)
         self._renewal = b""
         self._unanswered_since: float | None = None
         self._lanes: dict[NodeId, list[_Lane]] = {}
@@ -419,7 +419,7 @@ class RenewalRelay:
         anything else than renewals; trio.BrokenResourceError."""
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._answers.run)
+                nursery.start_soon(self._replies.run)
                 while data := await self._worker.receive():
                     renew = MESSAGES.decode(data)
                     if isinstance(renew, DataStreamWanted):
@@ -441,10 +441,10 @@ class RenewalRelay:
         finally:
             await self._worker.aclose()
 
-    def _answered(self, answer: RenewalAnswer | Poke) -> None:
-        if isinstance(answer, RenewalAnswer):
+    def _answered(self, reply: RenewalReply | Poke) -> None:
+        if isinstance(reply, RenewalReply):
             self._unanswered_since = None
-        self._answers.add(encode(answer))
+        self._replies.add(encode(reply))
 
     def _broadcast(self, nursery: trio.Nursery) -> None:
         """Send the newest renewal to every voter."""
@@ -457,7 +457,7 @@ class RenewalRelay:
         for voter, address in self._link.voters().items():
             lanes = self._lanes.setdefault(voter, [])
             dialled_s = now - self._dialled_at.get(voter, -math.inf)
-            # There is no stream to this voter, or the leader's answer may be stuck in the old one.
+            # There is no stream to this voter, or the leader's reply may be stuck in the old one.
             is_stuck = is_overdue and dialled_s >= RENEWAL_TIMEOUT_S
             needs_stream = is_stuck if lanes else dialled_s >= REDIAL_INTERVAL_S
             if needs_stream:
@@ -496,10 +496,10 @@ class RenewalRelay:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._send_renewals, lane, connection)
                 while data := await connection.receive():
-                    answer = MESSAGES.decode(data)
-                    if isinstance(answer, FromWorker):
+                    reply = MESSAGES.decode(data)
+                    if isinstance(reply, FromWorker):
                         raise RemoteError("programs", "a renewal where an answer was expected")
-                    self._answered(answer)
+                    self._answered(reply)
                 nursery.cancel_scope.cancel()
         finally:
             await connection.aclose()

@@ -121,8 +121,8 @@ class SharedData(Agent):
     def exchange(self) -> x.Exchange:
         """The machine with this host's replica. Errors: Refused if there is none yet."""
         if self._exchange is None:
-            why = "it belongs to no cluster, or cannot read its file: see muster components"
-            raise Refused("not-ready", f"this host has no shared data yet: {why}")
+            reason = "it belongs to no cluster, or cannot read its file: see muster components"
+            raise Refused("not-ready", f"this host has no shared data yet: {reason}")
         return self._exchange
 
     @property

@@ -2,7 +2,7 @@
 
 The file has records with checksums: a header that names the cluster, the replica as the pieces of a
 repair for a host that knows nothing, and then each change. It is written anew when the changes take
-more space than the replica. Changes that wait for their answer are synced at once and together,
+more space than the replica. Changes that wait for their reply are synced at once and together,
 others within `WRITE_DELAY_S`.
 
 A damaged file does little harm: the changes before the damage are used, and other hosts have the
@@ -56,23 +56,23 @@ def read_replica(files: Files, clusters: Collection[str]) -> tuple[Replica, list
         return replica, []
     records, sound_bytes = valid_records(data)
     damaged = f"it is damaged after {sound_bytes:,} bytes"
-    why = damaged if _has_more(data, sound_bytes) else ""
+    reason = damaged if _has_more(data, sound_bytes) else ""
     try:
         version, cluster = _HEADER.decode(records[0][1] if records else b"")
         if version != FORMAT:
-            why = f"it has the format {version} of a later release"
+            reason = f"it has the format {version} of a later release"
             records = []
         elif cluster not in clusters:
-            why = f"it belongs to the cluster {cluster[:8]}"
+            reason = f"it belongs to the cluster {cluster[:8]}"
             records = []
         if not fill(replica, [_DATA.decode(payload) for _, payload in records[1:]]):
-            why = why or damaged
+            reason = reason or damaged
     except RemoteError as error:
-        why = why or str(error)
-    if not why:
+        reason = reason or str(error)
+    if not reason:
         return replica, []
     write_atomically(files, NAME + ASIDE, data)
-    fields = {"why": why, "aside": files.describe(NAME + ASIDE)}
+    fields = {"why": reason, "aside": files.describe(NAME + ASIDE)}
     return replica, [Notify("shared.file.unusable", Severity.WARNING, fields)]
 
 

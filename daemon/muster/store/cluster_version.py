@@ -85,11 +85,11 @@ def why_not_propose(
         if not blockers:
             return ""
         return f"not every member supports version {operation.version}: {blockers[0]}"
-    why = why_not_yet(operation, version)
-    if not why:
+    reason = why_not_yet(operation, version)
+    if not reason:
         return ""
     blockers = upgrade_blockers(version + 1, speakers())
-    return f"{why}; {blockers[0]}" if blockers else f"{why}: run `muster upgrade --finish`"
+    return f"{reason}; {blockers[0]}" if blockers else f"{reason}: run `muster upgrade --finish`"
 
 
 class Upgrading:

@@ -253,10 +253,10 @@ class ConsistencyManager(Agent):
             if self.cluster and not self.has_seat and is_due:
                 poll_at = self._clock.now() + CONFIGURATION_POLL_INTERVAL_S
                 for voter in self._ports.live_replicas():
-                    answer = await self.forwarder.ask_configuration(voter)
-                    if answer is not None:
-                        self._seat.note_configuration(answer.configuration)
-                        self._reported_leader = NodeId(answer.leader) if answer.leader else None
+                    reply = await self.forwarder.ask_configuration(voter)
+                    if reply is not None:
+                        self._seat.note_configuration(reply.configuration)
+                        self._reported_leader = NodeId(reply.leader) if reply.leader else None
                         break
             self._fence.fenced_since()  # if this node may not act, the fence notes the time
             await self._seat.check_seat()

@@ -133,18 +133,18 @@ class Founding:
         self._post = post
         self._nursery = nursery
         self._tokens = itertools.count(1)
-        self._answers: dict[int, tuple[trio.Event, list[bytes]]] = {}
+        self._replies: dict[int, tuple[trio.Event, list[bytes]]] = {}
 
     def ask(self, effect: bootstrap.AskPeer) -> None:
-        """Ask another candidate in the background, and post its answer if one comes."""
+        """Ask another candidate in the background, and post its reply if one comes."""
         self._nursery.start_soon(self._ask, effect)
 
     def answer(self, effect: bootstrap.AnswerPeer) -> None:
-        """Give the machine's answer to the stream that waits for it."""
-        waiting = self._answers.get(effect.token)
+        """Give the machine's reply to the stream that waits for it."""
+        waiting = self._replies.get(effect.token)
         if waiting is not None:
-            arrived, answer = waiting
-            answer.append(encode(effect.message))
+            arrived, reply = waiting
+            reply.append(encode(effect.message))
             arrived.set()
 
     async def serve(self, connection: PeerConnection) -> None:
@@ -152,15 +152,15 @@ class Founding:
         message = decode_bootstrap(await connection.receive())
         token = next(self._tokens)
         arrived = trio.Event()
-        answer: list[bytes] = []
-        self._answers[token] = (arrived, answer)
+        reply: list[bytes] = []
+        self._replies[token] = (arrived, reply)
         try:
             self._post(bootstrap.PeerAsked(NodeId(connection.peer.node_id), message, token))
             with self._world.clock.move_on_after(BOOTSTRAP_TIMEOUT_S):
                 await arrived.wait()
-                await connection.send(answer[0])
+                await connection.send(reply[0])
         finally:
-            del self._answers[token]
+            del self._replies[token]
 
     async def found(self, effect: bootstrap.FoundCluster) -> Superblock:
         """Make the journal of a founding voter. Errors: StorageError, StorageCorrupt."""
@@ -180,10 +180,10 @@ class Founding:
             contextlib.suppress(*CONNECTION_ERRORS),
         ):
             # The streams count refusals, and the machine asks again.
-            answer = await ports.streams.ask(
+            reply = await ports.streams.ask(
                 effect.peer, ports.address_of(effect.peer), Purpose.BOOTSTRAP, data
             )
-            self._post(bootstrap.PeerAnswered(effect.peer, decode_bootstrap(answer)))
+            self._post(bootstrap.PeerAnswered(effect.peer, decode_bootstrap(reply)))
 
 
 # --- enlisting a learner --------------------------------------------------------------------------
@@ -196,8 +196,8 @@ async def ask_to_enlist(ports: Ports, peer: NodeId, request: frames.EnlistReques
         data = await ports.streams.ask(
             peer, ports.address_of(peer), Purpose.ENLIST, encode(request)
         )
-        answer = frames.decode_enlist(data)
-        return answer.generation if isinstance(answer, frames.Enlisted) else ""
+        reply = frames.decode_enlist(data)
+        return reply.generation if isinstance(reply, frames.Enlisted) else ""
     return ""
 
 

@@ -134,7 +134,7 @@ class VoterLinks:
 
     def reconfigured(self) -> None:
         """Dial the nodes of the electorate that is in force now. Open links stay, even to nodes
-        without a seat. The answers of such a node do not count any more, and it closes the link
+        without a seat. The replies of such a node do not count any more, and it closes the link
         when it has nothing to say."""
         self._changed.set()
 

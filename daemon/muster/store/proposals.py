@@ -256,7 +256,7 @@ class Proposals:
 
     def leadership_lost(self) -> None:
         """Fail all proposed changes with `OutcomeUnknown` now: a retry at the new leader gets its
-        answer at once. Refuse those that still wait, so that none is proposed in a later term."""
+        reply at once. Refuse those that still wait, so that none is proposed in a later term."""
         proposed = self._proposed
         self._proposed = {}
         for batch in proposed.values():
@@ -384,7 +384,7 @@ class Reads:
 
     @property
     def waiting(self) -> int:
-        """The number of reads without an answer, including those that their callers have given
+        """The number of reads without a reply, including those that their callers have given
         up."""
         return len(self._waiting)
 
@@ -411,7 +411,7 @@ class Reads:
         return reader.index
 
     def resolve(self, ticket: int, index: int | None) -> None:
-        """Pass on the guard's answer for all reads up to `ticket`. They may read the state when the
+        """Pass on the guard's reply for all reads up to `ticket`. They may read the state when the
         log is applied up to `index`. None: this node may not answer them."""
         while self._waiting and self._waiting[0].ticket <= ticket:
             reader = self._waiting.popleft()

@@ -13,7 +13,7 @@ release does not know the cluster's version. It might skip a command that the ot
 snapshot. Only a leader knows which log entries after it are committed. A state without those
 entries would be of little use in a cluster that has lost its quorum, and a backup of it would be a
 trap. So `UncommittedView` applies the whole log, committed or not, to a copy. Stale reads and stale
-backups use it, and so does a recovery (`disaster_recovery`). The answer says that some of it may
+backups use it, and so does a recovery (`disaster_recovery`). The reply says that some of it may
 never have been acknowledged.
 
 **Raft snapshots.** `Compaction` takes and installs them in the one order that loses nothing:

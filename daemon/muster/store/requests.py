@@ -242,14 +242,14 @@ class Fence:
             if was_proposed:
                 raise OutcomeUnknown("the component `consistency` failed during the request")
             raise Refused("down", DOWN)
-        why = suspended or verdict.reason
+        reason = suspended or verdict.reason
         if verdict.standing is Standing.FOUNDING:  # this node does not know who votes
-            why = NO_VOTER_REACHED
+            reason = NO_VOTER_REACHED
         if was_proposed:
-            raise OutcomeUnknown(f"the quorum was lost during the request: {why}")
-        if why_not := self._why_no_cluster():
-            raise Refused("not-quorate", f"there is no cluster yet: {why_not}")
-        raise Refused("not-quorate", f"not quorate: {why}")
+            raise OutcomeUnknown(f"the quorum was lost during the request: {reason}")
+        if refusal := self._why_no_cluster():
+            raise Refused("not-quorate", f"there is no cluster yet: {refusal}")
+        raise Refused("not-quorate", f"not quorate: {reason}")
 
 
 # --- from a request to its result -----------------------------------------------------------------

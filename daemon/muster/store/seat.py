@@ -276,12 +276,12 @@ class Seat:
         if has_quorum and voter.configuration.seat(voter.me) is not None:
             return  # it certainly has its seat
         for other in self._ports.live_replicas():
-            answer = await self._forwarder.ask_configuration(other)
-            if answer is None or not self._is_dismissed(voter, answer.configuration):
+            reply = await self._forwarder.ask_configuration(other)
+            if reply is None or not self._is_dismissed(voter, reply.configuration):
                 continue
             async with self._changing:  # check again: meanwhile, a leader may have enlisted it
-                if self.voter is voter and self._is_dismissed(voter, answer.configuration):
-                    await self._retire(answer.configuration)
+                if self.voter is voter and self._is_dismissed(voter, reply.configuration):
+                    await self._retire(reply.configuration)
             return
 
     def _is_dismissed(self, voter: Voter, electorate: Configuration) -> bool:

@@ -87,7 +87,7 @@ class SeatManager:
         finally:
             self._in_flight -= 1
         if request == SeatRequest("leave", self._voter.me):
-            # This leader is about to stop, and the other requests still need its answers.
+            # This leader is about to stop, and the other requests still need its replies.
             while self._in_flight and self._clock.now() < deadline:
                 await self._clock.sleep(POLL_INTERVAL_S)
 
@@ -100,7 +100,7 @@ class SeatManager:
         affects_quorum = current.is_voter(node) and len(current.voters) > 1
         if will_stop and affects_quorum and not self._departures.is_settled(view.now):
             raise Refused("conflict", "the leader has just changed: try again in a few seconds")
-        why = why_not_stop(
+        reason = why_not_stop(
             node,
             current,
             view,
@@ -109,8 +109,8 @@ class SeatManager:
             leaving=self._departures.expected(view),
             is_changing=is_changing,
         )
-        if why:
-            raise Refused("conflict", why)
+        if reason:
+            raise Refused("conflict", reason)
         if will_stop and current.is_voter(node):
             self._departures.expect(node, view.now)
 
@@ -190,7 +190,7 @@ class SeatManager:
 
     async def _change(self, desired: Configuration) -> bool:
         """Propose an electorate as soon as a majority of it has answered, counted from now. False
-        if that does not happen soon. A leader that loses its leadership meanwhile gets no answers,
+        if that does not happen soon. A leader that loses its leadership meanwhile gets no replies,
         which says nothing about the others, so it returns True."""
         current = self._electorate()
         since = self._clock.now()

@@ -145,7 +145,7 @@ class Voter:
         self.journal = journal
         self._store = store
         self._ports = ports
-        self._why_not = why_not
+        self._reason = why_not
         self._clock = world.clock
         offload = world.offload
         self._offload = offload
@@ -352,11 +352,11 @@ class Voter:
     def _refusal(self, operation: Operation) -> Refused | None:
         if len(self.journal) >= LOG_CHANGES_MAX:
             return Refused("overload", LOG_FULL)
-        if why := self._ports.why_read_only():
-            return Refused("disk-full", why)
-        if type(operation) in REQUIRED and (why := self._why_not(operation)):
+        if reason := self._ports.why_read_only():
+            return Refused("disk-full", reason)
+        if type(operation) in REQUIRED and (reason := self._reason(operation)):
             # A version that is too old may only mean that the log is not applied yet.
-            return Refused("unsupported" if self.is_ready_leader else "not-leader", why)
+            return Refused("unsupported" if self.is_ready_leader else "not-leader", reason)
         return None
 
     async def read(self, operation: Operation, *, deadline: float) -> StoreResult:
@@ -463,7 +463,7 @@ class Voter:
     def _on_applied(
         self, origin: str, number: int, results: Sequence[StoreResult], index: int
     ) -> None:
-        if self.proposals.awaits(origin, number):  # the answers may leave within `applied`
+        if self.proposals.awaits(origin, number):  # the replies may leave within `applied`
             self._ports.trace.claim(events.Claim(events.ClaimKind.REPLY, self.core.term, index))
             self.proposals.applied(number, results)
         if index % FINGERPRINT_INTERVAL == 0:

@@ -155,10 +155,10 @@ class Voting:
         if self._clock.now() < asked_at + max_age_s:
             return previous
         asked = v.VoteQuestion(question, subject, self._node.name, OBJECTION_TIMEOUT_S)
-        is_accepted, why, _ = await self.ask(asked, voters, need=0)
-        objection = "" if is_accepted else why
+        is_accepted, reason, _ = await self.ask(asked, voters, need=0)
+        objection = "" if is_accepted else reason
         if objection != previous:
-            self.announce(asked, why, accepted=is_accepted)
+            self.announce(asked, reason, accepted=is_accepted)
         self._objections[question, subject] = self._clock.now(), objection
         return objection
 

@@ -195,8 +195,8 @@ class Cluster(Scenario):
         held = held_name(_program(kind), name, slot)
         code = f"{kind.__module__}:{kind.__qualname__}"
         while not self._is_stopping:
-            place = records.Place(session=NODE, node=NODE)
-            epoch = self._store.put(records.place_key(name, slot), place)
+            allocation = records.Allocation(session=NODE, node=NODE)
+            epoch = self._store.put(records.allocation_key(name, slot), allocation)
             start = StartAgent(held, epoch, code)
             try:
                 await self._agents.run(start, make_agent, on_running=lambda _: None)

@@ -451,8 +451,8 @@ class AgentHarness(Scenario):
             self.host.check_kind(called.name, is_stream=False)
             command = Invoke(called.name, as_sent(called.params))
         try:
-            answer = await self.host.call(command, timeout_s=timeout_s)
-            return answer if called is None else called.typed(as_sent(answer))
+            reply = await self.host.call(command, timeout_s=timeout_s)
+            return reply if called is None else called.typed(as_sent(reply))
         finally:
             await self.settle()
 
@@ -520,10 +520,10 @@ class InTurn:
     """A script for `mock_agent`: it gives each of `answers` once, in order, and then nothing."""
 
     def __init__(self, *answers: Answer) -> None:
-        self._answers = list(answers)
+        self._replies = list(answers)
 
     def __call__(self, what: Any) -> Any:
-        return _react_to(self._answers.pop(0), what) if self._answers else ()
+        return _react_to(self._replies.pop(0), what) if self._replies else ()
 
 
 class MockAgent(Agent):
@@ -536,29 +536,29 @@ class MockAgent(Agent):
         """The received signals, in order. One that matches two routes appears twice."""
         self.requests: list[Any] = []
         """The received commands, in order."""
-        self._answers = answers
-        self.routes = {pattern: self._react(pattern, answer) for pattern, answer in routes.items()}
+        self._replies = answers
+        self.routes = {pattern: self._react(pattern, reply) for pattern, reply in routes.items()}
         super().__init__(name=name)
 
     def handle_request(self, asked: Asked, *, now: float) -> tuple[Effect, ...]:  # noqa: ARG002
         self.requests.append(asked.command)
-        if type(asked.command) not in self._answers:
+        if type(asked.command) not in self._replies:
             return ()
         try:
-            value = self._answers[type(asked.command)]
+            value = self._replies[type(asked.command)]
             return (Reply(asked.request, _react_to(value, asked.command)),)
         except Exception as error:  # noqa: BLE001 (the error is the scripted answer)
             return (Fail(asked.request, error),)
 
-    def _react(self, pattern: str, answer: Answer) -> Action:
-        return action(name=f"answer to {pattern}")(functools.partial(self._record, answer))
+    def _react(self, pattern: str, reply: Answer) -> Action:
+        return action(name=f"answer to {pattern}")(functools.partial(self._record, reply))
 
     def _record(
-        self, answer: Answer, state: Any, _params: Any, context: ActionContext
+        self, reply: Answer, state: Any, _params: Any, context: ActionContext
     ) -> tuple[Any, tuple[Effect, ...]]:
         assert context.signal is not None
         self.received.append(context.signal)
-        return state, tuple(_react_to(answer, context.signal))
+        return state, tuple(_react_to(reply, context.signal))
 
 
 def mock_agent(
@@ -578,7 +578,7 @@ def mock_agent(
     return MockAgent(name, routes, answers)
 
 
-def _react_to(answer: Any, what: Any) -> Any:
-    if isinstance(answer, Exception):
-        raise answer
-    return answer(what) if callable(answer) else answer
+def _react_to(reply: Any, what: Any) -> Any:
+    if isinstance(reply, Exception):
+        raise reply
+    return reply(what) if callable(reply) else reply

@@ -283,17 +283,17 @@ class Receiver:
                 if self._users and meta.user not in self._users and not is_top:
                     path = self._volume.display_path(record.path)
                     first_user = next(iter(self._users))
-                    why = f"the other host takes no files of user {meta.user}, who owns {path}"
+                    reason = f"the other host takes no files of user {meta.user}, who owns {path}"
                     fix = f"chown it to {first_user} where the program runs"
-                    raise LocalError(f"{why}: {fix}, or add {meta.user} to [worker] users")
+                    raise LocalError(f"{reason}: {fix}, or add {meta.user} to [worker] users")
                 try:
                     owner_of(meta)
                     for entries in meta.acls.values():
                         acl_value(entries)
                 except UsageError as error:
                     path = self._volume.display_path(record.path)
-                    why = str(error).replace("this host", "the other host")
-                    raise LocalError(f"{why}, which {path} needs: create it") from error
+                    reason = str(error).replace("this host", "the other host")
+                    raise LocalError(f"{reason}, which {path} needs: create it") from error
             yield record
 
     # --- requests -----------------------------------------------------------------------------

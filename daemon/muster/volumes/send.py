@@ -135,10 +135,10 @@ class Sender:
             and seal.edits == local.edits
             and not seal.holds(self._metadata.directories, self._heartbeat)
         ):
-            why = (
+            reason = (
                 f"{self._metadata.directory} has changed without a time stamp, so it may be damaged"
             )
-            raise UsageError(f"{why}: check that disk, and choose a host with muster data use")
+            raise UsageError(f"{reason}: check that disk, and choose a host with muster data use")
 
     def refused(self, error: Refused) -> None:
         """The receiver has ended the connection."""
@@ -355,5 +355,5 @@ class Sender:
             if error.errno not in NO_SPACE:
                 raise
             # A program has to be able to leave a full disk.
-            why = "its last host had no space for a seal, so edits there are only kept aside"
-            self._latest = replace(self._latest, warning=why)
+            reason = "its last host had no space for a seal, so edits there are only kept aside"
+            self._latest = replace(self._latest, warning=reason)

@@ -177,16 +177,18 @@ class Snapshots:
                 buffered.append(record)
                 buffered_bytes += len(record.data) if isinstance(record, Data) else 0
             if time.monotonic() - began > PAUSE_MAX_S:
-                why = f"a snapshot would pause the program for more than {PAUSE_MAX_S:.0f} s"
+                reason = f"a snapshot would pause the program for more than {PAUSE_MAX_S:.0f} s"
             elif buffered_bytes > BUFFERED_BYTES_MAX:
-                why = "it writes more than a snapshot can hold in memory"
+                reason = "it writes more than a snapshot can hold in memory"
             else:
                 continue
             size, path = self._largest
             if size < BUFFERED_BYTES_MAX // 8:
-                raise UsageError(f"{why}, with {self.files:,} files: {MOVE_STOPPED}")
+                raise UsageError(f"{reason}, with {self.files:,} files: {MOVE_STOPPED}")
             cause = f"{self._volume.display_path(path)} ({size // 10**6:,} MB) changes all the time"
-            raise UsageError(f"{why}, because {cause}: split that file, or replicate it otherwise")
+            raise UsageError(
+                f"{reason}, because {cause}: split that file, or replicate it otherwise"
+            )
 
     def _scan(self, source: Source | None, *, is_quiescent: bool) -> Iterator[Record | None]:
         """All that differs now; None where nothing does, so that the caller can check its deadline.

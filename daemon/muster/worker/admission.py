@@ -81,7 +81,7 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
     _lookups: dict[tuple[object, ...], _Lookup] = {}
 
     async def check(self, check: CheckProgram) -> Fit | None:
-        """The answer to the leader; None if another check of this program is under way.
+        """The reply to the leader; None if another check of this program is under way.
 
         Not even SIGKILL ends a process that waits for a network disk. So each program has only one
         check at a time.
@@ -96,65 +96,65 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
         try:
             while True:
                 section = self.section
-                why_not, runs_unit = await self._evaluate(check)
+                reason, runs_unit = await self._evaluate(check)
                 async with self.reloading:  # the settings may have changed during the check
                     if section is self.section:
                         break
         finally:
             del self._began[program]
-        return check.reply(with_text(why_not, str(why_not)[:REASON_CHARS_MAX]), runs_unit=runs_unit)
+        return check.reply(with_text(reason, str(reason)[:REASON_CHARS_MAX]), runs_unit=runs_unit)
 
     async def _evaluate(self, check: CheckProgram) -> tuple[Reason, bool]:
         """Why this host cannot run a program, and whether the program's unit runs here already."""
         task = check.task
         if check.only_build:
             return await self.why_no_environment(check.name, check.version, task), False
-        why: Reason = ""
+        reason: Reason = ""
         runs_unit = False
         for member in map(task.member, range(len(task.members))):
             if any(each.is_mount for each in task.members) and not member.unit:
                 # Its files may be there only once that is mounted. Check only its user.
                 command = ("/bin/sh",) if member.command else ()
                 member = replace(member, directory="", command=command)
-            why_not, runs = await self._evaluate(replace(check, task=member, alike_since=0))
-            why = why or why_not
+            refusal, runs = await self._evaluate(replace(check, task=member, alike_since=0))
+            reason = reason or refusal
             runs_unit = runs_unit or runs
         if task.unit:
             # Check the unit even if it may not run here. If it runs all the same, no other host
             # may start it.
-            why, runs_unit = await self.offload.run(
+            reason, runs_unit = await self.offload.run(
                 partial(self._check_unit, task.unit, task.volume), kind="unit"
             )
-        why = why or self._why_not_here(task)
+        reason = reason or self._why_not_here(task)
         if task.data:  # also if the program cannot run here: it may have run here before
             why_no_data = await self.inspect_volume(check)
-            why = why or why_no_data
-        why = why or await self._why_not_found(check)
-        if not why and task.where:
-            why = await self._why_fails(check, task.where)
+            reason = reason or why_no_data
+        reason = reason or await self._why_not_found(check)
+        if not reason and task.where:
+            reason = await self._why_fails(check, task.where)
         run_command = partial(self._run_command, check) if runs_unit else self.find_runner(check)
-        if not why and task.health is not None and run_command is not None:
+        if not reason and task.health is not None and run_command is not None:
             # A wrong check would restart a service that works.
             failed = await try_once(task.health, self.clock, run_command)
             which = f"{task.unit} runs, but its health check" if runs_unit else "the new check"
-            why = f"{which} fails: {failed}" if failed else ""
-        return why, runs_unit
+            reason = f"{which} fails: {failed}" if failed else ""
+        return reason, runs_unit
 
     async def _why_not_found(self, check: CheckProgram) -> Reason:
         """Why this host lacks the image, the network, the commands or the code of a task."""
         task = check.task
-        why: Reason = ""
+        reason: Reason = ""
         if task.container is not None or task.has_network:
             return await self.why_not_podman(task, self.section)
         if task.deps is not None:
-            why = await self.why_no_environment(check.name, check.version, task)
+            reason = await self.why_no_environment(check.name, check.version, task)
         health = task.health.command if task.health is not None else ()
         for argv in (task.command, health):
-            if argv and not why:
-                why = await self._why_no_command(check, argv[0])
-        if not why and task.agent is not None:
-            why = await self.why_not_agent(check)
-        return why
+            if argv and not reason:
+                reason = await self._why_no_command(check, argv[0])
+        if not reason and task.agent is not None:
+            reason = await self.why_not_agent(check)
+        return reason
 
     async def _why_no_command(self, check: CheckProgram, command: str) -> Reason:
         """Programs with the same command and environment share one lookup, if it succeeds."""
@@ -169,24 +169,24 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
                 return ""
             argv = ("/bin/sh", "-c", FIND_COMMAND, command)
             # A busy host has not refused the command.
-            why = await self._why_fails(check, argv, if_slow=say(Code.CHECK_HANGS))
-            lookup.is_found = not why
-            return why
+            reason = await self._why_fails(check, argv, if_slow=say(Code.CHECK_HANGS))
+            lookup.is_found = not reason
+            return reason
 
     def _check_unit(self, unit: str, volume: Sequence[str]) -> tuple[str, bool]:
         """Why this host cannot run a unit, and whether it runs it already. Blocks."""
         try:
-            why = why_not_unit(unit, self.section.units)
-            if volume and not why:
-                why = why_not_volume(unit, volume)
-            return why, runs_unasked(unit)
+            reason = why_not_unit(unit, self.section.units)
+            if volume and not reason:
+                reason = why_not_volume(unit, volume)
+            return reason, runs_unasked(unit)
         except LocalError as error:
             return str(error), False
 
     def _why_not_here(self, task: Task) -> str:
         allowed = self.section.addresses
-        if task.address and (why := self.addresses.why_not(task.address, allowed)):
-            return why
+        if task.address and (reason := self.addresses.why_not(task.address, allowed)):
+            return reason
         for limit, value in (("memory", task.memory_bytes_max), ("cpu", task.cpus_max)):
             if value and limit not in self.processes.limits:
                 return f"it cannot limit {limit}: that needs a worker under systemd, and cgroup v2"

@@ -21,7 +21,7 @@ from muster_protocol.programs.reasons import Code, Reason
 from muster_protocol.programs.wording import say
 
 REPLY_TIMEOUT_S: Final = 1.0
-"""After this time without a verdict, the answer is `loading`."""
+"""After this time without a verdict, the reply is `loading`."""
 
 RETRY_INTERVAL_S: Final = 30.0
 """A failed check is repeated after this time: somebody may have installed the missing package."""
@@ -103,25 +103,25 @@ class AgentChecks:
             if not (last.is_done.is_set() and is_old):
                 return last
         # An agent that keeps failing should not look as if it were about to start.
-        why_not = last.why_not if last is not None and not is_requested else ""
-        attempt = Attempt(now=now, why_not=why_not)
+        reason = last.why_not if last is not None and not is_requested else ""
+        attempt = Attempt(now=now, why_not=reason)
         self._attempts[key] = attempt
         self._nursery.start_soon(self._run_attempt, check, attempt)
         return attempt
 
     async def _run_attempt(self, check: CheckProgram, attempt: Attempt) -> None:
         with attempt.scope:
-            why_not = await self._load(check)
+            reason = await self._load(check)
             earlier = self._agents.of_earlier_versions(check.name, check.version)
-            if earlier and check.may_load and loading.is_contended(why_not):
+            if earlier and check.may_load and loading.is_contended(reason):
                 attempt.is_blocked = True
                 for process in earlier:
                     await process.has_ended.wait()
                 attempt.is_blocked = False
                 attempt.began = self._clock.now()
                 attempt.why_not = ""
-                why_not = await self._load(check)
-            attempt.why_not = why_not
+                reason = await self._load(check)
+            attempt.why_not = reason
             attempt.ended = self._clock.now()
             attempt.is_done.set()
 

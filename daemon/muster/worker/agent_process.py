@@ -88,9 +88,9 @@ class AgentInstance:
                 what = "resources" if self.process.has_resources else "import"
                 self.process.kill(too_slow(self.run.task, what))
 
-        def report_hang(why: Reason) -> None:
-            if why:  # "" would mean that the agent is up
-                report(why)
+        def report_hang(reason: Reason) -> None:
+            if reason:  # "" would mean that the agent is up
+                report(reason)
 
         self.on_problem = report_hang
         await self.is_up.wait()
@@ -193,16 +193,16 @@ class AgentProcess:
         with contextlib.suppress(OSError):  # it has ended, or does not read
             self._socket.sendmsg([encode(message)], ancillary)
 
-    def kill(self, why: str, culprit: AgentInstance | None = None) -> None:
+    def kill(self, reason: str, culprit: AgentInstance | None = None) -> None:
         """End it with all its agents."""
         if not self.why_killed:
-            self.why_killed = why
+            self.why_killed = reason
             self.culprit = culprit
         self.command.kill()
 
     async def check(self, name: str, version: int) -> str:
         """Why this process cannot run an agent; "" if it can."""
-        self._checks.pop((name, version), None)  # the answer to a check that was cancelled
+        self._checks.pop((name, version), None)  # the reply to a check that was cancelled
         self.send(control.CheckAgent(name, version))
         while (name, version) not in self._checks:
             if self.has_ended.is_set():
@@ -291,21 +291,21 @@ class AgentProcess:
         if not (self.why_killed or status.why):  # the kernel kills for the memory of all agents
             self.culprit = self.instances.get(last.epoch)
         code = status.code or FAILED
-        why = self.why_killed or status.why or last.why
-        if not why and self._is_too_old:
-            why = TOO_OLD
+        reason = self.why_killed or status.why or last.why
+        if not reason and self._is_too_old:
+            reason = TOO_OLD
         elif not (self.has_loaded or last.action or self.is_load_cancelled):
-            why = say(Code.LOAD_FAILED, error=why) if why else say(Code.LOAD_CRASHED)
+            reason = say(Code.LOAD_FAILED, error=reason) if reason else say(Code.LOAD_CRASHED)
         if self.culprit is None:
             for instance in self.instances.values():
-                instance.end(ExitStatus(code, why))
+                instance.end(ExitStatus(code, reason))
             return last
         for line in last.stack:
             self.culprit.log.write(line.encode())
-        self.culprit.end(ExitStatus(code, why))
+        self.culprit.end(ExitStatus(code, reason))
         for instance in self.instances.values():
-            why = f"{self.culprit.run.name} has ended the process that they shared"
-            instance.end(ExitStatus(code, why, was_interrupted=True))
+            reason = f"{self.culprit.run.name} has ended the process that they shared"
+            instance.end(ExitStatus(code, reason, was_interrupted=True))
         return last
 
     def _wake(self) -> None:

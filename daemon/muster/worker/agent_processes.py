@@ -111,11 +111,11 @@ class AgentProcesses:
 
     async def check(self, check: CheckProgram) -> str:
         """Why this host cannot run an agent; "" if it can. Errors: CannotStart."""
-        process, why_not = await self._check_once(check)
-        if why_not and process.has_loaded and process.culprit is not None:
+        process, reason = await self._check_once(check)
+        if reason and process.has_loaded and process.culprit is not None:
             # A running agent has ended the process meanwhile. That says nothing about this host.
-            _, why_not = await self._check_once(check)
-        return why_not
+            _, reason = await self._check_once(check)
+        return reason
 
     async def _check_once(self, check: CheckProgram) -> tuple[AgentProcess, str]:
         name = check.name
@@ -125,13 +125,13 @@ class AgentProcesses:
                 await process.has_ended.wait()
         process = self._process(name, check.version, task)
         process.on_standby[name] = check.version
-        why_not = too_slow(task)
+        reason = too_slow(task)
         with self._clock.move_on_after(load_within_s(task)):
-            why_not = await process.check(held_name(task, name, "0"), check.version)
-        if why_not:
+            reason = await process.check(held_name(task, name, "0"), check.version)
+        if reason:
             process.on_standby.pop(name, None)
             self._end_if_unused(process)
-        return process, why_not
+        return process, reason
 
     def of_earlier_versions(self, name: str, version: int) -> list[AgentProcess]:
         """The processes of this program's earlier versions in which no other program runs."""

@@ -74,8 +74,8 @@ class ConfigFiles:
                     _write(directory, path, file)
                 os.chown(private, uid, -1)
             except OSError as error:
-                why = f"cannot write its configuration files: {error.strerror}"
-                raise CannotStart(why) from error
+                reason = f"cannot write its configuration files: {error.strerror}"
+                raise CannotStart(reason) from error
             yield directory
 
 
@@ -99,8 +99,8 @@ def _tmpfs(directory: Path) -> Iterator[None]:
     try:
         libc.mount(b"tmpfs", bytes(directory), b"tmpfs", flags, b"mode=700")
     except OSError as error:
-        why = f"{directory.parent} has noexec, and the worker cannot mount a tmpfs there"
-        raise CannotStart(f"a file is executable, but {why}: {error.strerror}") from error
+        reason = f"{directory.parent} has noexec, and the worker cannot mount a tmpfs there"
+        raise CannotStart(f"a file is executable, but {reason}: {error.strerror}") from error
     try:
         yield
     finally:

@@ -98,8 +98,8 @@ def prepare_member_mounts(
                 _make_mount_point(Path(below + place[0]), place[1])
     except OSError as error:
         is_link = isinstance(error, NotADirectoryError)
-        why = "a link or a file is in the place of a folder" if is_link else error.strerror
-        raise CannotStart(f"cannot prepare {source}: {why}") from error
+        reason = "a link or a file is in the place of a folder" if is_link else error.strerror
+        raise CannotStart(f"cannot prepare {source}: {reason}") from error
     return Mounts(tuple(_only_anonymous(anonymous)), anonymous, tuple(resolved))
 
 

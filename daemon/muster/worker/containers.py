@@ -102,13 +102,13 @@ class Containers:
         image is missing, Podman pulls it meanwhile."""
         if task.container is None:
             return await self.networks.why_not()
-        why = why_not_allowed(task.container, section.images, section.privileges)
-        why = why or self.podman.why_not()
-        if task.gpus and not why:
-            why = await trio.to_thread.run_sync(why_no_cdi, abandon_on_cancel=True)
+        reason = why_not_allowed(task.container, section.images, section.privileges)
+        reason = reason or self.podman.why_not()
+        if task.gpus and not reason:
+            reason = await trio.to_thread.run_sync(why_no_cdi, abandon_on_cancel=True)
         if task.container.resolve:
-            return why or self.lookups.why_unresolved(task.container.image) or say(Code.PULLING)
-        return why or await self._why_no_image(image_of(task.container))
+            return reason or self.lookups.why_unresolved(task.container.image) or say(Code.PULLING)
+        return reason or await self._why_no_image(image_of(task.container))
 
     async def _why_no_image(self, image: str) -> Reason:
         code, output = await self.podman.ask("image", "inspect", "--format", INSPECT, image)
@@ -138,8 +138,8 @@ class Containers:
         """Wait until the container `name` can start. `group_volume`: for a member, the directories
         of its group. Errors: CannotStart."""
         assert task.container is not None
-        if why := await self.why_not(task, section):
-            raise CannotStart(why)
+        if reason := await self.why_not(task, section):
+            raise CannotStart(reason)
         await self.podman.removed(name)
         image = self._images[image_of(task.container)]
         mount = partial(prepare_member_mounts, group_volume) if group_volume else prepare_mounts

@@ -133,8 +133,10 @@ def _install(packages: Path, order: BuildOrder) -> None:
     except UvFailed as error:
         if version == OWN_PYTHON or "interpreter" not in str(error):
             raise
-        why = f"the host has no working Python {version}: install it"
-        raise LocalError(f"{why}, or use the host's Python {platform.python_version()}") from error
+        reason = f"the host has no working Python {version}: install it"
+        raise LocalError(
+            f"{reason}, or use the host's Python {platform.python_version()}"
+        ) from error
     report = _Progress().report
     project = Path(order.project)
     Installer(

@@ -194,20 +194,20 @@ class Environments:
         self, build: _Build, paths: EnvironmentPaths, name: str, task: Task
     ) -> None:
         with build.scope:
-            why = f"that took more than {BUILD_TIMEOUT_S:.0f} s"
+            reason = f"that took more than {BUILD_TIMEOUT_S:.0f} s"
             try:
                 async with self._limiter:
                     with self._clock.move_on_after(BUILD_TIMEOUT_S):
-                        why = await self._build(build, paths, name, task)
+                        reason = await self._build(build, paths, name, task)
             except (LocalError, OSError) as error:
-                why = str(error)
-            if why:
-                self._logger.warning("environment.failed", name=name, why=why)
+                reason = str(error)
+            if reason:
+                self._logger.warning("environment.failed", name=name, why=reason)
             else:
                 self._logger.info("environment.ready", name=name, path=str(paths.packages))
-            if len(why) > 2 * REASON_PART_CHARS:
-                why = f"{why[:REASON_PART_CHARS]} ... {why[-REASON_PART_CHARS:]}"
-            build.why_not = say(Code.BUILD_FAILED, error=why) if why else ""
+            if len(reason) > 2 * REASON_PART_CHARS:
+                reason = f"{reason[:REASON_PART_CHARS]} ... {reason[-REASON_PART_CHARS:]}"
+            build.why_not = say(Code.BUILD_FAILED, error=reason) if reason else ""
             build.retry_at = self._clock.now() + build.backoff_s
             build.is_done.set()
 

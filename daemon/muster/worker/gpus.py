@@ -148,8 +148,8 @@ class Gpus:
         if len(self._free()) < needed <= len(self.devices):
             note("waits for a GPU that another process still holds")
         while len(self._free()) < needed:
-            if why := why_too_few(needed=needed, installed=len(self.devices)):
-                raise CannotStart(why)
+            if reason := why_too_few(needed=needed, installed=len(self.devices)):
+                raise CannotStart(reason)
             await self._clock.sleep(POLL_INTERVAL_S)
             if instance.stopping.is_set():
                 raise CannotStart(STOPPED_EARLY)
@@ -193,14 +193,14 @@ def cdi_devices(task: Task) -> list[str]:
 
 def why_no_cdi(directories: Sequence[Path] = CDI_DIRECTORIES) -> str:
     """Why Podman cannot give GPUs to a container; "" if it can. Blocks."""
-    why = NO_CDI
+    reason = NO_CDI
     for directory in directories:
         for path in (*directory.glob("*.yaml"), *directory.glob("*.json")):
             try:
                 text = path.read_text(errors="replace")
             except OSError as error:
-                why = f"cannot read {path}: {error.strerror}"
+                reason = f"cannot read {path}: {error.strerror}"
                 continue
             if CDI_KIND in text and CDI_DEVICE.search(text):
                 return ""
-    return why
+    return reason

@@ -31,7 +31,7 @@ from muster.worker.parents import Parent
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.programs.exchange import HealthChecked, Killed, RunInstance
 from muster_protocol.programs.reasons import Code, Reason, prefixed
-from muster_protocol.programs.records import InstanceEnd, Place, Program, Task
+from muster_protocol.programs.records import Allocation, InstanceEnd, Program, Task
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.instances import BACKOFF_S_MAX, FAILURES_MAX, STABLE_S, freed
 
@@ -187,8 +187,8 @@ class Group:
             self._blame(member, ExitStatus(0, member.problem))
             self._report(replace(event, why=member.problem))  # the worker then stops the group
 
-    def _set_problem(self, member: Member, why: Reason) -> None:
-        member.problem = prefixed(member.name, why)
+    def _set_problem(self, member: Member, reason: Reason) -> None:
+        member.problem = prefixed(member.name, reason)
         self._report(HealthChecked(self._run.epoch, member.problem, may_go_on=True))
 
     def _set_up(self, member: Member) -> None:
@@ -277,13 +277,13 @@ class Group:
         task = member.run.task
         name = member.name
         if task.restarts_alone:
-            why = f"{name} failed {failures} times in a row"
+            reason = f"{name} failed {failures} times in a row"
         else:
-            why = f"{name} has failed" if task.once else f"{name} has ended"
+            reason = f"{name} has failed" if task.once else f"{name} has ended"
         if status.why:
-            why = f"{why if task.restarts_alone else name}: {status.why}"
+            reason = f"{reason if task.restarts_alone else name}: {status.why}"
         self._note(f"{name}: {_ending(status)}, so the group stops")
-        self._blame(member, replace(status, why=why))
+        self._blame(member, replace(status, why=reason))
         self.ask_to_stop()
 
     # --- the end ------------------------------------------------------------------------------
@@ -316,7 +316,7 @@ class Group:
 def _count_failure(task: Task, failures: int, status: ExitStatus, lived_s: float) -> int:
     """The failures of a member in a row, by the leader's rule for an instance."""
     ended = InstanceEnd(node="", epoch=0, code=status.code, why=str(status.why))
-    return freed(Program(task=task), Place(failures=failures), ended, lived_s=lived_s).failures
+    return freed(Program(task=task), Allocation(failures=failures), ended, lived_s=lived_s).failures
 
 
 def _ending(status: ExitStatus) -> str:

@@ -102,8 +102,8 @@ class GroupSetup:
                 empty.append((folder, path))
         if not empty or member.container is None:
             return
-        if why := await self._containers.why_not(member, section):
-            raise CannotStart(why)
+        if reason := await self._containers.why_not(member, section):
+            raise CannotStart(reason)
         podman = self._containers.podman
         image = image_of(member.container)
         mounted = await podman.demand("image", "mount", image, what=f"mount {image}")

@@ -41,18 +41,18 @@ async def watch(
     has_worked = False
     reported = None
     while True:
-        why = await try_once(health, clock, run_command)
-        if not why:
+        reason = await try_once(health, clock, run_command)
+        if not reason:
             failures = 0
             has_worked = True
         elif has_worked or clock.now() - began >= health.start_period_s:
             failures += 1
         if failures >= health.failures:
-            report_health(f"its health check failed {failures} times: {why}", False)
+            report_health(f"its health check failed {failures} times: {reason}", False)
             return
-        if why != reported:
-            report_health(why, True)
-            reported = why
+        if reason != reported:
+            report_health(reason, True)
+            reported = reason
         interval_s = health.every_s if has_worked else min(STARTUP_INTERVAL_S, health.every_s)
         await clock.sleep(max(INTERVAL_S_MIN, interval_s))
 

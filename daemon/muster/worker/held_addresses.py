@@ -37,8 +37,8 @@ class HeldAddresses:
         """Hold the address of an instance from before its start until its processes have ended. One
         on trial gets it later, from `watch`. Errors: CannotStart."""
         address = instance.run.task.address
-        if address and (why := self._addresses.why_not(address, allowed)):
-            raise CannotStart(why)
+        if address and (reason := self._addresses.why_not(address, allowed)):
+            raise CannotStart(reason)
         try:
             if address and instance.may_serve.is_set():
                 self._take(instance)
@@ -69,10 +69,10 @@ class HeldAddresses:
                 return
 
         def on_conflict(other: str) -> None:
-            why = f"another machine has its address {address}, too: {other}" if other else ""
-            log.note(why or f"no other machine has the address {address} any more")
+            reason = f"another machine has its address {address}, too: {other}" if other else ""
+            log.note(reason or f"no other machine has the address {address} any more")
             if task.health is None:  # else the next check would replace this
-                report_health(why, True)
+                report_health(reason, True)
 
         try:
             await self._addresses.watch_conflicts(address, on_conflict, self._clock)

@@ -27,7 +27,7 @@ from muster_protocol.programs.exchange import ImagesKnown
 from muster_protocol.programs.images import HostImage, ImageLookup, is_pullable_tag, reference
 
 CONFIRM_TIMEOUT_S: Final = 20.0
-"""For a registry's answer about an image whose layers are here already."""
+"""For a registry's reply about an image whose layers are here already."""
 
 RETRY_INTERVAL_S: Final = 10.0
 TAG_INTERVAL_S: Final = 30.0
@@ -63,7 +63,7 @@ class _Local(msgspec.Struct, frozen=True):
 
 
 class ImageLookups:
-    """The lookups that the leader has ordered, and this host's answers."""
+    """The lookups that the leader has ordered, and this host's replies."""
 
     def __init__(
         self,
@@ -80,7 +80,7 @@ class ImageLookups:
         self._report = report
         self._clock = clock
         self._running: dict[ImageLookup, trio.Event] = {}
-        self._answers: dict[ImageLookup, HostImage] = {}
+        self._replies: dict[ImageLookup, HostImage] = {}
         self._inspections = trio.Semaphore(INSPECTIONS_MAX)
         self._pulling: dict[str, trio.Lock] = collections.defaultdict(trio.Lock)
         self._before_pull: dict[str, _Local] = {}
@@ -98,9 +98,9 @@ class ImageLookups:
 
     def why_unresolved(self, image: str) -> str:
         """Why this host has failed to resolve a tag; "" if it has not."""
-        for lookup, answer in self._answers.items():
+        for lookup, reply in self._replies.items():
             if lookup.image == image and lookup.source in ("host", "registry"):
-                return answer.error
+                return reply.error
         return ""
 
     async def _repeat(self, lookup: ImageLookup, ended: trio.Event) -> None:
@@ -108,11 +108,11 @@ class ImageLookups:
         needs the layers anyway."""
         retry_s = RETRY_INTERVAL_S
         while True:
-            answer = await self._attempt(lookup)
+            reply = await self._attempt(lookup)
             if ended.is_set():
                 return
-            self._answer(lookup, answer)
-            if answer is not None and answer.error:
+            self._answer(lookup, reply)
+            if reply is not None and reply.error:
                 await self._clock.sleep(retry_s)
                 if lookup.source == "digest":  # nobody waits, and registries limit requests
                     retry_s = ExponentialBackoff(RETRY_INTERVAL_S, PINNED_INTERVAL_S).after(retry_s)
@@ -123,20 +123,22 @@ class ImageLookups:
             if ended.is_set():
                 return
 
-    def _answer(self, lookup: ImageLookup, answer: HostImage | None) -> None:
-        before = self._answers.pop(lookup, None)
-        if answer is not None:
-            self._answers[lookup] = answer
-        if answer != before:
-            self._report(ImagesKnown(tuple(self._answers.items())))
+    def _answer(self, lookup: ImageLookup, reply: HostImage | None) -> None:
+        before = self._replies.pop(lookup, None)
+        if reply is not None:
+            self._replies[lookup] = reply
+        if reply != before:
+            self._report(ImagesKnown(tuple(self._replies.items())))
 
     async def _attempt(self, lookup: ImageLookup) -> HostImage | None:
         allowed = self._section().images
-        why = self._podman.why_not()
+        reason = self._podman.why_not()
         if not any(fnmatchcase(lookup.image, pattern) for pattern in allowed):
-            why = not_allowed(lookup.image, "images", allowed)
+            reason = not_allowed(lookup.image, "images", allowed)
         try:
-            return HostImage(error=why, is_allowed=False) if why else await self._look_up(lookup)
+            return (
+                HostImage(error=reason, is_allowed=False) if reason else await self._look_up(lookup)
+            )
         except CannotStart as error:
             return HostImage(error=str(error)[:ERROR_CHARS_MAX])
 

@@ -49,8 +49,8 @@ class CommandTimedOut(CannotStart):
 
 def not_allowed(wanted: str, key: str, allowed: Sequence[str]) -> str:
     """Why a host does not take a program: this key of its section [worker] lacks an entry."""
-    why = f"{wanted} is not in [worker] {key} ({', '.join(allowed) or 'empty'})"
-    return f"{why}: add it in {SYSTEM_CONFIG}, then: systemctl reload muster-worker"
+    reason = f"{wanted} is not in [worker] {key} ({', '.join(allowed) or 'empty'})"
+    return f"{reason}: add it in {SYSTEM_CONFIG}, then: systemctl reload muster-worker"
 
 
 class RunningInstance(Protocol):

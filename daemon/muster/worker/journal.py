@@ -150,9 +150,9 @@ class UnitJournal:
             self._log.note(f"huge messages are left out here: see journalctl -u '{self._unit}'")
         self._has_skipped = True
 
-    def _warn(self, why: str) -> None:
+    def _warn(self, reason: str) -> None:
         if not self._has_warned:
-            self._log.note(f"output may be missing ({why}): see journalctl -u '{self._unit}'")
+            self._log.note(f"output may be missing ({reason}): see journalctl -u '{self._unit}'")
         self._has_warned = True
 
 

@@ -103,8 +103,8 @@ async def _serve(arguments: argparse.Namespace) -> None:
     try:
         worker = await _open(config, clock, logger, notifier)
     except OSError as error:
-        why = error.strerror or error  # Python's own errors have only a text
-        raise LocalError(f"{error.filename or 'cannot start'}: {why}") from error
+        reason = error.strerror or error  # Python's own errors have only a text
+        raise LocalError(f"{error.filename or 'cannot start'}: {reason}") from error
     listener = listen(Path(config.worker.socket))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_handle_signals, worker, arguments, notifier, logger)

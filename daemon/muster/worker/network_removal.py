@@ -142,7 +142,7 @@ def _run(*argv: str) -> str:
             argv, capture_output=True, text=True, timeout=TIMEOUT_S, check=True
         )
     except (OSError, subprocess.SubprocessError) as error:
-        why = error.stderr.strip() if isinstance(error, subprocess.CalledProcessError) else error
-        sys.stderr.write(f"{argv[0]}: {why}\n")
+        reason = error.stderr.strip() if isinstance(error, subprocess.CalledProcessError) else error
+        sys.stderr.write(f"{argv[0]}: {reason}\n")
         return ""
     return done.stdout

@@ -58,8 +58,8 @@ class Networks:
 
     async def why_not(self) -> str:
         """Why this host cannot give a group a network; "" if it can."""
-        if why := self._podman.why_not():
-            return why
+        if reason := self._podman.why_not():
+            return reason
         if not self._has_netavark:
             code, output = await self._podman.ask("info", "--format={{.Host.NetworkBackend}}")
             backend = last_line(code, output)
@@ -78,8 +78,8 @@ class Networks:
     async def of(self, run: RunInstance) -> AsyncIterator[list[tuple[str, ...]]]:
         """A new network for a group, which is removed after this block. Gives the options of
         `podman run` for each member. Errors: CannotStart."""
-        if why := await self.why_not():
-            raise CannotStart(why)
+        if reason := await self.why_not():
+            raise CannotStart(reason)
         name = container_name(run.name, run.slot, f"{run.epoch}_{next(self._numbers)}")
         try:
             yield member_options(run.task, name, await self._create(name, run.name))

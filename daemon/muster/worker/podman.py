@@ -93,8 +93,10 @@ class Podman:
         async with self._pulls[image]:
             code, output = await self.ask("pull", "--quiet", image, timeout_s=PULL_TIMEOUT_S)
         if code:
-            why = f"cannot pull {image}: {last_line(code, output)}"
-            raise CannotStart(re.sub(r"(sha256:\w{12})\w+", r"\1…", why))  # reasons are truncated
+            reason = f"cannot pull {image}: {last_line(code, output)}"
+            raise CannotStart(
+                re.sub(r"(sha256:\w{12})\w+", r"\1…", reason)
+            )  # reasons are truncated
 
     def remove_soon(self, name: str) -> None:
         """Remove a container in the background."""

@@ -95,15 +95,15 @@ class RunningCommand:
 
     async def wait(self) -> ExitStatus:
         code = await self._tree.first_ended()
-        why = ""
+        reason = ""
         with self._clock.move_on_after(self._stragglers_s) as grace:
             await self._tree.all_ended()
         # The command has ended, but processes that it started in the background have not.
         if grace.cancelled_caught and not self._is_stopping:
-            why = IN_BACKGROUND
+            reason = IN_BACKGROUND
             self._tree.kill()
         await self._tree.all_ended()
-        return ExitStatus(code, self._tree.close() or why)
+        return ExitStatus(code, self._tree.close() or reason)
 
 
 class Processes:
@@ -256,9 +256,9 @@ class _CgroupTree:
     def close(self) -> str:
         """Free the resources when no process is left. Returns why the kernel killed them; "" if it
         did not."""
-        why = self._group.why_killed()
+        reason = self._group.why_killed()
         self._group.remove()
-        return why
+        return reason
 
 
 class _SubreaperTree:

@@ -1,4 +1,4 @@
-"""The worker's socket: the daemon of this host sends the leader's answers, and asks for output.
+"""The worker's socket: the daemon of this host sends the leader's replies, and asks for output.
 
 The first frame of a connection names its purpose (`worker.messages`). Only the newest connection
 for renewals is used: after a restart of the daemon, the old one may look alive for a while.

@@ -244,7 +244,7 @@ class Replicator:
 
     def _forget_replaced(self) -> None:
         """The problem of a host that was replaced counts until another one has a replica."""
-        self._problems = {n: why for n, why in self._problems.items() if n in self._order.to}
+        self._problems = {n: reason for n, reason in self._problems.items() if n in self._order.to}
 
     async def _await_reply(
         self, node: NodeId, process: VolumeProcess, number: int | None = None

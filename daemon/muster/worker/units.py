@@ -222,8 +222,8 @@ async def start_unit(
     """Start a program's unit, or take it over if it runs already. `killed`: is called if all its
     processes were killed. `journal`: gets its output; a mount has none. Errors: CannotStart."""
     unit = run.task.unit
-    if why := await trio.to_thread.run_sync(why_not_unit, unit, allowed):
-        raise CannotStart(why)
+    if reason := await trio.to_thread.run_sync(why_not_unit, unit, allowed):
+        raise CannotStart(reason)
     held = HELD / unit
     try:
         before = await trio.to_thread.run_sync(systemctl.show, unit)
@@ -428,8 +428,8 @@ def _exit_status(unit: str, properties: Mapping[str, str]) -> ExitStatus:
         return ExitStatus(0)  # with a reason, it would count as failed
     if code:
         return ExitStatus(code, "" if result in PLAIN_RESULTS else f"systemd reports: {result}")
-    why = f"systemd reports: {result}, not of its main process: see journalctl -u '{unit}'"
-    return ExitStatus(NOT_STARTED if code is None else 1, why)
+    reason = f"systemd reports: {result}, not of its main process: see journalctl -u '{unit}'"
+    return ExitStatus(NOT_STARTED if code is None else 1, reason)
 
 
 def _is_active(properties: Mapping[str, str]) -> bool:

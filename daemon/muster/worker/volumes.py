@@ -115,8 +115,8 @@ class Volumes:
             self._end_transfers(name)
             self._update(name, None)
             del self._checks[name]
-        if why_not := self._why_not_here(check.task):
-            return why_not
+        if reason := self._why_not_here(check.task):
+            return reason
         exists = any([await trio.Path(each).exists() for each in self.paths(check.task)])
         known = self._known.get(name)
         has_changed = previous != check or exists != (known is not None)
@@ -161,8 +161,8 @@ class Volumes:
 
     def paths(self, task: Task) -> tuple[str, ...]:
         """The directories of a program on this host. Errors: LocalError if one is not allowed."""
-        if why_not := self._why_not_here(task):
-            raise LocalError(why_not)
+        if reason := self._why_not_here(task):
+            raise LocalError(reason)
         return tuple(self.section.data_below + directory for directory in task.volume)
 
     def is_running(self, name: str) -> bool:
@@ -249,14 +249,14 @@ class Volumes:
         stream = DATA_STREAMS.decode(await frames.receive() or b"")
         begin = Begin()
         name = stream.name
-        why_not = stream.why_not
+        reason = stream.why_not
         if not stream.is_sender:
             try:
                 begin = await self._begin_receiving(stream)
             except LocalError as error:
-                why_not = str(error)
-        await frames.send(encode(replace(stream, key=b"", why_not=why_not)))
-        connection = None if why_not else await receive_socket(frames.stream)
+                reason = str(error)
+        await frames.send(encode(replace(stream, key=b"", why_not=reason)))
+        connection = None if reason else await receive_socket(frames.stream)
         if stream.is_sender and (waiter := self._awaited_streams.pop((stream.node, name), None)):
             waiter.send_nowait((stream, connection))
         elif connection is not None:
@@ -269,8 +269,8 @@ class Volumes:
             raise LocalError(f"{stream.name} runs there")
         if check is None:
             raise LocalError("it has not inspected its volume yet")
-        if why_not := self._why_not_here(check.task):
-            raise LocalError(why_not)
+        if reason := self._why_not_here(check.task):
+            raise LocalError(reason)
         return replace(await self.begin(check.task), key=stream.key)
 
     async def _receive(self, name: str, begin: Begin, connection: socket.socket) -> None:

@@ -479,8 +479,8 @@ class Worker:
     async def _run_agent(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
         agent = self.agents.start(instance.run, log)
 
-        def on_problem(why: Reason) -> None:
-            instance.report(HealthChecked(instance.run.epoch, why, may_go_on=True))
+        def on_problem(reason: Reason) -> None:
+            instance.report(HealthChecked(instance.run.epoch, reason, may_go_on=True))
 
         try:
             instance.started(agent)  # so that it can be stopped while it loads its state
@@ -501,10 +501,10 @@ class Worker:
         run = instance.run
         instance.started(running)
 
-        def report_health(why: Reason, may_go_on: bool) -> None:
+        def report_health(reason: Reason, may_go_on: bool) -> None:
             if not may_go_on:
-                log.note(str(why))
-            instance.report(HealthChecked(run.epoch, why, may_go_on))
+                log.note(str(reason))
+            instance.report(HealthChecked(run.epoch, reason, may_go_on))
 
         run_command = partial(self._run_beside, instance)
 

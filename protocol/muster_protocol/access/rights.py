@@ -60,11 +60,11 @@ def grant_of(role: str, pattern: str = EVERYTHING) -> Grant:
     if role not in ROLES:
         raise UsageError(f"there is no role {role!r}; the roles are {', '.join(ROLES)}")
     if not (0 < len(pattern) <= PATTERN_CHARACTERS_MAX and is_printable(pattern)):
-        why = f"a pattern has 1 to {PATTERN_CHARACTERS_MAX} characters, all of them printable"
-        raise UsageError(f"{pattern[:PATTERN_CHARACTERS_MAX]!r}: {why}")
+        reason = f"a pattern has 1 to {PATTERN_CHARACTERS_MAX} characters, all of them printable"
+        raise UsageError(f"{pattern[:PATTERN_CHARACTERS_MAX]!r}: {reason}")
     if any(mark in pattern.removesuffix("*") for mark in "*?[,"):
-        why = "a pattern is one name, or the beginning of names followed by *, such as 'shop*'"
-        raise UsageError(f"{pattern!r}: {why}")
+        reason = "a pattern is one name, or the beginning of names followed by *, such as 'shop*'"
+        raise UsageError(f"{pattern!r}: {reason}")
     if role == "admin" and pattern != EVERYTHING:
         raise UsageError("the role admin cannot be limited to names")
     return Grant(role, pattern)

@@ -81,8 +81,8 @@ class AccessTable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         """With a new token. It replaces an expired one of the same name. Errors: Refused."""
         before = self.find("token", entry.name)
         if before is not None and not before.has_expired(entry.wall):
-            why = f"there is a token {entry.name!r} already: choose another name, or revoke it"
-            raise Refused("conflict", why)
+            reason = f"there is a token {entry.name!r} already: choose another name, or revoke it"
+            raise Refused("conflict", reason)
         return self._with(entry)
 
     def revoked(
@@ -92,18 +92,18 @@ class AccessTable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         Refused if it has no such grant."""
         before = self.find(kind, name)
         if before is None:
-            why = (
+            reason = (
                 f"there is no token {name!r}" if kind == "token" else f"{kind} {name} has no grant"
             )
-            raise Refused("not-found", why)
+            raise Refused("not-found", reason)
         kept = tuple(
             grant
             for grant in before.grants
             if role not in (None, grant.role) or (only and grant.pattern not in only)
         )
         if kept == before.grants:
-            why = f"{kind} {name} has no such grant, only {Rights(before.grants)}"
-            raise Refused("not-found", why)
+            reason = f"{kind} {name} has no such grant, only {Rights(before.grants)}"
+            raise Refused("not-found", reason)
         entries = (replace(each, grants=kept) if each is before else each for each in self.entries)
         return AccessTable(entries=tuple(each for each in entries if each.grants))
 
@@ -118,8 +118,8 @@ class AccessTable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
             valid = (each for each in table.entries if not each.has_expired(entry.wall))
             table = AccessTable(entries=tuple(valid))
         if table._is_too_large():
-            why = f"a cluster has at most {ENTRIES_MAX} users, groups and tokens with grants"
-            raise Refused("full", f"{why}, in {VALUE_BYTES_MAX // 1024} KiB: revoke some first")
+            reason = f"a cluster has at most {ENTRIES_MAX} users, groups and tokens with grants"
+            raise Refused("full", f"{reason}, in {VALUE_BYTES_MAX // 1024} KiB: revoke some first")
         return table
 
     def _is_too_large(self) -> bool:

@@ -1,1 +1,1 @@
-"""Durable agents: their saved state, their answers, and the messages that carry calls."""
+"""Durable agents: their saved state, their replies, and the messages that carry calls."""

@@ -60,7 +60,7 @@ class ChunkResult(msgspec.Struct, frozen=True):
 
 
 class Collected(msgspec.Struct, frozen=True):
-    """News of an executor's jobs, by id. `failed`: why the queue has given up. `missing`: it does
+    """Notice of an executor's jobs, by id. `failed`: why the queue has given up. `missing`: it does
     not have these. `processes`: of all hosts of the pool."""
 
     done: dict[str, ChunkResult] = {}

@@ -148,7 +148,7 @@ class ChunkStore:
         return chunks.ticket_for(id_, data)
 
     def deferral(self, action: str, *, now: float) -> CallOutcome | None:
-        """The answer to a new call of this action, if it has to wait."""
+        """The reply to a new call of this action, if it has to wait."""
         if self._make_space(1, now):
             return None
         replies = (held for held in self._held.values() if isinstance(held, _Reply))
@@ -191,8 +191,8 @@ class ChunkStore:
         self._progress += 1
 
     def _deferred(self) -> CallOutcome:
-        why = "the agent's process holds too many large arguments and answers"
-        return CallOutcome(self._progress, "busy", why, is_forgotten=True)
+        reason = "the agent's process holds too many large arguments and answers"
+        return CallOutcome(self._progress, "busy", reason, is_forgotten=True)
 
 
 def missing(facts: Missing) -> CallOutcome:

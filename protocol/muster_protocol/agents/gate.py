@@ -6,7 +6,7 @@ until it ends share the next save, which takes the newest state:
     call 1 ─▶ save A begins      call 2, call 3 ─▶ wait      save A is done ─▶ answer 1 leaves,
                                                              save B begins, for both
 
-If nothing is waiting and the state has not changed, an output leaves at once. An answer that only
+If nothing is waiting and the state has not changed, an output leaves at once. A reply that only
 read something waits, too, if what it has read is not saved yet.
 
 The first save is due as soon as the agent starts. It locks out an earlier holder
@@ -25,10 +25,10 @@ import msgspec
 
 from muster_protocol.agents.entries import Entries
 from muster_protocol.agents.state import (
-    ANSWER_RETENTION_S,
-    ANSWERS_BYTES_MAX,
-    ANSWERS_MAX,
-    SavedAnswer,
+    REPLIES_BYTES_MAX,
+    REPLIES_MAX,
+    REPLY_RETENTION_S,
+    SavedReply,
     SavedState,
     SavedTimer,
 )
@@ -47,7 +47,7 @@ class CallId(msgspec.Struct, frozen=True):
 
 class Output(msgspec.Struct, frozen=True):
     """One effect of the agent, which the gate does not inspect. `call`: the call that it answers,
-    or for which it begins something. `result`: the answer, encoded; None if there is none yet."""
+    or for which it begins something. `result`: the reply, encoded; None if there is none yet."""
 
     effect: Any
     call: CallId | None = None
@@ -81,7 +81,7 @@ class Gate:
         *,
         revision: int,
         entries: Entries | None = None,
-        answers_max: int = ANSWERS_MAX,
+        answers_max: int = REPLIES_MAX,
         must_save: bool = True,
     ) -> None:
         """`saved`: with the new holder's epoch and version. `revision`: that of the agent's key; 0
@@ -95,7 +95,7 @@ class Gate:
         self._entry_commits = 0
         """`Entries.commits` after the last event."""
         self._is_deleted = False
-        self._answers = dict(saved.answers)
+        self._replies = dict(saved.answers)
         """The session that was active last comes last."""
         self._unsaved_sessions: dict[str, None] = {}
         """Sessions with answers that are in no finished save."""
@@ -147,18 +147,18 @@ class Gate:
         self._held.clear()
         return released
 
-    def look_up(self, call: CallId) -> SavedAnswer | str | None:
-        """What is known of a call: its answer, why its outcome is unknown, or None if it is new.
+    def look_up(self, call: CallId) -> SavedReply | str | None:
+        """What is known of a call: its reply, why its outcome is unknown, or None if it is new.
 
-        The answer may still wait in the gate. So a repeated answer must go through the gate, too.
+        The reply may still wait in the gate. So a repeated answer must go through the gate, too.
         """
-        answer = self._answers.get(call.session)
-        if answer is None:  # a new caller, or one whose answer was dropped
+        reply = self._replies.get(call.session)
+        if reply is None:  # a new caller, or one whose reply was dropped
             is_old = call.since is not None and call.since < self._forgotten
             return "the agent has forgotten whether it did this" if is_old else None
-        if call.request == answer.request:
-            return answer
-        return "the caller has made a newer call since" if call.request < answer.request else None
+        if call.request == reply.request:
+            return reply
+        return "the caller has made a newer call since" if call.request < reply.request else None
 
     def handled(
         self,
@@ -175,7 +175,7 @@ class Gate:
         has_changed = state != newest.state or timers != newest.timers
         has_changed |= self._entries.commits != self._entry_commits
         self._entry_commits = self._entries.commits
-        # An answer is saved with the state that its call has changed. One that only reads needs no
+        # A reply is saved with the state that its call has changed. One that only reads needs no
         # save, unless its call may come again.
         for output in outputs:
             if output.call is not None and (has_changed or self._must_record(output)):
@@ -198,7 +198,7 @@ class Gate:
             return ()
         self._evict(wall)
         self._being_saved = msgspec.structs.replace(
-            self._newest, answers=dict(self._answers), forgotten=self._forgotten
+            self._newest, answers=dict(self._replies), forgotten=self._forgotten
         )
         self._number += 1
         self._is_saving = True
@@ -210,7 +210,7 @@ class Gate:
 
     @property
     def is_blank(self) -> bool:
-        """An agent with a key is as each one begins. Only its answers are left in the store."""
+        """An agent with a key is as each one begins. Only its replies are left in the store."""
         has_more = self._newest.state or self._newest.timers or self._is_deleted
         return self._revision > 0 and not has_more
 
@@ -224,8 +224,8 @@ class Gate:
             self._is_saving = True
             self._is_deleted = True
             return (Save(self._revision, b""),)
-        size = sum(len(answer.result or b"") for answer in self._answers.values())
-        are_old = all(wall - answer.wall > ANSWER_RETENTION_S for answer in self._answers.values())
+        size = sum(len(reply.result or b"") for reply in self._replies.values())
+        are_old = all(wall - reply.wall > REPLY_RETENTION_S for reply in self._replies.values())
         self._is_dirty = are_old and size > len(self._newest.state) and not self.is_blank
         return self.save(wall=wall)
 
@@ -254,7 +254,7 @@ class Gate:
         self._newest = self._saved
         self._is_saving = False
         self._is_dirty = False
-        self._answers = dict(self._saved.answers)
+        self._replies = dict(self._saved.answers)
         self._unsaved_sessions = {}
         self._forgotten = self._saved.forgotten
         self._wall = 0.0  # these timers have followed the clock, so the daemon's time fits them
@@ -263,46 +263,46 @@ class Gate:
     # --- answers ------------------------------------------------------------------------------
 
     def _must_record(self, output: Output) -> bool:
-        """Whether the answer to a call must be saved, although the state has not changed: the call
+        """Whether the reply to a call must be saved, although the state has not changed: the call
         has begun something that must not begin twice, or it was repeated. Then its first attempt
         may still arrive, and must find the same answer."""
         assert output.call is not None
-        previous = self._answers.get(output.call.session)
+        previous = self._replies.get(output.call.session)
         has_begun = previous is not None and previous.request == output.call.request
         return output.result is None or has_begun or output.call.since is not None
 
     def _record(self, call: CallId, result: bytes | None, wall: float) -> None:
         """Record this answer, unless the caller has made another call since."""
-        previous = self._answers.get(call.session)
+        previous = self._replies.get(call.session)
         if previous is not None and previous.request > call.request:
             return
-        self._answers.pop(call.session, None)
-        self._answers[call.session] = SavedAnswer(call.request, wall, result)
+        self._replies.pop(call.session, None)
+        self._replies[call.session] = SavedReply(call.request, wall, result)
         self._unsaved_sessions[call.session] = None
-        if self._is_alone and len(self._answers) > self._answers_max:
+        if self._is_alone and len(self._replies) > self._answers_max:
             # Usually a save drops old answers, but a lone agent cannot save.
-            oldest = next(iter(self._answers))
-            del self._answers[oldest]
+            oldest = next(iter(self._replies))
+            del self._replies[oldest]
             self._unsaved_sessions.pop(oldest, None)
 
     def _evict(self, wall: float) -> None:
         """Drop answers that nobody asks for any more, and the contents of those for which there is
-        no space. An answer that is in no finished save stays, because no revision could show
+        no space. A reply that is in no finished save stays, because no revision could show
         whether a repeated call is older."""
-        surplus = len(self._answers) - self._answers_max
+        surplus = len(self._replies) - self._answers_max
         old = [
             session
-            for number, (session, answer) in enumerate(self._answers.items())
-            if (number < surplus or wall - answer.wall > ANSWER_RETENTION_S)
+            for number, (session, reply) in enumerate(self._replies.items())
+            if (number < surplus or wall - reply.wall > REPLY_RETENTION_S)
             and session not in self._unsaved_sessions
         ]
         for session in old:
-            del self._answers[session]
+            del self._replies[session]
         if old:
             self._forgotten = self._revision
-        free_bytes = ANSWERS_BYTES_MAX
-        for session, answer in reversed(self._answers.items()):
-            if (size := len(answer.result or b"")) <= free_bytes:
+        free_bytes = REPLIES_BYTES_MAX
+        for session, reply in reversed(self._replies.items()):
+            if (size := len(reply.result or b"")) <= free_bytes:
                 free_bytes -= size
             else:  # older, smaller answers may still fit
-                self._answers[session] = msgspec.structs.replace(answer, result=None)
+                self._replies[session] = msgspec.structs.replace(reply, result=None)

@@ -55,11 +55,11 @@ class Linger:
         """A save is in flight."""
         self._began_at = now
 
-    def save_ended(self, answers: int, now: float) -> None:
+    def save_ended(self, replies: int, now: float) -> None:
         """The save is committed, and has released so many answers."""
         if self._missing:
             self._trust = max(0, self._trust - TRUST_LOST)
-        self._missing = answers
+        self._missing = replies
         took_s = now - self._began_at
         self._until = now + min(took_s, LINGER_S_MAX)
         self._unawaited_until = now + min(UNAWAITED_SAVES * took_s, LINGER_S_MAX)
@@ -73,7 +73,7 @@ class Linger:
 
     def until(self, *, is_awaited: bool) -> float:
         """The time before which the next save should not begin. `is_awaited`: something waits for
-        it, such as an answer."""
+        it, such as a reply."""
         if not is_awaited:
             return self._unawaited_until
         return self._until if self._missing and self._trust >= TRUST_NEEDED else -math.inf

@@ -1,9 +1,9 @@
-"""The messages that carry calls to agents, from the first attempt to the answer.
+"""The messages that carry calls to agents, from the first attempt to the reply.
 
 **The route.** The messages between daemons, and between a daemon and a process of agents.
 
     caller ─▶ its daemon ── AgentCall ─▶ the agent's daemon ── AgentCall ─▶ the agent's process
-                         ◀─ CallAnswer ─                    ◀─ CallAnswer ─
+                         ◀─ CallReply ─                    ◀─ CallReply ─
 
 An agent's process is a child of `muster-worker`, which hands it a connection to the daemon. The
 daemon serves nothing else on it: the process gets its code, reads and saves the states of its
@@ -21,7 +21,7 @@ one (`gate.CallId.since`), and the agent sees whether it would still remember th
 While an earlier attempt may still arrive, a refusal counts only if the agent remembers it.
 
 A call that ends its agent would do so again, with all agents in the same process. So it is given
-up after `LOST_MAX` attempts without an answer.
+up after `LOST_MAX` attempts without a reply.
 
 Only the instance that did a call remembers it. So after an attempt with an unclear end, all others
 go to the same instance. If its host dies, and the call named no instance, another one is offered
@@ -88,12 +88,12 @@ def failure(error: Exception) -> CallOutcome:
     """The outcome of a call that has ended with this error. It always says why: a user may raise an
     error without a text."""
     text = str(error).encode(errors="backslashreplace").decode()  # it may quote a file's name
-    why = text or type(error).__name__
+    reason = text or type(error).__name__
     if isinstance(error, Refused):
-        return CallOutcome(refusal=error.reason, why=why)
+        return CallOutcome(refusal=error.reason, why=reason)
     for kind, word in ((UsageError, "usage"), (OutcomeUnknown, "unknown-outcome")):
         if isinstance(error, kind):
-            return CallOutcome(refusal=word, why=why)
+            return CallOutcome(refusal=word, why=reason)
     hint = _HINTS.get(text, "")
     return CallOutcome(refusal="failed", why=f"{type(error).__name__}: {text}{hint}")
 
@@ -105,7 +105,7 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Do this action. `agent`: its full name. From a caller to its own daemon: as users call it
     (`agent_names`). `params`: an encoded mapping. `is_text`: its values are strings from a command
     line. `session`, `request`, `since`: as in `gate.CallId`. `within_s`: how long the calling agent
-    waits for the answer; 0 for `CALL_S`. `above`: digests of the calls between agents that have led
+    waits for the reply; 0 for `CALL_S`. `above`: digests of the calls between agents that have led
     to this one, and wait for it. `is_question`: if it has not come before, answer with `NEW`, and
     do nothing. `if_repeatable`: such a question is a call after all, if its action has `retries`
     and changes no state. An earlier release drops this field, and answers `NEW`. `defer_after_s`:
@@ -152,14 +152,14 @@ def for_caller(outcome: CallOutcome, call: AgentCall, rights: Rights) -> CallOut
 
 
 def defer_after_s(within_s: float, *, may_defer: bool) -> float:
-    """As in `AgentCall`. Slow actions may hold up the call, its save and its answer, each for so
+    """As in `AgentCall`. Slow actions may hold up the call, its save and its reply, each for so
     long. The rest of the timeout is for the action."""
     return within_s / 6 if may_defer else 0.0
 
 
 def as_try(call: AgentCall, action: str, within_s: float, *, may_defer: bool) -> AgentCall:
     """A call as a caller sends it in a burst, or the `PING` that it sends in its place."""
-    if action != call.action:  # the answer to a ping must not count as that of the call
+    if action != call.action:  # the reply to a ping must not count as that of the call
         return replace(call, action=action, session=f"ping-{call.session}"[:64])
     return replace(call, defer_after_s=defer_after_s(within_s, may_defer=may_defer))
 
@@ -168,7 +168,7 @@ SHARED: Final = "shared"
 """Agents call this name, with a request as the action, to use shared data. The daemon answers."""
 
 
-class CallAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class CallReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The call has ended. `outcome`: an encoded `CallOutcome`. `busy_percent`: how much of the last
     second or more the agent's process was at work. It measures this once a second at most, and
     sends 0 otherwise."""
@@ -190,7 +190,7 @@ class CallLost(msgspec.Struct, frozen=True, array_like=True, tag=14):
     number: UInt
 
 
-Ending = CallAnswer | NotHere | CallLost
+Ending = CallReply | NotHere | CallLost
 """How an attempt to call an agent ends."""
 
 
@@ -311,13 +311,13 @@ class SaveState(msgspec.Struct, frozen=True, array_like=True, tag=8):
     is_apart: bool = False
     entries: dict[str, bytes] = {}
     wall: float = 0.0
-    answers: tuple[CallAnswer, ...] = ()
+    answers: tuple[CallReply, ...] = ()
 
 
 class StateSaved(msgspec.Struct, frozen=True, array_like=True, tag=9):
     """The outcome of a `SaveState`. `revision`: of the saved state; 0 if it was not saved. Then
     `refusal` says why, or is "" if the key has another revision than expected. `is_apart`: as in
-    the `SaveState`. `answered`: the numbers of the calls whose answers the daemon has sent."""
+    the `SaveState`. `answered`: the numbers of the calls whose replies the daemon has sent."""
 
     agent: AgentName
     epoch: UInt
@@ -359,7 +359,7 @@ ToAgent = ShardOpened | EntriesOpened | AgentOpened | StateSaved | SignalForAgen
 
 Message = (
     AgentCall
-    | CallAnswer
+    | CallReply
     | NotHere
     | Fetch
     | Fetched
@@ -402,7 +402,7 @@ _HEADS: Final[Decoder[_Head]] = Decoder(_Head)
 
 def has_failed(ending: Ending) -> bool:
     """The agent has answered with an error, or not at all."""
-    if not isinstance(ending, CallAnswer):
+    if not isinstance(ending, CallReply):
         return True
     refusal = _HEADS.decode(ending.outcome).refusal
     if refusal in ("", chunks.MISSING):
@@ -448,7 +448,7 @@ class CallAttempts:
 
     def ended(self, ending: Ending) -> CallOutcome | None:
         """An attempt has ended. None: try again."""
-        if isinstance(ending, CallAnswer):
+        if isinstance(ending, CallReply):
             # An earlier attempt may still arrive, and this refusal would not stop it.
             outcome = OUTCOMES.decode(ending.outcome)
             is_in_doubt = self._sent.since is not None and outcome.is_forgotten
@@ -463,8 +463,8 @@ class CallAttempts:
         self.node = self._sent_to
         if self._lost < LOST_MAX:
             return None
-        why = f"{self.agent} has ended twice while it did this"
-        return CallOutcome(refusal="unknown-outcome", why=why)
+        reason = f"{self.agent} has ended twice while it did this"
+        return CallOutcome(refusal="unknown-outcome", why=reason)
 
     def missed(self, instance: str) -> None:
         """The instance with this full name has not taken the call."""
@@ -486,7 +486,7 @@ class CallAttempts:
     def given_up(self) -> Refused | OutcomeUnknown:
         """The error for a caller who waits no longer."""
         if self.may_be_done:
-            why = f"{self.agent} has not answered in time, and may still do it"
-            return OutcomeUnknown(f"{why}: muster state show {self.agent}")
+            reason = f"{self.agent} has not answered in time, and may still do it"
+            return OutcomeUnknown(f"{reason}: muster state show {self.agent}")
         program = self.agent.partition("/")[0]
         return Refused("timed-out", f"{self.agent} does not run: muster explain {program}")

@@ -1,6 +1,6 @@
 """Calls of an agent by its methods: `await cluster.agent("cart").call(Cart.add, item="tea")`.
 
-So type checkers know the parameters and the answer. They do not allow a `timeout_s` in such a call,
+So type checkers know the parameters and the reply. They do not allow a `timeout_s` in such a call,
 because it might be a parameter of the method: `cluster.agent` takes it instead.
 """
 
@@ -37,7 +37,7 @@ class Called:
     def __init__(self, action: Any, args: tuple[Any, ...], params: dict[str, Any]) -> None:
         self.name = action
         self.params = params
-        self._answer_type = Any
+        self._reply_type = Any
         if isinstance(action, str):
             if args:
                 raise UsageError(f"a call by name takes keyword arguments: call({action!r}, x=...)")
@@ -51,11 +51,11 @@ class Called:
             raise UsageError(f"{declared.name} takes {', '.join(names) or 'no parameters'}")
         self.name = declared.name
         self.params = positional | params
-        self._answer_type = declared.answer
+        self._reply_type = declared.answer
 
-    def typed(self, answer: Any) -> Any:
-        """The answer in the type that the method names. Errors: UsageError."""
-        return self._converted(answer, "was done, and its answer has")
+    def typed(self, reply: Any) -> Any:
+        """The reply in the type that the method names. Errors: UsageError."""
+        return self._converted(reply, "was done, and its answer has")
 
     def typed_item(self, item: Any) -> Any:
         """As `typed`, for an item of a stream."""
@@ -63,10 +63,10 @@ class Called:
 
     def _converted(self, value: Any, what: str) -> Any:
         try:
-            return values.convert(value, self._answer_type)
+            return values.convert(value, self._reply_type)
         except msgspec.ValidationError as error:
-            why = f"{self.name} {what} another type than its annotation"
-            raise UsageError(f"{why}: {error}") from error
+            reason = f"{self.name} {what} another type than its annotation"
+            raise UsageError(f"{reason}: {error}") from error
 
 
 class AsyncCalls:

@@ -1,4 +1,4 @@
-"""Whether the holder of an agent still owns its saved state, as the answers of the store show.
+"""Whether the holder of an agent still owns its saved state, as the replies of the store show.
 
 The store changes the agent's key only if it still has the revision that the holder names. So each
 save has one of three ends:
@@ -7,12 +7,12 @@ save has one of three ends:
 * The store refuses it, because it is full. Nothing has changed. But if an earlier daemon has sent
   the same save, that duplicate may still arrive, when there is space. So the holder ends, and the
   first save of the next one locks the duplicate out.
-* The key has another revision. Either this very save has changed it, and the answer was lost
+* The key has another revision. Either this very save has changed it, and the reply was lost
   because the daemon has restarted; or the agent has another holder, or an operator has changed its
   state. The holder reads the key, and compares.
 
 **Alone.** An agent with `Task.may_overlap` goes on without the store if that has not answered a
-save for `ALONE_AFTER_S`. Its answers then leave before they are saved. This ends when the store
+save for `ALONE_AFTER_S`. Its replies then leave before they are saved. This ends when the store
 answers a save that began meanwhile. If the save is done, nothing is lost. Otherwise another holder
 has the agent, and this one hands its state over before it ends (`agents.state.Apart`).
 """
@@ -66,7 +66,7 @@ OwnershipStep = ReadState | Save | Saved | NotSaved | Alone | GiveUp
 
 
 class _SentSave(msgspec.Struct):
-    """A save without an answer yet. `began_alone`: the agent was alone when it was sent.
+    """A save without a reply yet. `began_alone`: the agent was alone when it was sent.
     `waits_since`: the first call of `Ownership.waited` after that. `is_repeated`: it was sent more
     than once. `is_refused`: the store has refused it, and gets it again."""
 
@@ -91,7 +91,7 @@ class Ownership:
 
     @property
     def is_saving(self) -> bool:
-        """A save has no answer yet."""
+        """A save has no reply yet."""
         return self._sent is not None
 
     def save(self, save: Save) -> Save:
@@ -122,7 +122,7 @@ class Ownership:
             return None  # the second answer to a save that was sent twice
         if revision:
             return self._saved(revision, sent)
-        if refusal and self.is_alone:  # callers have their answers, so nothing can be rolled back
+        if refusal and self.is_alone:  # callers have their replies, so nothing can be rolled back
             sent.is_refused = True
             return None
         if refusal:
@@ -140,7 +140,7 @@ class Ownership:
                 return None
             sent.is_repeated = True
             return sent.save
-        if sent is not None and value == sent.save.value:  # it is done, and its answer was lost
+        if sent is not None and value == sent.save.value:  # it is done, and its reply was lost
             return self._saved(revision, sent)
         if value is None:  # nobody wants the state of an agent that was removed
             self.is_alone = False

@@ -58,7 +58,7 @@ CRASHED_BACKOFF_S: Final = 128.0
 """The first backoff of one that has ended the agent's process. Whatever else is planned goes on
 after half of that time, and has to be saved before this one may end the process again."""
 
-WHY_MAX: Final = 200
+REASON_LENGTH_MAX: Final = 200
 """Characters of an error that are saved."""
 
 FAILURES_FOR_PROBLEM: Final = 3
@@ -135,22 +135,22 @@ class PlannedAction(msgspec.Struct, frozen=True):
         timer = replace(self.timer, params=values.plain(params, "an argument"))
         return replace(self, has_begun=True, tries=tries, timer=timer)
 
-    def failed(self, why: str, *, wall: float, backoff_s: float | None = None) -> PlannedAction:
+    def failed(self, reason: str, *, wall: float, backoff_s: float | None = None) -> PlannedAction:
         """It has failed, and is retried after a backoff. `backoff_s`: that of a step."""
-        if backoff_s is None or why == ENDED:
-            first_s = CRASHED_BACKOFF_S if why == ENDED else BACKOFF_FIRST_S
+        if backoff_s is None or reason == ENDED:
+            first_s = CRASHED_BACKOFF_S if reason == ENDED else BACKOFF_FIRST_S
             backoff_s = ExponentialBackoff(first_s, BACKOFF_MAX_S).delay_s(self.failures)
         return replace(
             self,
             failures=self.failures + 1,
-            why=why[:WHY_MAX],
+            why=reason[:REASON_LENGTH_MAX],
             next_wall=wall + backoff_s,
             has_begun=False,
         )
 
-    def unknown(self, why: str) -> PlannedAction:
+    def unknown(self, reason: str) -> PlannedAction:
         """It has ended, and nobody knows whether it was done."""
-        return replace(self, why=why[:WHY_MAX], has_begun=True, tries=0)
+        return replace(self, why=reason[:REASON_LENGTH_MAX], has_begun=True, tries=0)
 
     def again(self, at: float) -> PlannedAction:
         """It may run at this wall time; 0 for the time for which it was planned."""
@@ -273,14 +273,14 @@ def rolled_back(agent: str, then: SavedState, now: SavedState) -> SavedState:
     """The earlier state `then`, to go on from it instead of `now`. What was planned then and is not
     any more has run since. So it may not begin again, unless it may be repeated."""
     still_planned = {planned.id for planned in planned_in(agent, now)}
-    why = "it ran after the state to which the agent was rolled back"
+    reason = "it ran after the state to which the agent was rolled back"
     timers = []
     for timer in then.timers:
         planned = None if timer.period_s else opened(agent, timer)
         if planned is None or planned.id in still_planned:
             timers.append(timer)
         else:
-            timers.append(planned.unknown(why).saved())
+            timers.append(planned.unknown(reason).saved())
     return replace(then, timers=tuple(timers))
 
 

@@ -33,8 +33,8 @@ def check_annotation(kind: Any) -> None:
         if any(part is other for other in seen):
             continue
         seen.append(part)
-        if why := _why_not(part):
-            raise TypeError(f"{place} is {why}")
+        if reason := _why_not(part):
+            raise TypeError(f"{place} is {reason}")
         inner = (*typing.get_args(part), typing.get_origin(part), getattr(part, "__value__", None))
         pending += [(place, each) for each in inner]
         if is_model(part):
@@ -62,8 +62,8 @@ def _check_aliases(model: Any, name: str, field: Any) -> None:
     if model.model_config.get("populate_by_name") or model.model_config.get("validate_by_name"):
         read.append(name)
     if written not in read:
-        why = f"is serialized as {written!r}, but not validated by that name"
-        raise TypeError(f"{model.__name__}.{name} {why}: use one alias for both")
+        reason = f"is serialized as {written!r}, but not validated by that name"
+        raise TypeError(f"{model.__name__}.{name} {reason}: use one alias for both")
 
 
 def pack(model: Any) -> msgspec.Raw:
@@ -93,8 +93,8 @@ def _check_unions(model: Any, data: bytes) -> None:
 
 
 def _pack_field(value: Any) -> Any:
-    if why := _why_not(type(value)):
-        raise Unsendable(why)
+    if reason := _why_not(type(value)):
+        raise Unsendable(reason)
     if arrays.is_scalar(type(value)):
         return arrays.pack_scalar(value)
     try:

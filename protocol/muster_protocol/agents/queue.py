@@ -75,7 +75,7 @@ KINDS_MAX: Final = 100
 """A consumer that takes any kind checks each."""
 
 SHOWN_BYTES_MAX: Final = 256 * 1024
-"""The jobs that operators see at a time; a quarter of an answer."""
+"""The jobs that operators see at a time; a quarter of a reply."""
 
 EVICTION_DELAY_S: Final = 60.0
 """So long after its time, a result is deleted at the latest. Usually a job that ends deletes it, so
@@ -289,8 +289,8 @@ class JobQueue:
         else:
             result = encode(ended.result)
             if len(result) > JOB_BYTES_MAX:
-                why = f"the result of job {ended.id} has {len(result)} bytes"
-                raise UsageError(f"{why}, and {JOB_BYTES_MAX} fit")
+                reason = f"the result of job {ended.id} has {len(result)} bytes"
+                raise UsageError(f"{reason}, and {JOB_BYTES_MAX} fit")
             done = replace(job, phase=DONE, at=now, data=msgspec.Raw(result))
             self._write(ended.id, job, done, now)
             if self._entries.event_changes[0] < ENDED_MAX:  # the other ends of this event must fit
@@ -322,14 +322,14 @@ class JobQueue:
         limit_s = self._rules.time_limit_s
         while self.running_since + limit_s <= now and self.has_capacity:
             id_ = self._running[0][1]
-            why = f"it ran for longer than its time limit of {limit_s:g} s"
-            self._fail(id_, self._job(id_), why, now)
+            reason = f"it ran for longer than its time limit of {limit_s:g} s"
+            self._fail(id_, self._job(id_), reason, now)
         while self.has_capacity and self._leases and next(iter(self._leases.values())) <= now:
             id_ = next(iter(self._leases))
             job = self._job(id_)
             if job.tries - job.uncounted >= self._rules.tries:
-                why = f"its consumer was unresponsive for {self._rules.lease_s:g} s"
-                self._fail(id_, job, f"{why}: {job.consumer}" if job.consumer else why, now)
+                reason = f"its consumer was unresponsive for {self._rules.lease_s:g} s"
+                self._fail(id_, job, f"{reason}: {job.consumer}" if job.consumer else reason, now)
             else:  # it waits, and its entry need not change
                 self._unindex(id_, job)
                 self._index_waiting(id_, job)
@@ -509,7 +509,7 @@ class JobQueue:
         self,
         id_: str,
         job: _Job,
-        why: str,
+        reason: str,
         now: float,
         *,
         again_in_s: float | None = None,
@@ -523,7 +523,7 @@ class JobQueue:
             delay_s = self._rules.backoff_s(failures - 1) if again_in_s is None else again_in_s
         uncounted = job.tries - failures
         failed = replace(
-            job, phase=phase, at=now + delay_s, uncounted=uncounted, why=why[:TEXT_MAX]
+            job, phase=phase, at=now + delay_s, uncounted=uncounted, why=reason[:TEXT_MAX]
         )
         # Tracebacks must not fill the queue when all jobs fail.
         if phase == FAILED and self.usage["bytes"][0] < self._rules.bytes_max / 2:

@@ -23,7 +23,7 @@ from muster_protocol.agents.state import CLOCK_CHANGE_S
 from muster_protocol.effects import Effect
 
 IDLE_TIMEOUT_S: Final = 60.0
-"""As long as an answer is retained for deduplication (`state.ANSWER_RETENTION_S`). So the last save
+"""As long as a reply is retained for deduplication (`state.REPLY_RETENTION_S`). So the last save
 of an agent can drop all of them."""
 
 AWAKE_MAX: Final = 32

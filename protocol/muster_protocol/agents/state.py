@@ -1,6 +1,6 @@
 """The saved state of an agent, and the saves in flight.
 
-**The state** is saved together with the answers that are retained beside it.
+**The state** is saved together with the replies that are retained beside it.
 
 All of it is one key of the store, so that it is saved at once or not at all. Each save names the
 revision that it replaces. The first save of a new holder thus locks out the one before: its late
@@ -14,9 +14,9 @@ holder out of all of them at once. An agent in the state with which each one beg
 **A repeated call is done once.** A caller is a *session*, which numbers its calls and makes them
 one after the other, as the store's clients do (`store.registry`). The newest answer of each
 session is saved together with the state that the call has changed. The same number again gets
-that answer. A session that has been quiet for `ANSWER_RETENTION_S` is forgotten, since nobody
+that answer. A session that has been quiet for `REPLY_RETENTION_S` is forgotten, since nobody
 retries a call for so long, and so are the oldest if there are too many. `forgotten` is a revision
-at which all of their answers were saved. A repeated call that began before it may have been done,
+at which all of their replies were saved. A repeated call that began before it may have been done,
 so its outcome is unknown.
 
 **Saves.** Saves that come together share one transaction (`transaction_groups`), because a command
@@ -52,7 +52,7 @@ from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.errors import RemoteError
 from muster_protocol.limits import TRANSACTION_BYTES_MAX, TRANSACTION_MAX, VALUE_BYTES_MAX
 from muster_protocol.programs.agent_names import instance_of, key_of
-from muster_protocol.programs.records import APART, STATES, entries_of, place_key
+from muster_protocol.programs.records import APART, STATES, allocation_key, entries_of
 from muster_protocol.scheduler.stored import items
 from muster_protocol.store.commands import (
     Command,
@@ -169,20 +169,22 @@ def _operation(writes: Sequence[SaveState]) -> Operation:
         if write.entries:
             start = entries_of(write.agent)
             changed |= {start + name: entry for name, entry in write.entries.items()}
-    conditions += (Condition(place_key(*shard), "revision", "=", epoch) for shard, epoch in shards)
+    conditions += (
+        Condition(allocation_key(*shard), "revision", "=", epoch) for shard, epoch in shards
+    )
     changes = (Put(key, value) if value else Delete(key) for key, value in changed.items())
     return Transaction(tuple(conditions), then=tuple(changes))
 
 
 STATE_BYTES_MAX: Final = VALUE_BYTES_MAX * 3 // 4
-"""The largest state of an agent. The rest of the stored value holds its answers and timers."""
+"""The largest state of an agent. The rest of the stored value holds its replies and timers."""
 
-ANSWERS_MAX: Final = 256
-ANSWERS_BYTES_MAX: Final = VALUE_BYTES_MAX // 8
+REPLIES_MAX: Final = 256
+REPLIES_BYTES_MAX: Final = VALUE_BYTES_MAX // 8
 """All answers together. Each save writes them again."""
 
-ANSWER_RETENTION_S: Final = 60.0
-"""How long an answer is retained for deduplication. A caller retries a call for half of this
+REPLY_RETENTION_S: Final = 60.0
+"""How long a reply is retained for deduplication. A caller retries a call for half of this
 time."""
 
 
@@ -205,7 +207,7 @@ class SavedTimer(msgspec.Struct, frozen=True, array_like=True):
     trace_id: str = ""
 
 
-class SavedAnswer(msgspec.Struct, frozen=True, array_like=True):
+class SavedReply(msgspec.Struct, frozen=True, array_like=True):
     """The newest call of one session. `result`: an encoded `link.CallOutcome`; None if the call has
     begun something that cannot be undone, or if its result was too long to store."""
 
@@ -223,7 +225,7 @@ class SavedState(msgspec.Struct, frozen=True, array_like=True):
     code: str
     state: bytes
     timers: tuple[SavedTimer, ...] = ()
-    answers: dict[str, SavedAnswer] = {}
+    answers: dict[str, SavedReply] = {}
     forgotten: UInt = 0
 
 
@@ -245,7 +247,7 @@ APARTS: Final[Decoder[Apart]] = Decoder(Apart)
 
 
 class _Plans(msgspec.Struct, frozen=True, array_like=True):
-    """The beginning of a `SavedState`: its answers need not be decoded."""
+    """The beginning of a `SavedState`: its replies need not be decoded."""
 
     epoch: UInt
     code: str
@@ -257,7 +259,7 @@ _PLANS: Final[Decoder[_Plans]] = Decoder(_Plans)
 
 
 def as_opened(message: OpenAgent, entry: KeyValue | None) -> AgentOpened:
-    """The answer to this message. `entry`: the saved state; None if there is none."""
+    """The reply to this message. `entry`: the saved state; None if there is none."""
     who = message.agent, message.epoch
     if entry is None:
         return AgentOpened(*who, 0, None, supports_entries=True)

@@ -1,7 +1,7 @@
 """Streams: an action yields items, and its caller pulls them from the memory of its process.
 
     caller (`StreamReader`)         the agent's process (`StreamBuffer`)
-      `OPEN` + the action ────────▶ passes an ordinary call to the mailbox, and keeps its answer
+      `OPEN` + the action ────────▶ passes an ordinary call to the mailbox, and keeps its reply
                           ◀──────── the first `Batch`, as soon as there is an item
       `PULL`: items after n ──────▶ frees n items, and waits for the next one
                           ◀──────── a `Batch`; the last one after the mailbox has answered
@@ -26,7 +26,7 @@ from typing import Any, Final
 
 import msgspec
 
-from muster_protocol.agents.link import OUTCOMES, AgentCall, CallAnswer, CallOutcome, Ending
+from muster_protocol.agents.link import OUTCOMES, AgentCall, CallOutcome, CallReply, Ending
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import RemoteError
 from muster_protocol.limits import CHUNK_BYTES
@@ -81,18 +81,18 @@ class Batch(msgspec.Struct, frozen=True):
     is_last: bool
 
 
-def broken(why: str) -> CallAnswer:
-    """The answer to a pull that cannot be served, while the action may or may not succeed."""
-    return CallAnswer(0, encode(CallOutcome(refusal="unknown-outcome", why=why)))
+def broken(reason: str) -> CallReply:
+    """The reply to a pull that cannot be served, while the action may or may not succeed."""
+    return CallReply(0, encode(CallOutcome(refusal="unknown-outcome", why=reason)))
 
 
-def wrong_kind(call: AgentCall) -> CallAnswer:
+def wrong_kind(call: AgentCall) -> CallReply:
     """The refusal of an ordinary call of a generator, or of a stream of any other action."""
     yields = not call.action.startswith(OPEN)
-    why = why_wrong_kind(call.action.removeprefix(OPEN), yields=yields)
+    reason = why_wrong_kind(call.action.removeprefix(OPEN), yields=yields)
     if call.since is not None:
-        return broken(f"an earlier version may have done this, but now {why}")
-    return CallAnswer(0, encode(CallOutcome(YIELDS if yields else None, "usage", why)))
+        return broken(f"an earlier version may have done this, but now {reason}")
+    return CallReply(0, encode(CallOutcome(YIELDS if yields else None, "usage", reason)))
 
 
 def why_wrong_kind(action: str, *, yields: bool) -> str:
@@ -103,7 +103,7 @@ def why_wrong_kind(action: str, *, yields: bool) -> str:
 
 
 GONE: Final = broken("the agent has restarted or moved, or the caller has paused for too long")
-"""The answer to a pull with an unknown id."""
+"""The reply to a pull with an unknown id."""
 
 
 class StreamBuffer:
@@ -151,7 +151,7 @@ class StreamBuffer:
     @property
     def _is_saved(self) -> bool:
         ending = self._ending
-        return isinstance(ending, CallAnswer) and not OUTCOMES.decode(ending.outcome).refusal
+        return isinstance(ending, CallReply) and not OUTCOMES.decode(ending.outcome).refusal
 
     def begin_try(self) -> bool:
         """The action is about to run. False: it must not, because an earlier try has yielded."""
@@ -178,7 +178,7 @@ class StreamBuffer:
         self.has_caller = False
 
     def pull(self, after: int, *, now: float) -> Ending | None:
-        """The answer to a pull, or with 0 to the opening call. None: ask again after a change."""
+        """The reply to a pull, or with 0 to the opening call. None: ask again after a change."""
         if not self._has_dropped and self._freed <= after <= self._count:
             self._free(after)
             self.has_caller = True
@@ -192,13 +192,13 @@ class StreamBuffer:
         if self._ending is None:
             return None
         self.has_caller = False
-        if self._is_saved:  # the saved answer to an earlier attempt
+        if self._is_saved:  # the saved reply to an earlier attempt
             return self._lost()
-        if self._count and not isinstance(self._ending, CallAnswer):
+        if self._count and not isinstance(self._ending, CallReply):
             return broken("the agent has stopped")
         return self._ending
 
-    def _batch(self) -> CallAnswer:
+    def _batch(self) -> CallReply:
         items = []
         size = 0
         for item in self._items:
@@ -209,11 +209,11 @@ class StreamBuffer:
         is_last = self._is_saved and len(items) == len(self._items)
         self.has_caller = not is_last
         batch = Batch(self.id, self._instance, self._freed, items, is_last)
-        return CallAnswer(0, encode(CallOutcome(batch)))
+        return CallReply(0, encode(CallOutcome(batch)))
 
-    def _lost(self) -> CallAnswer:
-        why = "was done and saved, but its items are lost"
-        return CallAnswer(0, encode(CallOutcome(refusal=ITEMS_LOST, why=why)))
+    def _lost(self) -> CallReply:
+        reason = "was done and saved, but its items are lost"
+        return CallReply(0, encode(CallOutcome(refusal=ITEMS_LOST, why=reason)))
 
     def _free(self, count: int) -> None:
         while self._freed < count:
@@ -240,7 +240,7 @@ class StreamReader:
         return Pull(self._id, self.count, leaves) if self._id else None
 
     def receive(self, value: Any, *, now: float) -> None:
-        """Take the value of the answer to `request`. Errors: RemoteError."""
+        """Take the value of the reply to `request`. Errors: RemoteError."""
         try:
             batch = msgspec.convert(value, Batch)
         except msgspec.ValidationError as error:

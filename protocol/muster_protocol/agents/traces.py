@@ -1,7 +1,7 @@
 """The id that a call shares with all that follows from it, and the tracebacks of its failure.
 
 **The id** of a client's call is a digest of its session and number. So the client sends nothing, a
-retry has the same id, and its daemon knows the id even if no answer comes. Calls between agents,
+retry has the same id, and its daemon knows the id even if no reply comes. Calls between agents,
 planned actions and jobs inherit it in an appended field, which an earlier release skips. It is
 never a parameter: the ids that deduplicate these are digests of the parameters.
 
@@ -38,7 +38,7 @@ STORED_SINCE: Final = 5
 
 TRACEBACK_BYTES_MAX: Final = 8 * 1024
 TRACEBACKS_MAX: Final = 8
-"""Some 50 frames for each agent, and 64 KiB for an answer. The logs have the rest."""
+"""Some 50 frames for each agent, and 64 KiB for a reply. The logs have the rest."""
 
 Tracebacks = Sequence[tuple[str, str]]
 """The name of each agent with its traceback. The one that has failed first comes first."""

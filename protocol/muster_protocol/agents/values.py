@@ -121,8 +121,8 @@ def check_annotations(*kinds: Any) -> None:
     except TypeError as error:
         if "custom type" not in str(error):
             raise
-        why = "a union with a class such as an array or a model can have only None beside it"
-        raise TypeError(f"{why}: use one parameter or field for each type") from None
+        reason = "a union with a class such as an array or a model can have only None beside it"
+        raise TypeError(f"{reason}: use one parameter or field for each type") from None
     seen = set()
     while pending:
         node = pending.pop()

@@ -40,7 +40,7 @@ class DoneResult(Result, frozen=True, kw_only=True):
 
 
 RequestKind = Literal["read", "idempotent", "wait", "change", "command", "items", "feed"]
-"""What a request does, and so what the client may do if no answer comes:
+"""What a request does, and so what the client may do if no reply comes:
 
 * `read`: it changes nothing. The client retries it.
 * `idempotent`: it changes something, but nothing more if it comes again. The client retries it.
@@ -48,7 +48,7 @@ RequestKind = Literal["read", "idempotent", "wait", "change", "command", "items"
   asks again.
 * `change`: it changes the store. The client retries it with the same number (`ChangeParams`), by
   which the store deduplicates it.
-* `command`: it changes something else. The client sends it once: without an answer, the outcome is
+* `command`: it changes something else. The client sends it once: without a reply, the outcome is
   unknown.
 * `items`: it gives a stream of items. With the parameter `follow`, that ends only with the daemon.
 * `feed`: it gives a stream that ends only with the daemon."""

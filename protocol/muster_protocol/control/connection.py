@@ -97,7 +97,7 @@ class RawRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Asks the daemon to stop answering this request. The daemon then sends `End`, or the answer
+    """Asks the daemon to stop answering this request. The daemon then sends `End`, or the reply
     that was already in flight."""
 
     id: RequestId
@@ -164,7 +164,7 @@ FAILURE_CHARACTERS_MAX: Final = 2_000
 
 
 def to_bytes(message: FromClient | FromServer) -> bytes:
-    """Encode one message as a frame. An answer that is too large becomes a failure that says so,
+    """Encode one message as a frame. A reply that is too large becomes a failure that says so,
     and a long failure text is cut."""
     if type(message) is Failure and len(message.message) > FAILURE_CHARACTERS_MAX:
         shortened = f"{message.message[:FAILURE_CHARACTERS_MAX]} ..."
@@ -212,7 +212,7 @@ class ServerSession:
         self._frames.clear()
 
     def answered(self, request_id: int) -> None:
-        """Forget a request, because the last message of its answer was sent."""
+        """Forget a request, because the last message of its reply was sent."""
         self.open_bytes -= self._in_flight.pop(request_id, 0)
 
     def _check(self, message: Received, size: int) -> None:

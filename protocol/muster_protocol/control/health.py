@@ -74,7 +74,7 @@ class HistoryResult(Result, frozen=True, kw_only=True):
 
 class PaceRow(Result, frozen=True, kw_only=True):
     """A request rate and its latency. `what`: "writes", "calls" or "signals", of the whole cluster
-    in the last `last_s`. `mean_s`: the mean time until an answer."""
+    in the last `last_s`. `mean_s`: the mean time until a reply."""
 
     what: str
     last_s: float

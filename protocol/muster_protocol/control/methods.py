@@ -2,7 +2,7 @@
 
 Results are encoded as maps, so the CLI's JSON output has exactly these fields. `schema` in each
 top-level result names its version; within one version, fields are only added. Ages are seconds at
-the time of the answer. Show text from other nodes only through `control/cli/render.py`.
+the time of the reply. Show text from other nodes only through `control/cli/render.py`.
 """
 
 from __future__ import annotations

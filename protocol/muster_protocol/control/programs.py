@@ -292,7 +292,7 @@ class ApplyResult(Result, frozen=True, kw_only=True):
 
 
 class InstanceAnswer(Result, frozen=True, kw_only=True):
-    """The answer of one instance. `copy`: as `muster ps` shows it: its number, or the name of its
+    """The reply of one instance. `copy`: as `muster ps` shows it: its number, or the name of its
     node. The rest is as in `CallResult`."""
 
     copy: str
@@ -304,7 +304,7 @@ class InstanceAnswer(Result, frozen=True, kw_only=True):
 
 
 class CallResult(Result, frozen=True, kw_only=True):
-    """An agent's answer. `refusal`: "" if the call succeeded; otherwise a stable code, with `why`
+    """An agent's reply. `refusal`: "" if the call succeeded; otherwise a stable code, with `why`
     for users. `answers`: of all instances, if all were asked. Then `refusal` and `why` are those of
     the first instance that has refused. `deferred`: `CallOutcome.progress`, if there is one.
     `trace_id`: of a call that has not succeeded, for `muster logs --call`. `tracebacks`: the name

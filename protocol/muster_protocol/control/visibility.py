@@ -98,7 +98,9 @@ def _history(result: HistoryResult, rights: Rights) -> HistoryResult:
 
 
 def _moves(result: p.MovesResult, rights: Rights) -> p.MovesResult:
-    waiting = {name: why for name, why in result.waiting.items() if rights.covers("view", name)}
+    waiting = {
+        name: reason for name, reason in result.waiting.items() if rights.covers("view", name)
+    }
     return replace(result, moves=_covered(result.moves, rights), waiting=waiting)
 
 

@@ -54,8 +54,8 @@ from muster_protocol.health.problems import (
     HOST_DOWN_KEYS,
     LastMessage,
     Message,
-    News,
-    NewsKind,
+    Notice,
+    NoticeKind,
     Problem,
     ProblemRecord,
     Silence,
@@ -349,7 +349,7 @@ class AlertPolicy:
                 channel.in_flight and key in channel.in_flight
                 for channel in self._channels.values()
             )
-            and not any(self._news_kind(record, channel, now) for channel in self._channels)
+            and not any(self._notice_kind(record, channel, now) for channel in self._channels)
         ]
         return [StoreRecord(key, None) for key in done if _is_stored(self._records.pop(key))]
 
@@ -367,7 +367,7 @@ class AlertPolicy:
         kinds = {
             key: kind
             for key, record in self._records.items()
-            if (kind := self._news_kind(record, name, now))
+            if (kind := self._notice_kind(record, name, now))
         }
         if not kinds:
             kinds = self._probe(name, channel, now)
@@ -394,13 +394,13 @@ class AlertPolicy:
             last = record.last_messages.get(name)
             severity = record.problem.severity
             times = last.times + 1 if last and kind == "lasts" else 0
-            stored: NewsKind = "over" if kind == "happened" else kind
+            stored: NoticeKind = "over" if kind == "happened" else kind
             channel.in_flight[key] = LastMessage(stored, now, severity, times)
             lasted_s = (record.over or now) - record.problem.since
-            news.append(News(kind, record.problem, lasted_s))
+            news.append(Notice(kind, record.problem, lasted_s))
         return [Send(name, compose(self._label, news))]
 
-    def _probe(self, name: str, channel: _Channel, now: float) -> dict[str, NewsKind]:
+    def _probe(self, name: str, channel: _Channel, now: float) -> dict[str, NoticeKind]:
         """The news for a channel that has failed, if nothing else is left to say: that it works
         again. Only a message can show that, so its problem would otherwise last until the next
         one."""
@@ -414,7 +414,7 @@ class AlertPolicy:
             and not silence_of(record.problem, self._silences, wall=now)
         }
 
-    def _news_kind(self, record: ProblemRecord, channel: str, now: float) -> NewsKind | None:
+    def _notice_kind(self, record: ProblemRecord, channel: str, now: float) -> NoticeKind | None:
         """The news that the readers of this channel lack about a problem, if any."""
         problem = record.problem
         last = record.last_messages.get(channel)
@@ -445,7 +445,7 @@ class AlertPolicy:
             return None
         if last is not None and last.times == BY_PROGRAM_EVENT:
             return "over" if record.over else None
-        return _next_news_kind(record, last, now)
+        return _next_notice_kind(record, last, now)
 
     def _sent(self, event: Sent, channel: _Channel, now: float) -> list[Effect]:
         delivered = channel.in_flight or {}
@@ -475,7 +475,9 @@ class AlertPolicy:
         return effects
 
 
-def _next_news_kind(record: ProblemRecord, last: LastMessage | None, now: float) -> NewsKind | None:
+def _next_notice_kind(
+    record: ProblemRecord, last: LastMessage | None, now: float
+) -> NoticeKind | None:
     """The news about a problem for receivers whose last message was `last`."""
     # The problem is flapping. One message says so. The next one follows when it has been quiet
     # for a while.

@@ -57,8 +57,8 @@ def started(
 
 def stopped(*, is_leaving: bool) -> Draft:
     """The event of a daemon that stops gracefully."""
-    why = "this node leaves the cluster" if is_leaving else "the daemon was told to stop"
-    return of_change(STOPPED, why=why)
+    reason = "this node leaves the cluster" if is_leaving else "the daemon was told to stop"
+    return of_change(STOPPED, why=reason)
 
 
 def returned(name: str, *, was_running: bool, away_s: float) -> Draft:
@@ -134,17 +134,17 @@ class ChangeDetector:
             return
         if not state.leader:
             name = members.name_of(was)
-            why = self._why(was, state, members)
-            yield of_change("leader.lost", name=name, why=why, was=was, term=state.term)
+            reason = self._why(was, state, members)
+            yield of_change("leader.lost", name=name, why=reason, was=was, term=state.term)
             return
         before = self._leader
         self._leader = state.leader
         if state.leader == state.me:
             return  # this node's own notice has reported it, with the cause
         name = members.name_of(state.leader)
-        why = self._why(before, state, members) if before not in (NOBODY, state.leader) else ""
+        reason = self._why(before, state, members) if before not in (NOBODY, state.leader) else ""
         fields = {"leader": state.leader, "was": before, "term": state.term}
-        yield of_change("leader.changed", name=name, why=why, **fields)
+        yield of_change("leader.changed", name=name, why=reason, **fields)
 
     def _why(self, was: str, state: NodeState, members: MemberLookup) -> str:
         """Why the previous leader was lost; "" if that is not known. Gossip needs a second
@@ -160,7 +160,9 @@ class ChangeDetector:
             yield of_change("witness.called")
         if last.is_witness_called and not state.is_witness_called:
             has_lead = state.leader == state.me
-            why = "enough voters answer again" if has_lead else "this node is no longer the leader"
-            yield of_change("witness.released", why=why)
+            reason = (
+                "enough voters answer again" if has_lead else "this node is no longer the leader"
+            )
+            yield of_change("witness.released", why=reason)
         if (installed := state.snapshots_installed - last.snapshots_installed) > 0:
             yield of_change("snapshot.installed", count=installed)

@@ -26,7 +26,7 @@ PATTERNS: Final = ("member.*", "quorum.*", "link.*", "node.*")
 
 
 class PastEvent(Protocol):
-    """An event: one of this node's events on disk, or one from an answer of the daemon."""
+    """An event: one of this node's events on disk, or one from a reply of the daemon."""
 
     @property
     def wall(self) -> float: ...

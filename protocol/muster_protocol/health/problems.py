@@ -57,7 +57,7 @@ SILENCES: Final = "\0silences/"
 NAME_CHARACTERS_MAX: Final = 200
 """Of a node and a key together. In UTF-8, they fit into a key of the store."""
 
-NewsKind = Literal["began", "worse", "lasts", "flaps", "happened", "over"]
+NoticeKind = Literal["began", "worse", "lasts", "flaps", "happened", "over"]
 """The kinds of news about a problem. "flaps": it is flapping. "happened": it does not last, such
 as a move. The store never has this kind, because earlier releases do not know it."""
 
@@ -69,7 +69,7 @@ class LastMessage(msgspec.Struct, frozen=True):
     """The last message about a problem on one channel. `kind`: its news. `wall`: when it was sent.
     `times`: how often a message has said that the problem lasts."""
 
-    kind: NewsKind = msgspec.field(name="word")
+    kind: NoticeKind = msgspec.field(name="word")
     wall: float
     severity: Severity
     times: int = 0
@@ -126,16 +126,16 @@ def silence_of(problem: Problem, silences: Mapping[str, Silence], *, wall: float
 TEXT_BYTES_MAX: Final = 3_800
 """ntfy turns a message of more than 4,096 bytes into an attachment, which nobody reads."""
 
-_ORDER: Final[tuple[NewsKind, ...]] = ("began", "worse", "flaps", "happened", "lasts", "over")
+_ORDER: Final[tuple[NoticeKind, ...]] = ("began", "worse", "flaps", "happened", "lasts", "over")
 """The order in a message. What a dead host causes comes after the host."""
 
 
-class News(msgspec.Struct, frozen=True):
+class Notice(msgspec.Struct, frozen=True):
     """One problem in a message. `lasted_s`: from its begin until now, or until its end. `end`: how
     a program has ended, in lines. `works`: False if it is over because a program or host is
     gone."""
 
-    kind: NewsKind
+    kind: NoticeKind
     problem: Problem
     lasted_s: float
     end: tuple[str, ...] = ()
@@ -148,7 +148,7 @@ class Message(msgspec.Struct, frozen=True):
 
     title: str
     text: str
-    news: tuple[News, ...] = ()
+    news: tuple[Notice, ...] = ()
     event: Mapping[str, object] = {}
 
     @property
@@ -157,11 +157,11 @@ class Message(msgspec.Struct, frozen=True):
         return "\n".join([self.title, *self.text.splitlines()[1:]])
 
 
-def compose(label: str, news: Sequence[News]) -> Message:
+def compose(label: str, news: Sequence[Notice]) -> Message:
     """Make one message of all news: first hosts that have failed, because other problems may follow
     from that, then the worst. `label`: the cluster's."""
 
-    def rank(item: News) -> tuple[int, bool, bool]:
+    def rank(item: Notice) -> tuple[int, bool, bool]:
         problem = item.problem
         return (
             _ORDER.index(item.kind),
@@ -206,7 +206,7 @@ GOOD_NEWS: Final[Mapping[str, str]] = {
 """How a message begins when such a problem is over. Its own text would read like bad news."""
 
 
-def _sentence(news: News) -> str:
+def _sentence(news: Notice) -> str:
     text = news.problem.text
     lasted = rounded_duration(news.lasted_s)
     kind, _, what = news.problem.key.partition(":")
@@ -234,10 +234,12 @@ def moved(
 
 
 def rolled_back(
-    name: str, *, number: int, why: str, returns_to: int, note: str, wall: float
+    name: str, *, number: int, reason: str, returns_to: int, note: str, wall: float
 ) -> Problem:
     """An automatic rollback from declaration `number`. `note`: what has become of the data."""
-    text = f"version {number} of {name} has failed, and it is back at version {returns_to}: {why}"
+    text = (
+        f"version {number} of {name} has failed, and it is back at version {returns_to}: {reason}"
+    )
     text += f"; {note}" if note else ""
     return Problem(f"rollout:{name}", "", Severity.WARNING, text, f"muster history {name}", wall)
 

@@ -142,8 +142,8 @@ def rules_of(sign: str, limits: Limits) -> list[ProblemRule]:
     limit = limits.get(sign, limits.get(name))
     if limit is None:
         return rules
-    why = f" (its limit is {format_sign(sign, limit)})"
-    rules = [replace(rule, text=rule.text + why) for rule in rules]
+    reason = f" (its limit is {format_sign(sign, limit)})"
+    rules = [replace(rule, text=rule.text + reason) for rule in rules]
     is_high = rules[0].begins > rules[0].ends  # otherwise, low values are the bad ones
     worse = max if is_high else min
     ends = limit * (0.999 if is_high else 1.001)

@@ -6,7 +6,7 @@ of a partition find each other again when it heals. All announcements are multic
 because a replayed question could reflect a unicast answer at a third party.
 
 `base.crypto.sealing` seals them for any receiver. An announcement may be old or replayed, so it
-is only a hint, and causes at most one answer in `ANSWER_INTERVAL_MIN_S`.
+is only a hint, and causes at most one answer in `REPLY_INTERVAL_MIN_S`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ ANNOUNCE_INTERVAL_S: Final = 30.0
 """The time between announcements of a node that has asked enough. The sides of a healed
 partition find each other within this time."""
 
-ANSWER_INTERVAL_MIN_S: Final = 1.0
+REPLY_INTERVAL_MIN_S: Final = 1.0
 """The shortest time between an announcement and a later answer, however many nodes ask."""
 
 ADDRESS_TTL_S: Final = 3.5 * ANNOUNCE_INTERVAL_S
@@ -83,10 +83,10 @@ class Announcer:
         self._announced_at = now
         self._answer_at = math.inf
         if now < self._ask_at:
-            return Announcement(me, asks=False)  # the answer to another node's question
+            return Announcement(me, asks=False)  # the reply to another node's question
         asks = (
             self._backoff_s < ANNOUNCE_INTERVAL_S
-        )  # only a node that has just started asks for answers
+        )  # only a node that has just started asks for replies
         self._ask_at = now + self._backoff_s
         backoff = ExponentialBackoff(FIRST_INTERVAL_S, ANNOUNCE_INTERVAL_S)
         self._backoff_s = backoff.after(self._backoff_s)
@@ -96,7 +96,7 @@ class Announcer:
         """Record another node's announcement. Returns whether its address is new."""
         if announcement.asks:
             self._answer_at = min(
-                self._answer_at, max(now, self._announced_at + ANSWER_INTERVAL_MIN_S)
+                self._answer_at, max(now, self._announced_at + REPLY_INTERVAL_MIN_S)
             )
         last = self._heard.pop(announcement.address, -math.inf)
         self._heard[announcement.address] = now

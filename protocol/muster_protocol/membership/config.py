@@ -5,17 +5,19 @@ something better was measured, here or by kinship, another SWIM library:
 
 | setting | memberlist | here | why |
 |---|---|---|---|
-| `suspicion_mult` | 4 | 3 | with 6 retransmissions, kinship measured 50 nodes: detection p50 6.9 s instead of 8.6, 0.13 false deaths instead of 0.61 |
-| `retransmit_mult` | 4 | 6 | removed every false death that kinship screened, for 10 % more bytes at 50 nodes, 4 % at 200 |
-| confirmations K | mult - 2 | 3, at most the members that can confirm | the paper's K; see `lifeguard` |
-| probe timeout under bad local health | not stretched | stretched | as in the paper: a node that reads late needs to wait longer, not to ask less often |
-| `reconnect_interval_s` | none (serf 30) | 10 | a partition of a small cluster heals in seconds; one small packet each time |
+| `suspicion_mult` | 4 | 3 | with 6 retransmissions, kinship measured 50 nodes: detection p50 6.9 s
+instead of 8.6, 0.13 false deaths instead of 0.61 | | `retransmit_mult` | 4 | 6 | removed every
+false death that kinship screened, for 10 % more bytes at 50 nodes, 4 % at 200 | | confirmations K |
+mult - 2 | 3, at most the members that can confirm | the paper's K; see `lifeguard` | | probe
+timeout under bad local health | not stretched | stretched | as in the paper: a node that reads late
+needs to wait longer, not to ask less often | | `reconnect_interval_s` | none (serf 30) | 10 | a
+partition of a small cluster heals in seconds; one small packet each time |
 
 `suspicion_min` is 3 s in clusters of up to ten. It must leave a slow member time to refute: the
 model of the Lifeguard replications reads packets 0.5-2.5 s late, so such a member answers within
 2.5 s and a round trip. A suspicion may be shorter (`suspicion_refused_min_s`, see `lifeguard`) if
 the suspect's own kernel reported to every possible accuser that no process listens there.
-"""  # noqa: E501 - a table row is one line
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,7 @@ class MembershipConfig(msgspec.Struct, frozen=True, kw_only=True):
     indirect_checks: int = 3
     """The number of relays. SWIM's k; the paper's estimate for 5 % loss gives 3."""
     nack_fraction: float = 0.8
-    """When a relay reports that it has no answer yet, as a fraction of the probe timeout
+    """When a relay reports that it has no reply yet, as a fraction of the probe timeout
     (Lifeguard)."""
     stream_probes: bool = True
     """Also try a stream, beside the indirect probes: a firewall may block UDP alone."""

@@ -201,7 +201,7 @@ class Outbox:
 
 
 class Sequences:
-    """A counter that wraps. It starts at a random number, so that an answer to an earlier process
+    """A counter that wraps. It starts at a random number, so that a reply to an earlier process
     at the same address does not match."""
 
     def __init__(self, rng: Rng) -> None:

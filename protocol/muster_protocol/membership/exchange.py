@@ -91,7 +91,7 @@ START_INTERVAL_MIN_S: Final = 0.1
 and needs only one table at first."""
 
 ASKED_MAX: Final = 16
-"""The number of members whose answer to a digest this node still accepts. It forgets the oldest."""
+"""The number of members whose reply to a digest this node still accepts. It forgets the oldest."""
 
 
 class Sync(Part):
@@ -125,7 +125,7 @@ class Sync(Part):
             self._next_reconnect = now + self._jittered(self._config.reconnect_interval_s)
 
     def on_digest(self, digest: Digest, sender: NodeId, source: Address, *, now: float) -> None:
-        """Another member compares its table with ours. If they are equal, it needs no answer."""
+        """Another member compares its table with ours. If they are equal, it needs no reply."""
         self._answers = [at for at in self._answers if now - at < 1.0]
         if digest != self._table.digest() and len(self._answers) < DIFFERENCES_PER_S_MAX:
             self._answers.append(now)

@@ -4,7 +4,7 @@
 same member, and both would vote in the consensus. At first this looks harmless: a record of our own
 id at another address is usually our own past, from before a move, and we simply refute it. So this
 node sends that address a `Ping` for its own id. An `Ack` with our id and another boot salt is
-proof. No answer, or an ack with our own boot salt (one of our other addresses), proves nothing.
+proof. No reply, or an ack with our own boot salt (one of our other addresses), proves nothing.
 
 The process with the shorter uptime yields: it is nearly always the clone, and the rule needs no
 third party. It logs an error and stops refuting, or the two would outbid each other's incarnations

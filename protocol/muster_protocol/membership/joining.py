@@ -1,7 +1,7 @@
 """Join a cluster: ask the hinted addresses until somebody answers.
 
 Discovery yields addresses, never members. This node sends a `JoinRequest` to each hinted address,
-and retries with exponential backoff. It stops when an answer comes from there, or when the
+and retries with exponential backoff. It stops when a reply comes from there, or when the
 address turns out to be a member's or our own. One lost packet must not decide how long a join
 takes: memberlist's worst of thirty joins of a hundred nodes took 101 s, because its one
 announcement was lost.
@@ -67,7 +67,7 @@ class Joining(Part):
             )
 
     def answered(self, sequence: int) -> bool:
-        """Take an answer. Returns False if it answers none of our requests."""
+        """Take a reply. Returns False if it answers none of our requests."""
         for hint in self._hints.values():
             if hint.sequence == sequence:
                 del self._hints[hint.address]

@@ -8,7 +8,7 @@ way that points at this node, when others suspect it, and when its event loop ru
 answered probe lowers it by one. Probe interval and timeout are multiplied by score + 1.
 
 Sources differ on what a failed probe costs. As in memberlist's code, it costs one point for each
-relay that did not even send a nack ("no answer yet"), or one point if no relay could be asked. If
+relay that did not even send a nack ("no reply yet"), or one point if no relay could be asked. If
 every relay reports, our packets go out and our loop reads in time, so the target is at fault.
 Other descriptions add a point for the failure itself: then every node that probes a crashed
 member would be slower to detect the next one.
@@ -52,7 +52,7 @@ from muster_protocol.types import NodeId
 
 LAG_STEP_S: Final = 0.5
 """A late event loop costs one point, and one more for each full half second of lag. This is the LAN
-probe timeout: a lag of that length makes this node miss an answer."""
+probe timeout: a lag of that length makes this node miss a reply."""
 
 
 class Awareness:

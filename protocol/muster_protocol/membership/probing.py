@@ -299,8 +299,8 @@ class Probing(Part):
         relay = self._relays.get(sequence)
         if relay is not None and relay.target == sender:
             del self._relays[sequence]
-            answer = IndirectAck(relay.origin_sequence)
-            self._outbox.send(relay.origin_address, relay.origin, answer)
+            reply = IndirectAck(relay.origin_sequence)
+            self._outbox.send(relay.origin_address, relay.origin, reply)
 
     def on_indirect_ack(self, sequence: int) -> None:
         """A relay reached the target."""

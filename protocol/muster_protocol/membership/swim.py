@@ -382,7 +382,7 @@ class Swim(events.Part):
             self._ignored["answer to no question"] += 1
             return
         differs = reply.digest != self._table.digest()
-        # The answer describes one member. If there are others, a sync brings them.
+        # The reply describes one member. If there are others, a sync brings them.
         self._updates.handle(record, self._arrival(packet))
         if differs and self._table.get(record.node) is not None:
             self._sync.start(record.node, record.address, now=self._now)

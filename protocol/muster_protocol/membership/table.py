@@ -60,7 +60,7 @@ class MemberEntry(msgspec.Struct):
     suspicion: Suspicion | None = None
     """The present suspicion or, for a failed member, the last one."""
     round_trip_s: float | None = None
-    """The weighted mean of its answers' times; None before the first answer."""
+    """The weighted mean of its replies' times; None before the first answer."""
     unanswered: int = 0
     """How many of our last pings in a row the member did not answer itself. Pings to a failed
     member do not count."""

@@ -68,7 +68,7 @@ FOREIGNERS_MAX: Final = 64
 class Arrival(msgspec.Struct, frozen=True):
     """How and when an update arrived.
 
-    `via`: the node that sent it. `source`: its address, None if no answer is possible (a
+    `via`: the node that sent it. `source`: its address, None if no reply is possible (a
     push-pull). `age_s`: how long the member has been in the claimed state, as far as known.
     """
 
@@ -303,7 +303,7 @@ class UpdateHandler(Part):
         """Add a new member. A reaped one must announce itself, to prove that it is alive."""
         tombstone = self._table.tombstone(claim.id)
         if tombstone is not None and claim.incarnation <= tombstone:
-            # An old claim about a reaped member. If it comes from the member itself, the answer
+            # An old claim about a reaped member. If it comes from the member itself, the reply
             # makes it announce itself under a higher incarnation.
             if arrival.via == claim.id:
                 self._reply(arrival, Left(claim.id, tombstone, self._table.me.id))

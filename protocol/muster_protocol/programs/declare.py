@@ -82,8 +82,8 @@ def completed(program: Program, *, name: str, files: tuple[str, ...], size: int)
         cron=NICKNAMES.get(program.cron, program.cron),
         zone=(program.zone or "UTC") if program.cron else "",
     )
-    if why := why_never(program, size + len(record_bytes(program))):
-        raise UsageError(_one_line(why))
+    if reason := why_never(program, size + len(record_bytes(program))):
+        raise UsageError(_one_line(reason))
     if program.delay_s:
         program = replace(program, delay_s=delay_of(name, program.delay_s))
     if program.cron:
@@ -101,9 +101,9 @@ def _completed_task(task: Task, program: Program) -> Task:
     return replace(task, unit=_full_name(task.unit), container=container, health=health)
 
 
-def _one_line(why: str) -> str:
+def _one_line(reason: str) -> str:
     """A reason may quote what the user has written."""
-    return CONTROL_CHARACTER.sub(lambda found: repr(found[0])[1:-1], why)
+    return CONTROL_CHARACTER.sub(lambda found: repr(found[0])[1:-1], reason)
 
 
 def _full_name(unit: str) -> str:

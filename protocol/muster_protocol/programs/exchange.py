@@ -1,13 +1,13 @@
 """The messages between a worker and the leader, and the events and effects of `WorkerMachine`.
 
 **Renewals.** The messages between a worker and the leader: the renewal of a session, and its
-answer.
+reply.
 
-    worker ── WorkerRenewal 7 ─▶ every voter       worker ◀── RenewalAnswer 7 ── the leader alone
+    worker ── WorkerRenewal 7 ─▶ every voter       worker ◀── RenewalReply 7 ── the leader alone
                                                    worker ◀── Poke ── "renew now, there is news"
 
 A worker with instances renews once a second, an idle one every 5 s. A renewal reports the state of
-all its instances, and an answer lists all that the worker has to do, so a lost message needs no
+all its instances, and a reply lists all that the worker has to do, so a lost message needs no
 retry.
 
 Only the leader answers, after a majority has confirmed it in a round that began after the renewal
@@ -36,7 +36,7 @@ from msgspec.structs import replace
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.effects import Effect
 from muster_protocol.limits import FRAME_BYTES_MAX
-from muster_protocol.programs.images import ImageAnswers, ImageLookup, is_unresolved
+from muster_protocol.programs.images import ImageLookup, ImageReplies, is_unresolved
 from muster_protocol.programs.reasons import Cause, Reason, cause_of
 from muster_protocol.programs.records import (
     NO_MARK,
@@ -280,7 +280,7 @@ class WorkerRenewal(msgspec.Struct, frozen=True, array_like=True, tag=1):
     stamp: int | None = None
     """Of the installation that the worker has started from, for its own daemon. None: a release
     before 0.4.0."""
-    images: ImageAnswers = ()
+    images: ImageReplies = ()
 
 
 class DataOrder(msgspec.Struct, frozen=True, array_like=True):
@@ -333,11 +333,11 @@ class CheckProgram(msgspec.Struct, frozen=True, array_like=True, tag="check"):
     send: DataOrder | None = None
     """The program does not run. Send its volume, which has the mark `base`, to another host."""
     may_load: bool = False
-    """The leader knows the answers of `loading`."""
+    """The leader knows the replies of `loading`."""
     token: bytes = b""
     """The program's, if the check runs its commands (`needs_token`)."""
     only_build: bool = False
-    """Only build its environment (`Task.deps`). The answer does not say whether it can run."""
+    """Only build its environment (`Task.deps`). The reply does not say whether it can run."""
 
     @property
     def needs_token(self) -> bool:
@@ -358,8 +358,8 @@ class CheckProgram(msgspec.Struct, frozen=True, array_like=True, tag="check"):
 Order = RunInstance | StopInstance | CheckProgram
 
 
-class RenewalAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The answer to renewal `number`. `orders`: all orders for this worker; None if it has them
+class RenewalReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """The reply to renewal `number`. `orders`: all orders for this worker; None if it has them
     already. `is_closed`: this session is over, and the worker must open another one. `revision`:
     that of the leader's replica of the store."""
 
@@ -393,8 +393,8 @@ class CodeWanted(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
 FromWorker = WorkerRenewal | DataStreamWanted | CodeWanted
 
-MESSAGES: Final[Decoder[FromWorker | RenewalAnswer | Poke]] = Decoder(
-    FromWorker | RenewalAnswer | Poke
+MESSAGES: Final[Decoder[FromWorker | RenewalReply | Poke]] = Decoder(
+    FromWorker | RenewalReply | Poke
 )
 
 
@@ -410,19 +410,19 @@ for the instances that it has: ten thousand of them."""
 
 
 def fitted(
-    answer: RenewalAnswer,
+    reply: RenewalReply,
     renew: WorkerRenewal,
     secrets_of: Callable[[RunInstance], dict[str, bytes]],
     token_of: Callable[[str], bytes] = lambda _name: b"",
-) -> RenewalAnswer:
-    """The answer to `renew` as it is sent. `secrets_of`: the contents of an instance's secret
+) -> RenewalReply:
+    """The reply to `renew` as it is sent. `secrets_of`: the contents of an instance's secret
     files. `token_of`: the token of the program with this name."""
-    if answer.orders is None:
-        return answer
+    if reply.orders is None:
+        return reply
     known = frozenset(state.epoch for state in renew.states)
     orders: list[Order] = []
     free_bytes = NEW_BYTES_MAX
-    for order in answer.orders:
+    for order in reply.orders:
         if isinstance(order, StopInstance):
             orders.append(order)
         elif isinstance(order, RunInstance) and order.epoch in known:
@@ -437,8 +437,8 @@ def fitted(
             if free_bytes >= 0:
                 orders.append(complete)
     # Without a digest, the worker gets all orders again.
-    digest = answer.digest if free_bytes >= 0 else b""
-    return replace(answer, digest=digest, orders=tuple(orders))
+    digest = reply.digest if free_bytes >= 0 else b""
+    return replace(reply, digest=digest, orders=tuple(orders))
 
 
 # --- events of `WorkerMachine` --------------------------------------------------------------------
@@ -493,7 +493,7 @@ class DataKnown(msgspec.Struct, frozen=True):
 class ImagesKnown(msgspec.Struct, frozen=True):
     """All answers that this host has to the leader's lookups."""
 
-    images: ImageAnswers
+    images: ImageReplies
 
 
 class StopRequested(msgspec.Struct, frozen=True):
@@ -550,7 +550,7 @@ class SendVolumes(Effect, msgspec.Struct, frozen=True):
 
 
 class LookUpImages(Effect, msgspec.Struct, frozen=True):
-    """Make these lookups, and no others. `ImagesKnown` has their answers."""
+    """Make these lookups, and no others. `ImagesKnown` has their replies."""
 
     lookups: tuple[ImageLookup, ...]
 

@@ -56,7 +56,7 @@ class ImageLookup(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HostImage(msgspec.Struct, frozen=True, array_like=True):
-    """A host's answer to an `ImageLookup`."""
+    """A host's reply to an `ImageLookup`."""
 
     id: str = ""
     """Empty if it has no such image."""
@@ -71,7 +71,7 @@ class HostImage(msgspec.Struct, frozen=True, array_like=True):
     """False if this host would not run the image anyway."""
 
 
-ImageAnswers = tuple[tuple[ImageLookup, HostImage], ...]
+ImageReplies = tuple[tuple[ImageLookup, HostImage], ...]
 
 
 def repository(image: str) -> str:

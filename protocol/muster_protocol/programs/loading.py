@@ -1,4 +1,4 @@
-"""The answers of a host that cannot say yet whether it can run an agent.
+"""The replies of a host that cannot say yet whether it can run an agent.
 
 A host checks an agent by importing it in a trial process, which then runs the agent if the host
 gets it. An import may take minutes. Meanwhile the host answers `loading`, which is no refusal.
@@ -31,12 +31,12 @@ _CONTENDED: Final = re.compile(
 
 
 def loading(for_s: float) -> Reason:
-    """The answer of a host whose import has run for so long."""
+    """The reply of a host whose import has run for so long."""
     return say(Code.LOADING, detail=f"{for_s:.0f} s")
 
 
 def building(for_s: float, step: str = "") -> Reason:
-    """The answer of a host that builds a program's environment. It counts as loading."""
+    """The reply of a host that builds a program's environment. It counts as loading."""
     return say(Code.BUILDING, detail=f"{for_s:.0f} s, {INSTALLING}{': ' if step else ''}{step}")
 
 

@@ -6,7 +6,7 @@ snapshots of their own, this costs nothing: every release replicates, backs up a
 also one that does not know them.
 
     programs/NAME        `Program`: what a user wants to run, written by `muster run`
-    places/NAME/SLOT     `Place`: which worker holds one instance of it, written by the leader alone
+    places/NAME/SLOT     `Allocation`: which worker holds one instance of it, written by the leader alone
     sessions/ID          `WorkerSession`: one lease of one worker, written by the leader alone
     drains/NODE          `Drain`: an operator wants this host to be empty
     moves/NAME/SLOT      the name of the node to which an operator moves an instance
@@ -34,10 +34,10 @@ A recovered or restored cluster has another id than its former one. So its progr
 until an operator resumes them. The leader then waits for the end of the old leases, and writes the
 new id.
 
-**The epoch** of an instance is the store's revision at which its `Place` was last written. It is a
-fencing token: revisions rise through restarts, recoveries and restored backups, so no epoch is ever
-used twice. Every change of a `Place` names the revision that it replaces. A leader that was deposed
-can therefore assign nothing that its successor has already assigned.
+**The epoch** of an instance is the store's revision at which its `Allocation` was last written. It
+is a fencing token: revisions rise through restarts, recoveries and restored backups, so no epoch is
+ever used twice. Every change of an `Allocation` names the revision that it replaces. A leader that
+was deposed can therefore assign nothing that its successor has already assigned.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ LAST: Final = "\0\U0010ffff"
 """Comes after all records, and before all keys of users."""
 
 PROGRAMS: Final = "\0programs/"
-PLACES: Final = "\0places/"
+ALLOCATIONS: Final = "\0places/"
 HISTORY: Final = "\0history/"
 ROLLOUTS: Final = "\0rollouts/"
 ROLLOUTS_SINCE: Final = 5
@@ -587,7 +587,7 @@ class Origin(Record, frozen=True, kw_only=True):
     """For a gated start (`rollouts`): the other nodes that keep `base` until the verdict."""
 
 
-class Place(Record, frozen=True, kw_only=True):
+class Allocation(Record, frozen=True, kw_only=True):
     """The assignment of one instance to a worker (Nomad's allocation), and its history."""
 
     session: str = ""
@@ -676,7 +676,7 @@ class StoredRecord(msgspec.Struct, Generic[R], frozen=True):
 
 DECODERS: Final[Mapping[str, Decoder[Any]]] = {
     PROGRAMS: Decoder(Program),
-    PLACES: Decoder(Place),
+    ALLOCATIONS: Decoder(Allocation),
     SESSIONS: Decoder(WorkerSession),
     DRAINS: Decoder(Drain),
     MOVES: Decoder(str),
@@ -693,9 +693,9 @@ def entries_of(agent: str) -> str:
     return f"{ENTRIES}{agent}\0"
 
 
-def place_key(name: str, slot: str = "0") -> str:
-    """The key of an instance's `Place`. A single instance has the slot "0"."""
-    return f"{PLACES}{name}/{slot}"
+def allocation_key(name: str, slot: str = "0") -> str:
+    """The key of an instance's `Allocation`. A single instance has the slot "0"."""
+    return f"{ALLOCATIONS}{name}/{slot}"
 
 
 def secret_key(name: str, file: str, secrets_id: str = "") -> str:

@@ -65,8 +65,8 @@ def released(rights: Rights, before: Program | None, after: Program, *, who: str
 def check_unprivileged(rights: Rights, task: Task, *, who: str) -> None:
     """Errors: Refused if any code in this task would have privileges on its host."""
     for each in (task, *task.members):
-        if why := _privilege_of(each):
-            raise beyond_release(rights, f"change a program {why}", who=who)
+        if reason := _privilege_of(each):
+            raise beyond_release(rights, f"change a program {reason}", who=who)
 
 
 def beyond_release(rights: Rights, action: str, *, who: str) -> Refused:

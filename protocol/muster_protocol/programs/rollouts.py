@@ -28,7 +28,7 @@ from muster_protocol.programs.reasons import Cause, Reason
 from muster_protocol.programs.records import (
     IMPORT_TIMEOUT_S,
     START_GRACE_S,
-    Place,
+    Allocation,
     Program,
     Record,
     Task,
@@ -136,24 +136,29 @@ def has_same_hosts(one: Program, other: Program) -> bool:
     return one.on == other.on and one.labels == other.labels
 
 
-def is_gated(rollout: Rollout | None, place: Place, cluster: str) -> bool:
+def is_gated(rollout: Rollout | None, allocation: Allocation, cluster: str) -> bool:
     """Whether the newest start of an instance is provisional. `cluster`: the id of this one. After
     a restore or a recovery, a trial that was still open may have passed long ago."""
-    origin = place.origin
-    if rollout is None or origin is None or not origin.kept_on or place.version <= rollout.passed:
+    origin = allocation.origin
+    if (
+        rollout is None
+        or origin is None
+        or not origin.kept_on
+        or allocation.version <= rollout.passed
+    ):
         return False
-    return origin.cluster == cluster or rollout.version > place.version
+    return origin.cluster == cluster or rollout.version > allocation.version
 
 
-def has_good_data(rollout: Rollout, place: Place, cluster: str) -> bool:
+def has_good_data(rollout: Rollout, allocation: Allocation, cluster: str) -> bool:
     """Whether the next start would get a volume that only the good version has written."""
-    if place.origin is None:
+    if allocation.origin is None:
         return True
-    return place.version in rollout.good_versions or is_gated(rollout, place, cluster)
+    return allocation.version in rollout.good_versions or is_gated(rollout, allocation, cluster)
 
 
 def current(
-    stored: Rollout | None, program: Program, places: Collection[Place], cluster: str
+    stored: Rollout | None, program: Program, allocations: Collection[Allocation], cluster: str
 ) -> Rollout | None:
     """The rollout of a program as it is declared now. None if it has never had a trial."""
     if stored is None and not program.has_trial:
@@ -162,7 +167,7 @@ def current(
         version = program.version
         return Rollout(version=version, number=program.number, state="trial", passed=version - 1)
     if stored.version != program.version:
-        return _of_new_version(stored, program, places, cluster)
+        return _of_new_version(stored, program, allocations, cluster)
     if stored.number == program.number:
         good = stored.good
         if good is None or good.number != program.number or has_same_hosts(good, program):
@@ -179,15 +184,15 @@ def current(
 
 
 def _of_new_version(
-    before: Rollout, program: Program, places: Collection[Place], cluster: str
+    before: Rollout, program: Program, allocations: Collection[Allocation], cluster: str
 ) -> Rollout:
     good = before.good
-    if not all(has_good_data(before, place, cluster) for place in places):
+    if not all(has_good_data(before, allocation, cluster) for allocation in allocations):
         good = None
     is_good = good is not None and has_same_code(good, program)
     is_restart = before.number == program.number and before.good is None
     is_rollback = good is not None and before.number != program.number == good.number
-    in_use = {place.version for place in places}
+    in_use = {allocation.version for allocation in allocations}
     good_versions = [each for each in before.good_versions if each in in_use] if good else []
     return Rollout(
         version=program.version,

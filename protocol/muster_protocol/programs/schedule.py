@@ -24,7 +24,7 @@ import msgspec
 from cronsim import CronSim, CronSimError
 
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.records import PROGRAMS_MAX, Place, Program
+from muster_protocol.programs.records import PROGRAMS_MAX, Allocation, Program
 
 MISSED_MAX: Final = 100
 """More missed runs than this are not counted."""
@@ -110,16 +110,16 @@ def due(cron: str, zone: str, *, after: float, now: float, delay_s: float = 0.0)
     return Due(newest.timestamp() + delay_s, MISSED_MAX)
 
 
-def run_due(program: Program, place: Place, wall: float, boot: str = "") -> Due | None:
+def run_due(program: Program, allocation: Allocation, wall: float, boot: str = "") -> Due | None:
     """The run of a schedule that should start now, or one that a user has asked for. `boot`: the
     current boot id of the instance's host, for a job at boot."""
-    if program.asked_wall > place.due_wall:
+    if program.asked_wall > allocation.due_wall:
         return Due(program.asked_wall, missed=0)
     if program.is_paused:
         return None
     if program.at_boot:
-        return Due(wall, missed=0) if boot not in ("", place.boot) else None
-    after = max(place.due_wall, program.declared_wall)  # a new schedule has missed nothing
+        return Due(wall, missed=0) if boot not in ("", allocation.boot) else None
+    after = max(allocation.due_wall, program.declared_wall)  # a new schedule has missed nothing
     return due(program.cron, program.zone, after=after, now=wall, delay_s=program.delay_s)
 
 

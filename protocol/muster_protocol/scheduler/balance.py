@@ -116,12 +116,12 @@ class Levels:
         here = names[node]
         there = names[to]
         if ahead - self._step < EPSILON:
-            why = f"it makes room on {here}"
+            reason = f"it makes room on {here}"
         elif self._busy[node] - self._busy[to] > ahead / 2:
-            why = f"{here} is busier than {there}"
+            reason = f"{here} is busier than {there}"
         else:
-            why = f"{here} has {self._counts[node]} programs, {there} has {self._counts[to]}"
-        return round(ahead - self._step, 3), why
+            reason = f"{here} has {self._counts[node]} programs, {there} has {self._counts[to]}"
+        return round(ahead - self._step, 3), reason
 
 
 def arranged(

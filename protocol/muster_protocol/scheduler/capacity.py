@@ -23,7 +23,7 @@ from typing import Any, Final
 import msgspec
 
 from muster_protocol.programs.agent_names import SHARDS
-from muster_protocol.programs.records import Place, Program, StoredRecord
+from muster_protocol.programs.records import Allocation, Program, StoredRecord
 from muster_protocol.scheduler.worker_sessions import ReportedWorker
 from muster_protocol.types import NodeId, UInt
 
@@ -63,7 +63,7 @@ class MemoryHistory:
     def read(
         self,
         workers: Mapping[str, ReportedWorker],
-        places: Mapping[tuple[str, str], StoredRecord[Place]],
+        allocations: Mapping[tuple[str, str], StoredRecord[Allocation]],
         *,
         classes: Container[str] = (),
         now: float,
@@ -77,7 +77,7 @@ class MemoryHistory:
             if total and free is not None:
                 used = sum(state.memory_bytes or 0 for state in worker.states.values())
                 self._capacity.add(worker.node, total * free + used, now)
-        for (name, _), entry in places.items():
+        for (name, _), entry in allocations.items():
             holder = workers.get(entry.record.session)
             state = holder.states.get(entry.revision) if holder is not None else None
             if state is None or state.memory_bytes is None:
@@ -92,7 +92,7 @@ class MemoryHistory:
     def now(
         self,
         programs: Mapping[str, StoredRecord[Program]],
-        places: Mapping[tuple[str, str], StoredRecord[Place]],
+        allocations: Mapping[tuple[str, str], StoredRecord[Allocation]],
     ) -> Memory:
         """The needs of these programs, and the capacity that the hosts have beside them."""
         used = self._used.all()
@@ -101,7 +101,7 @@ class MemoryHistory:
             limit = stored.record.task.memory_bytes_max / (SHARDS if stored.record.keyed else 1)
             needs[name] = int(used.get((name, stored.record.version), limit))
         free = self._capacity.all()
-        for (name, _), entry in places.items():
+        for (name, _), entry in allocations.items():
             node = entry.record.node
             program = programs.get(name)
             if entry.record.session and node in free and program and not program.record.task.once:

@@ -1,6 +1,6 @@
 """Which hosts check whether they can run a program, and for how long.
 
-Hosts check a program while a decision needs their answers, or `muster explain` waits for them.
+Hosts check a program while a decision needs their replies, or `muster explain` waits for them.
 At other times, they only build the environment of one with `deps`, so a failover needs no index.
 """
 

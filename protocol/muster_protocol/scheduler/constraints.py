@@ -13,7 +13,7 @@ from typing import ClassVar, Final
 from msgspec.structs import replace
 
 from muster_protocol.programs.reasons import Code, Reason, code_of, prefixed
-from muster_protocol.programs.records import Place, Program
+from muster_protocol.programs.records import Allocation, Program
 from muster_protocol.programs.rollouts import has_good_data
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.decision import Decision
@@ -39,42 +39,47 @@ class Constraint:
         self._name = name
         self._program = program
 
-    def restrict(self, instance: InstanceKey, place: Place, choices: list[Choice]) -> list[Choice]:
+    def restrict(
+        self, instance: InstanceKey, allocation: Allocation, choices: list[Choice]
+    ) -> list[Choice]:
         """These choices, with a reason for each host that it rules out."""
         return choices
 
     def on_running(self) -> None:
         """An instance runs, and should."""
 
-    def may_replace(self, instance: InstanceKey, place: Place) -> bool:
+    def may_replace(self, instance: InstanceKey, allocation: Allocation) -> bool:
         """Whether that instance may stop now to get a new version."""
         return True
 
-    def on_serving(self, instance: InstanceKey, place: Place) -> None:
+    def on_serving(self, instance: InstanceKey, allocation: Allocation) -> None:
         """That instance is no job, and needs no rollout."""
 
-    def on_staying(self, instance: InstanceKey, place: Place) -> None:
+    def on_staying(self, instance: InstanceKey, allocation: Allocation) -> None:
         """A running instance stays on its host."""
 
-    def on_unassigned(self, instance: InstanceKey, place: Place) -> None:
+    def on_unassigned(self, instance: InstanceKey, allocation: Allocation) -> None:
         """A free instance should start, and has got no host."""
 
-    def assigned(self, place: Place, after: Place) -> Place:
-        """The place with which an instance starts. `place`: that before the assignment."""
+    def assigned(self, allocation: Allocation, after: Allocation) -> Allocation:
+        """The allocation with which an instance starts. `allocation`: that before the
+        assignment."""
         return after
 
-    def start_fields(self, place: Place, node: NodeId) -> Mapping[str, object]:
+    def start_fields(self, allocation: Allocation, node: NodeId) -> Mapping[str, object]:
         """More fields for the signal about a start on this node."""
         return {}
 
-    def move_stopped(self, instance: InstanceKey, place: Place) -> None:
+    def move_stopped(self, instance: InstanceKey, allocation: Allocation) -> None:
         """An operator moves an instance that should not run."""
 
 
 class Everywhere(Constraint):
     """One instance on each host. Its slot is the node's id."""
 
-    def restrict(self, instance: InstanceKey, place: Place, choices: list[Choice]) -> list[Choice]:
+    def restrict(
+        self, instance: InstanceKey, allocation: Allocation, choices: list[Choice]
+    ) -> list[Choice]:
         return [choice for choice in choices if choice.node == instance[1]]
 
 
@@ -83,14 +88,14 @@ class SystemdUnits(Constraint):
 
     needs_all_answers = True
 
-    def on_serving(self, instance: InstanceKey, place: Place) -> None:
+    def on_serving(self, instance: InstanceKey, allocation: Allocation) -> None:
         """Find hosts where a unit also runs without the cluster. All hosts go on checking that."""
         if self._program.everywhere:
             return
         decision = self._decision
         decision.check(self._name)
         if others := decision.hosts.strays(self._name, self._program):
-            decision.duplicates[instance] = sorted([decision.hosts.name(place.node), *others])
+            decision.duplicates[instance] = sorted([decision.hosts.name(allocation.node), *others])
             units = " or ".join(self._program.task.units)
             decision.notes[instance] = f"{units} also runs on {', '.join(others)}: stop it there"
 
@@ -100,7 +105,7 @@ class FollowingAddress(Constraint):
 
     restricts_hosts = False
 
-    def on_serving(self, instance: InstanceKey, place: Place) -> None:
+    def on_serving(self, instance: InstanceKey, allocation: Allocation) -> None:
         self._decision.check(self._name)  # the hosts run that command as their check
 
 
@@ -113,28 +118,32 @@ class SharedAddress(Constraint):
         super().__init__(decision, name, program)
         self._others = others
 
-    def restrict(self, instance: InstanceKey, place: Place, choices: list[Choice]) -> list[Choice]:
+    def restrict(
+        self, instance: InstanceKey, allocation: Allocation, choices: list[Choice]
+    ) -> list[Choice]:
         hosts = self._decision.hosts
-        is_running = bool(place.session and place.node)
+        is_running = bool(allocation.session and allocation.node)
         for other, node in self._running_others():
             if is_running and hosts.drains(node):
                 continue
-            why_not = f"its address is on {hosts.name(node)}, with {other}"
+            reason = f"its address is on {hosts.name(node)}, with {other}"
             choices = [
-                each if each.why_not or each.node == node else replace(each, why_not=why_not)
+                each if each.why_not or each.node == node else replace(each, why_not=reason)
                 for each in choices
             ]
         return choices
 
-    def on_staying(self, instance: InstanceKey, place: Place) -> None:
+    def on_staying(self, instance: InstanceKey, allocation: Allocation) -> None:
         """Note the other programs that run with this address."""
         decision = self._decision
         for other, node in self._running_others():
-            if node == place.node:
+            if node == allocation.node:
                 note = f"{other} has the same address, so both run on one host"
                 decision.notes.setdefault(instance, note)
             else:
-                decision.duplicates[instance] = sorted(map(decision.hosts.name, (node, place.node)))
+                decision.duplicates[instance] = sorted(
+                    map(decision.hosts.name, (node, allocation.node))
+                )
                 where = f"{decision.hosts.name(node)}, with {other}"
                 decision.notes[instance] = f"its address is also on {where}: muster restart {other}"
 
@@ -150,37 +159,39 @@ class Volume(Constraint):
 
     needs_all_answers = True
 
-    def restrict(self, instance: InstanceKey, place: Place, choices: list[Choice]) -> list[Choice]:
-        return self._decision.replicas.restrict(instance, self._program, place, choices)
+    def restrict(
+        self, instance: InstanceKey, allocation: Allocation, choices: list[Choice]
+    ) -> list[Choice]:
+        return self._decision.replicas.restrict(instance, self._program, allocation, choices)
 
     def on_running(self) -> None:
         self._decision.check(self._name)  # other hosts may get replicas, or take over
 
-    def on_unassigned(self, instance: InstanceKey, place: Place) -> None:
+    def on_unassigned(self, instance: InstanceKey, allocation: Allocation) -> None:
         """If no host with the newest data can run the program, they go to one that can."""
         decision = self._decision
         if instance not in decision.refused:
             return
-        _, note = decision.replicas.hand_over(instance, self._program, place)
+        _, note = decision.replicas.hand_over(instance, self._program, allocation)
         decision.notes[instance] = note or decision.notes[instance]
         if code_of(note) is Code.COPYING:
             del decision.refused[instance]
 
-    def assigned(self, place: Place, after: Place) -> Place:
-        choice = self._decision.replicas.choose(self._name, self._program, place)
+    def assigned(self, allocation: Allocation, after: Allocation) -> Allocation:
+        choice = self._decision.replicas.choose(self._name, self._program, allocation)
         return replace(after, origin=choice.origin)
 
-    def start_fields(self, place: Place, node: NodeId) -> Mapping[str, object]:
-        return self._decision.replicas.start_fields(self._name, self._program, place, node)
+    def start_fields(self, allocation: Allocation, node: NodeId) -> Mapping[str, object]:
+        return self._decision.replicas.start_fields(self._name, self._program, allocation, node)
 
-    def move_stopped(self, instance: InstanceKey, place: Place) -> None:
-        """Move the volume. The place then names the host of the next start."""
+    def move_stopped(self, instance: InstanceKey, allocation: Allocation) -> None:
+        """Move the volume. The allocation then names the host of the next start."""
         decision = self._decision
         decision.check(self._name)
-        node, note = decision.replicas.hand_over(instance, self._program, place)
+        node, note = decision.replicas.hand_over(instance, self._program, allocation)
         decision.notes[instance] = note
         if node is not None:
-            decision.write(instance, replace(place, node=node))
+            decision.write(instance, replace(allocation, node=node))
             decision.delete_move(instance)
 
 
@@ -192,13 +203,13 @@ class KeptSnapshot(Volume):
     _copying: Reason = ""
     """The note about a copy for which the free instance waits."""
 
-    def may_replace(self, instance: InstanceKey, place: Place) -> bool:
+    def may_replace(self, instance: InstanceKey, allocation: Allocation) -> bool:
         """Only with replicas of this run, so that the final snapshots are small."""
         decision = self._decision
         if decision.stored.is_gated(instance):
             return True  # the snapshot is kept already
-        lacks = decision.replicas.request_replica(instance, place)
-        keepers = [node for node, why in lacks.items() if not why]
+        lacks = decision.replicas.request_replica(instance, allocation)
+        keepers = [node for node, reason in lacks.items() if not reason]
         if len(keepers) >= (1 if instance in decision.previous_leaving else KEEPERS):
             return True
         if note := self._coming_keeper(instance, lacks):
@@ -207,7 +218,9 @@ class KeptSnapshot(Volume):
         if not keepers:
             choices = decision.hosts.evaluate(self._name, self._program)
             causes = {each.node: each.why_not for each in choices}
-            self._note_no_keeper(instance, {n: causes.get(n) or why for n, why in lacks.items()})
+            self._note_no_keeper(
+                instance, {n: causes.get(n) or reason for n, reason in lacks.items()}
+            )
         return bool(keepers)
 
     def _coming_keeper(self, instance: InstanceKey, lacks: Mapping[NodeId, Reason]) -> Reason:
@@ -215,50 +228,56 @@ class KeptSnapshot(Volume):
         decision = self._decision
         if not decision.replicas.has_chosen_keepers(instance, self._program):
             return say(Code.CHECKING)
-        for node, why in lacks.items():
-            if code_of(why) is Code.COPYING:
-                return prefixed(decision.hosts.name(node), why)
+        for node, reason in lacks.items():
+            if code_of(reason) is Code.COPYING:
+                return prefixed(decision.hosts.name(node), reason)
         answers = decision.hosts.answers(self._name, self._program)
         replies = (reply for node, reply in answers.items() if lacks.get(node))
         return next((reply for reply in replies if code_of(reply) is Code.PULLING), "")
 
-    def restrict(self, instance: InstanceKey, place: Place, choices: list[Choice]) -> list[Choice]:
-        choices = super().restrict(instance, place, choices)
-        if place.session or any(code_of(each.why_not) is Code.UNCHECKED for each in choices):
+    def restrict(
+        self, instance: InstanceKey, allocation: Allocation, choices: list[Choice]
+    ) -> list[Choice]:
+        choices = super().restrict(instance, allocation, choices)
+        if allocation.session or any(code_of(each.why_not) is Code.UNCHECKED for each in choices):
             self._copying = ""
         else:
-            self._copying = self._decision.replicas.add_keeper(self._name, self._program, place)
-        if not (self._copying or self._only_holder(place)):
+            self._copying = self._decision.replicas.add_keeper(
+                self._name, self._program, allocation
+            )
+        if not (self._copying or self._only_holder(allocation)):
             return choices
         return [replace(each, why_not=each.why_not or NEEDS_KEEPER) for each in choices]
 
-    def on_unassigned(self, instance: InstanceKey, place: Place) -> None:
+    def on_unassigned(self, instance: InstanceKey, allocation: Allocation) -> None:
         decision = self._decision
         if self._copying:
             decision.notes[instance] = self._copying
             decision.refused.pop(instance, None)
-        elif instance in decision.refused and self._only_holder(place):
+        elif instance in decision.refused and self._only_holder(allocation):
             self._note_no_keeper(instance, decision.hosts.answers(self._name, self._program))
         else:
-            super().on_unassigned(instance, place)
+            super().on_unassigned(instance, allocation)
 
-    def assigned(self, place: Place, after: Place) -> Place:
-        choice = self._decision.replicas.choose(self._name, self._program, place)
+    def assigned(self, allocation: Allocation, after: Allocation) -> Allocation:
+        choice = self._decision.replicas.choose(self._name, self._program, allocation)
         others = tuple(node for node in choice.nodes if node != after.node)
         return replace(after, origin=replace(choice.origin, kept_on=others))
 
-    def _only_holder(self, place: Place) -> str:
+    def _only_holder(self, allocation: Allocation) -> str:
         """The node that alone has the data of a free instance; "" if several have them, or none, or
         if an operator has chosen it."""
-        if place.session:
+        if allocation.session:
             return ""
-        choice = self._decision.replicas.choose(self._name, self._program, place)
+        choice = self._decision.replicas.choose(self._name, self._program, allocation)
         return choice.nodes[0] if len(choice.nodes) == 1 and not choice.origin.is_told else ""
 
     def _note_no_keeper(self, instance: InstanceKey, whys: Mapping[NodeId, Reason]) -> None:
         decision = self._decision
         named = [
-            Choice(node, decision.hosts.name(node), why, 0.0) for node, why in whys.items() if why
+            Choice(node, decision.hosts.name(node), reason, 0.0)
+            for node, reason in whys.items()
+            if reason
         ]
         note = "no other host can keep a snapshot for the rollback"
         note += f" ({reasons(named)})" if named else ""
@@ -273,7 +292,7 @@ def _keeps_snapshot(decision: Decision, name: str, program: Program) -> bool:
         return False
     if not (rollout.is_new and rollout.is_open) or rollout.good.task.volume != program.task.volume:
         return False
-    return has_good_data(rollout, decision.place((name, "0")), decision.stored.cluster)
+    return has_good_data(rollout, decision.allocation((name, "0")), decision.stored.cluster)
 
 
 def constraints_of(

@@ -10,9 +10,9 @@ from muster_protocol.programs.reasons import CAUSES_SINCE, Cause, Reason, cause_
 from muster_protocol.programs.records import (
     MOVES,
     PROGRAMS,
-    Place,
+    Allocation,
     Program,
-    place_key,
+    allocation_key,
     record_bytes,
 )
 from muster_protocol.programs.rollouts import Rollout
@@ -30,10 +30,10 @@ from muster_protocol.store.commands import Delete, Put
 class HostSearch(Protocol):
     """The search for hosts, by all rules of a program. `Plan` offers it to the kinds."""
 
-    def choices(self, instance: InstanceKey, place: Place) -> list[Choice]:
+    def choices(self, instance: InstanceKey, allocation: Allocation) -> list[Choice]:
         """All hosts for this instance, the best first."""
 
-    def find_host(self, instance: InstanceKey, place: Place) -> Choice | None:
+    def find_host(self, instance: InstanceKey, allocation: Allocation) -> Choice | None:
         """The host for this instance. None if there is none yet; a note then has the reason."""
 
 
@@ -81,7 +81,7 @@ class Decision:
 
         self.changes: list[PlannedChange] = []
         self.written: dict[InstanceKey, None] = {}
-        """The instances whose places change."""
+        """The instances whose allocations change."""
         self.leaving: dict[InstanceKey, None] = {}
         """Running instances that have to end on their host: they stop, move or are replaced."""
         self.checks: dict[str, float] = {}
@@ -117,20 +117,20 @@ class Decision:
             return slots
         return [slot for slot in slots if not self.hosts.why_not_here(name, program, slot)]
 
-    def place(self, instance: InstanceKey) -> Place:
-        """The stored place of an instance; an empty one if it has none."""
-        entry = self.stored.places.get(instance)
-        return entry.record if entry is not None else Place()
+    def allocation(self, instance: InstanceKey) -> Allocation:
+        """The stored allocation of an instance; an empty one if it has none."""
+        entry = self.stored.allocations.get(instance)
+        return entry.record if entry is not None else Allocation()
 
     def state(self, instance: InstanceKey) -> InstanceState | None:
         """What the worker that holds an instance reports of it."""
-        entry = self.stored.places.get(instance)
+        entry = self.stored.allocations.get(instance)
         return None if entry is None else self.states.get((entry.record.session, entry.revision))
 
     def version(self, instance: InstanceKey) -> int:
         """The version that an instance runs, or ran. It may have got a newer health check."""
         state = self.state(instance)
-        return max(self.place(instance).version, state.version if state is not None else 0)
+        return max(self.allocation(instance).version, state.version if state is not None else 0)
 
     def check(self, name: str) -> float:
         """Let the hosts check whether they can run a program. Returns when they began."""
@@ -141,11 +141,11 @@ class Decision:
         return cause_of(reason) if self.cluster_version >= CAUSES_SINCE else None
 
     def signal(
-        self, signal_type: str, instance: InstanceKey, place: Place, **fields: object
+        self, signal_type: str, instance: InstanceKey, allocation: Allocation, **fields: object
     ) -> ClusterSignal:
-        """A signal about an instance on the host of this place."""
+        """A signal about an instance on the host of this allocation."""
         name, slot = instance
-        node = self.hosts.name(place.node)
+        node = self.hosts.name(allocation.node)
         return ClusterSignal(signal_type, {"name": name, "slot": slot, "node": node, **fields})
 
     def publish(self, signals: list[ClusterSignal]) -> None:
@@ -158,17 +158,21 @@ class Decision:
         put = Put(PROGRAMS + name, record_bytes(program), self.stored.programs[name].revision)
         self.changes.append(PlannedChange(put, signals))
 
-    def write(self, instance: InstanceKey, place: Place | None, *signals: ClusterSignal) -> None:
-        """Store an instance's new place; None deletes it."""
+    def write(
+        self, instance: InstanceKey, allocation: Allocation | None, *signals: ClusterSignal
+    ) -> None:
+        """Store an instance's new allocation; None deletes it."""
         self.written[instance] = None
-        entry = self.stored.places.get(instance)
+        entry = self.stored.allocations.get(instance)
         revision = entry.revision if entry is not None else 0
-        key = place_key(*instance)
-        if place is None:
+        key = allocation_key(*instance)
+        if allocation is None:
             self.changes.append(PlannedChange(Delete(key, revision), signals))
             self.delete_move(instance)
         else:
-            self.changes.append(PlannedChange(Put(key, record_bytes(place), revision), signals))
+            self.changes.append(
+                PlannedChange(Put(key, record_bytes(allocation), revision), signals)
+            )
 
     def delete_move(self, instance: InstanceKey) -> None:
         """Delete the request to move an instance, if there is one."""

@@ -1,4 +1,4 @@
-"""The leader's scheduler: its answers to workers, and which host runs which instance.
+"""The leader's scheduler: its replies to workers, and which host runs which instance.
 
 `decide` compares the store's records with the reports of the workers, and returns the next changes
 of the store. The caller commits them and calls it again. Only the reports live in memory. So a new
@@ -23,7 +23,7 @@ from muster_protocol.programs.exchange import (
     DataOrder,
     InstanceState,
     Order,
-    RenewalAnswer,
+    RenewalReply,
     RunInstance,
     StopInstance,
     WorkerRenewal,
@@ -36,7 +36,7 @@ from muster_protocol.programs.records import (
     MOVES,
     SESSIONS,
     STATES,
-    Place,
+    Allocation,
     Program,
     StoredRecord,
     WorkerSession,
@@ -153,27 +153,27 @@ class Director:
 
     def answer(
         self, renew: WorkerRenewal, stored: StoredPrograms, *, now: float
-    ) -> RenewalAnswer | None:
-        """The answer to a renewal. Call this only after a majority has confirmed this leader in a
-        round that began after the renewal arrived. None: this session gets no answer now."""
+    ) -> RenewalReply | None:
+        """The reply to a renewal. Call this only after a majority has confirmed this leader in a
+        round that began after the renewal arrived. None: this session gets no reply now."""
         session = renew.session
         worker_sessions = self.worker_sessions
         revision = stored.revision
         if stored.is_held or session not in stored.sessions:
-            # A new session gets its answer once the store has it. Any other one is over.
+            # A new session gets its reply once the store has it. Any other one is over.
             will_open = renew.is_new and worker_sessions.may_answer(session)
-            closed = RenewalAnswer(renew.number, session, is_closed=True, revision=revision)
+            closed = RenewalReply(renew.number, session, is_closed=True, revision=revision)
             return None if will_open else closed
         if session not in worker_sessions.workers or not worker_sessions.may_answer(session):
-            return None  # the session is about to be closed: an answer would prolong it
+            return None  # the session is about to be closed: a reply would prolong it
         worker_sessions.answered(session, now)
         digest = self._digest(session, stored)
         self._digests[session] = digest
-        answer = RenewalAnswer(renew.number, session, digest, revision=revision)
+        reply = RenewalReply(renew.number, session, digest, revision=revision)
         if renew.orders_digest == digest:
-            return answer
+            return reply
         lookups = self._images.of(worker_sessions.workers[session])
-        return replace(answer, orders=self._orders(session, stored), lookups=lookups)
+        return replace(reply, orders=self._orders(session, stored), lookups=lookups)
 
     def news(self, stored: StoredPrograms) -> list[str]:
         """The sessions that should renew now, because their orders have changed. Each change is
@@ -260,7 +260,7 @@ class Director:
         return (*assigned, *unexpected, *checks)
 
     def _order(
-        self, instance: InstanceKey, entry: StoredRecord[Place], stored: StoredPrograms
+        self, instance: InstanceKey, entry: StoredRecord[Allocation], stored: StoredPrograms
     ) -> Order:
         name, slot = instance
         program = stored.programs.get(instance[0])
@@ -302,7 +302,7 @@ class Director:
         # `pending` has only the programs with something to decide.
         pending = self._pending.select(stored, self.worker_sessions.changed, shared)
         self.worker_sessions.changed = {}
-        hosts = self._hosts(stored, names, pending.places)
+        hosts = self._hosts(stored, names, pending.allocations)
         states = self._states(pending)
         self._replicas.bind(pending, hosts)
         changes += self._replicas.follow(names, quorate_since=quorate_since, now=now, wall=wall)
@@ -370,7 +370,7 @@ class Director:
         self._unloadable = decision.unloadable
         self._leaving = decision.leaving
         self._leaving_epochs = tuple(
-            decision.stored.places[each].revision for each in decision.leaving
+            decision.stored.allocations[each].revision for each in decision.leaving
         )
         self._withdrawals.update(decision)
         self._duplicates = decision.duplicates
@@ -384,7 +384,7 @@ class Director:
         is_busy = stored.is_held or stored.moves or self._tracker.under_way
         if is_busy or not self._rebalancing.is_due(now=now):
             return []
-        hosts = self._hosts(stored, names, stored.places)
+        hosts = self._hosts(stored, names, stored.allocations)
         changes = []
         for move in self._rebalancing.begin(stored, hosts, now=now, wall=self._wall):
             self._tracker.reasons[move.name, move.slot] = move.why
@@ -403,20 +403,22 @@ class Director:
         self._shortage_checked = now
         if not self._unchecked:
             classes = self._held_in(stored).classes
-            self._memory.read(self._open_workers(stored), stored.places, classes=classes, now=now)
+            self._memory.read(
+                self._open_workers(stored), stored.allocations, classes=classes, now=now
+            )
             self._unchecked = list(self._open_workers(stored).values())
         if self._unchecked:
             worker = self._unchecked.pop()
             programs = stored.programs
             held = self._held_in(stored).by_session.get(worker.renew.session, ())
             held_programs = [(n, programs[n].record) for (n, _), _ in held if n in programs]
-            hosts = self._hosts(stored, names, stored.places)
+            hosts = self._hosts(stored, names, stored.allocations)
             self._shortages[worker.node] = hosts.shortage(worker.node, held_programs)
 
     def _sessions(self, stored: StoredPrograms, now: float) -> list[PlannedChange]:
         """Close and open sessions.
 
-        None opens while the programs are on hold, and those of the former cluster get no answer. So
+        None opens while the programs are on hold, and those of the former cluster get no reply. So
         after `EXPIRY_TIMEOUT_S` nothing of that cluster runs any more, and this cluster may begin.
         """
         sessions = stored.sessions
@@ -445,15 +447,15 @@ class Director:
         now: float,
         count: Callable[[str], int] = lambda _: 0,
     ) -> Overview:
-        """The answer to a user's question. The loads in it may be some seconds old. `count`: see
+        """The reply to a user's question. The loads in it may be some seconds old. `count`: see
         `Registry.count`."""
         if ask.names:
             return Overview(is_leader=True, names=self._named_programs(stored))
-        hosts = self._hosts(stored, names, stored.places)
+        hosts = self._hosts(stored, names, stored.allocations)
         self._replicas.bind(stored, hosts)
         program = stored.programs.get(ask.explain)
         choices = self._explain(ask.explain, program.record, hosts, now) if program else ()
-        # If a program, a drain or a host's answer has changed since the newest decision, what that
+        # If a program, a drain or a host's reply has changed since the newest decision, what that
         # decision found about refused instances may be wrong by now.
         is_current = self._refusal_facts(stored) == self._refused_on
         is_complete = stored.sessions.keys() <= self.worker_sessions.workers.keys()
@@ -514,9 +516,9 @@ class Director:
         began = self._checks.request_began(name, now=now)
         choices = tuple(hosts.evaluate(name, program, asked=began))
         if program.data is not None:
-            entry = self._held.places.get((name, "0"))
-            place = entry.record if entry is not None else Place()
-            choices = tuple(self._replicas.restrict((name, "0"), program, place, choices))
+            entry = self._held.allocations.get((name, "0"))
+            allocation = entry.record if entry is not None else Allocation()
+            choices = tuple(self._replicas.restrict((name, "0"), program, allocation, choices))
         self._checks.explained(name, program, choices, now=now)
         return choices
 
@@ -539,7 +541,7 @@ class Director:
 
     def _held_in(self, stored: StoredPrograms) -> HeldInstances:
         held = self._held
-        if held.places is not stored.places or held.programs is not stored.programs:
+        if held.allocations is not stored.allocations or held.programs is not stored.programs:
             self._held = HeldInstances(stored)
         return self._held
 
@@ -558,18 +560,18 @@ class Director:
         self,
         stored: StoredPrograms,
         names: Mapping[NodeId, str],
-        places: Mapping[InstanceKey, StoredRecord[Place]],
+        allocations: Mapping[InstanceKey, StoredRecord[Allocation]],
     ) -> Hosts:
-        """`places`: those of the programs for which hosts are evaluated."""
+        """`allocations`: those of the programs for which hosts are evaluated."""
         return Hosts(
             workers=self._open_workers(stored),
             counts=self._held_in(stored).by_node,
-            places=((name, entry.record) for (name, _), entry in places.items()),
+            allocations=((name, entry.record) for (name, _), entry in allocations.items()),
             drains=stored.drains,
             names=names,
             strategy=self._strategy,
             turns=self._held_in(stored).turns,
-            memory=lambda: self._memory.now(stored.programs, stored.places),
+            memory=lambda: self._memory.now(stored.programs, stored.allocations),
             classes=self._held_in(stored).classes,
             gpus=self._held_in(stored).gpus,
         )
@@ -579,7 +581,7 @@ class Director:
         to be closed counts, too: the last renewal of a worker reports how its instances have
         ended."""
         states = {}
-        for entry in stored.places.values():
+        for entry in stored.allocations.values():
             session = entry.record.session
             epoch = entry.revision
             worker = (

@@ -13,7 +13,7 @@ import msgspec
 
 from muster_protocol.errors import Refused
 from muster_protocol.programs.exchange import HostData
-from muster_protocol.programs.records import LIVE, NO_MARK, DataRules, Place, VolumeVersion
+from muster_protocol.programs.records import LIVE, NO_MARK, Allocation, DataRules, VolumeVersion
 from muster_protocol.scheduler.overview import DataView
 from muster_protocol.types import NodeId
 from muster_protocol.volumes.start_rules import is_lost
@@ -29,7 +29,7 @@ class Sources(msgspec.Struct, frozen=True):
 def sources(
     name: str,
     rules: DataRules,
-    place: Place,
+    allocation: Allocation,
     view: DataView,
     *,
     name_of: Callable[[NodeId], str],
@@ -38,9 +38,9 @@ def sources(
 ) -> Sources:
     """`stale`: older data will do, if the newest are out of reach. `is_gated`: the last start was
     provisional, so only the snapshot from before it counts. Errors: Refused."""
-    origin = place.origin
-    last = NodeId(place.ended.node if place.ended else "")
-    if not place.session and rules.use_wall > (origin.use_wall if origin else 0.0):
+    origin = allocation.origin
+    last = NodeId(allocation.ended.node if allocation.ended else "")
+    if not allocation.session and rules.use_wall > (origin.use_wall if origin else 0.0):
         chosen = tuple(node for node in view.hosts if name_of(node) == rules.use)
         if not chosen:
             raise Refused("conflict", f"{name} waits for its data on {rules.use}: muster ps {name}")
@@ -50,7 +50,7 @@ def sources(
     marks = {node: data.mark for node, data in view.hosts.items()}
     if is_gated:
         # The trial's host may not have reported yet that the new version has started there.
-        tried_on = place.node if place.session else last
+        tried_on = allocation.node if allocation.session else last
         kept = [node for node, mark in marks.items() if mark == origin.base and node != tried_on]
         kept.sort(key=lambda node: view.hosts[node].is_original)  # a replica knows its time
         if not kept:
@@ -58,25 +58,27 @@ def sources(
                 "conflict", f"no host in reach has the snapshot of {name} from before its trial"
             )
         return Sources(tuple(kept), origin.base)
-    if place.session:
-        for replica in view.hosts.get(NodeId(place.node), HostData(name)).replicas:
+    if allocation.session:
+        for replica in view.hosts.get(NodeId(allocation.node), HostData(name)).replicas:
             marks[replica.node] = max(replica.mark, marks.get(replica.node, NO_MARK))
-        marks = {n: mark for n, mark in marks.items() if n != place.node and mark != NO_MARK}
+        marks = {n: mark for n, mark in marks.items() if n != allocation.node and mark != NO_MARK}
     marks = {node: mark for node, mark in marks.items() if not is_lost(mark, origin.lost)}
-    if not marks and place.session:
-        return Sources((NodeId(place.node),))
+    if not marks and allocation.session:
+        return Sources((NodeId(allocation.node),))
     if not marks:
         raise Refused("conflict", f"no host in reach has a snapshot of {name}: muster data {name}")
     best = max(marks.values())
     nodes = [node for node, mark in marks.items() if mark == best]
-    if place.session:
+    if allocation.session:
         return Sources(tuple(nodes), best)
-    has_all = place.ended is not None and best == VolumeVersion(place.ended.epoch, LIVE)
+    has_all = allocation.ended is not None and best == VolumeVersion(allocation.ended.epoch, LIVE)
     never_began = last in nodes and best == origin.base
     if not (has_all or never_began or stale):
         raise Refused("conflict", f"the newest data of {name} are on no host in reach")
     # Somebody may have edited the original, also since its host last reported.
     edits = {node: view.hosts[node].edits for node in nodes}
     nodes = [node for node in nodes if edits[node] == max(edits.values())]
-    nodes.sort(key=lambda node: (not view.hosts[node].is_original, node != (place.node or last)))
+    nodes.sort(
+        key=lambda node: (not view.hosts[node].is_original, node != (allocation.node or last))
+    )
     return Sources(tuple(nodes), best)

@@ -3,18 +3,18 @@
 A lease ends the programs of a host that lives. A host that hangs cannot count: what it was about to
 write may reach a shared disk minutes later. So such a program waits until its old host is off.
 
-**Only an expired session counts.** `Place.unfenced` names the session that holds such an instance.
-It stays when the session expires, until that host is off. A worker that ended gracefully has no
-instances left. Neither has a host with another session: a worker opens one only when nothing of the
-last one runs.
+**Only an expired session counts.** `Allocation.unfenced` names the session that holds such an
+instance. It stays when the session expires, until that host is off. A worker that ended gracefully
+has no instances left. Neither has a host with another session: a worker opens one only when nothing
+of the last one runs.
 
 **The result is stored** at `fences/NODE`, with the session. So the next leader knows it, and one
 run of the command is enough for all programs of that host. A leader that loses its leadership while
 the command runs cannot store the result, and the next one runs the command again.
 
 **Nobody is fenced for nothing.** The command runs only while an instance could start elsewhere at
-once. A program that was removed keeps its `Place.unfenced`, because a new one of the same name may
-use the same disk.
+once. A program that was removed keeps its `Allocation.unfenced`, because a new one of the same name
+may use the same disk.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import Final
 import msgspec
 
 from muster_protocol.programs.reasons import Code, Reason
-from muster_protocol.programs.records import Fence, Place, Program, StoredRecord
+from muster_protocol.programs.records import Allocation, Fence, Program, StoredRecord
 from muster_protocol.programs.wording import say
 from muster_protocol.types import NodeId
 
@@ -54,43 +54,46 @@ class Fencing(msgspec.Struct, eq=False):
     due: dict[str, UnresponsiveHost] = {}
     """The hosts for which programs wait, by node."""
 
-    def is_off(self, place: Place) -> bool:
+    def is_off(self, allocation: Allocation) -> bool:
         """Nothing of the unresponsive session can still run."""
-        last = self._last(place)
-        has_left = place.node in self.present or place.unfenced in self.left
+        last = self._last(allocation)
+        has_left = allocation.node in self.present or allocation.unfenced in self.left
         return has_left or (last is not None and not last.why)
 
-    def marked(self, program: Program, place: Place, session: str) -> Place:
-        """This place with the session that may have to be fenced, if its program asks for fencing.
-        `session`: the one that gets the instance, or was lost with it; "" after a reported end."""
-        return msgspec.structs.replace(place, unfenced=session if program.fence else "")
+    def marked(self, program: Program, allocation: Allocation, session: str) -> Allocation:
+        """This allocation with the session that may have to be fenced, if its program asks for
+        fencing. `session`: the one that gets the instance, or was lost with it; "" after a reported
+        end."""
+        return msgspec.structs.replace(allocation, unfenced=session if program.fence else "")
 
-    def is_resolved(self, program: Program, place: Place) -> bool:
+    def is_resolved(self, program: Program, allocation: Allocation) -> bool:
         """Whether a free instance still names a session that needs no fencing any more."""
-        return bool(place.unfenced) and (not program.fence or self.is_off(place))
+        return bool(allocation.unfenced) and (not program.fence or self.is_off(allocation))
 
-    def retained(self, place: Place) -> Place | None:
-        """The part of a removed instance's place that has to stay; None if there is none."""
-        if not place.unfenced or self.is_off(place):
+    def retained(self, allocation: Allocation) -> Allocation | None:
+        """The part of a removed instance's allocation that has to stay; None if there is none."""
+        if not allocation.unfenced or self.is_off(allocation):
             return None
-        return Place(node=place.node, unfenced=place.unfenced)
+        return Allocation(node=allocation.node, unfenced=allocation.unfenced)
 
-    def wait(self, program: str, place: Place) -> Reason:
+    def wait(self, program: str, allocation: Allocation) -> Reason:
         """Have the host of this instance fenced. Returns the reason for which the instance
         waits."""
-        host = self.due.get(place.node, UnresponsiveHost(NodeId(place.node), place.unfenced, ()))
+        host = self.due.get(
+            allocation.node, UnresponsiveHost(NodeId(allocation.node), allocation.unfenced, ())
+        )
         programs = tuple(dict.fromkeys((*host.programs, program)))
-        self.due[place.node] = msgspec.structs.replace(host, programs=programs)
-        name = self.name(place.node)
-        last = self._last(place)
+        self.due[allocation.node] = msgspec.structs.replace(host, programs=programs)
+        name = self.name(allocation.node)
+        last = self._last(allocation)
         if last is None:
             return say(Code.FENCING, host=name)
         return f"{name} is unresponsive, and could not be fenced: {last.why}"
 
-    def _last(self, place: Place) -> Fence | None:
+    def _last(self, allocation: Allocation) -> Fence | None:
         """The newest attempt to fence this session."""
-        entry = self.fences.get(place.node)
-        return entry.record if entry and entry.record.session == place.unfenced else None
+        entry = self.fences.get(allocation.node)
+        return entry.record if entry and entry.record.session == allocation.unfenced else None
 
 
 def to_try(

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from muster_protocol.programs.exchange import Phase
 from muster_protocol.programs.reasons import Code, Reason
-from muster_protocol.programs.records import Place, Program
+from muster_protocol.programs.records import Allocation, Program
 from muster_protocol.programs.schedule import next_run, why_never
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler import gpus, instances
@@ -77,7 +77,7 @@ class GpuQueue:
         replaces the instance's earlier reservation."""
         needed = self._program(instance).task.gpus
         move = self._decision.stored.moves.get(instance)
-        home = self._decision.place(instance).node
+        home = self._decision.allocation(instance).node
 
         def rank(choice: Choice) -> tuple[int, bool, bool]:
             missing = max(0, needed - self._available(instance, choice.node))
@@ -103,18 +103,18 @@ class GpuQueue:
     def _reserve_previous(self) -> None:
         """Reserve for free instances the GPUs that they had. One that may overlap even runs on
         them still, if its host was cut off."""
-        free = [each for each in self.instances if not self._decision.place(each).session]
+        free = [each for each in self.instances if not self._decision.allocation(each).session]
         for instance in free:
             task = self._program(instance).task
             if task.may_overlap and (node := self._hosts.still_running(*instance)):
                 self._take(instance, node, task.gpus)
         for instance in free:
             program = self._program(instance)
-            place = self._decision.place(instance)
-            if instance in self._reservations or not _is_restarting(program, place):
+            allocation = self._decision.allocation(instance)
+            if instance in self._reservations or not _is_restarting(program, allocation):
                 continue
-            if not self._hosts.why_not_here(instance[0], program, place.node):
-                self._take(instance, place.node, min(place.gpus, program.task.gpus))
+            if not self._hosts.why_not_here(instance[0], program, allocation.node):
+                self._take(instance, allocation.node, min(allocation.gpus, program.task.gpus))
 
     def _take(self, instance: InstanceKey, node: str, wanted: int) -> None:
         count = max(0, min(wanted, self._hosts.free_gpus(node) - self._reserved[node]))
@@ -139,46 +139,46 @@ class GpuQueue:
         return [each for each in willing if attainable(each.node) >= task.gpus]
 
     def _own(self, instance: InstanceKey, node: str) -> int:
-        place = self._decision.place(instance)
-        return place.gpus if place.session and place.node == node else 0
+        allocation = self._decision.allocation(instance)
+        return allocation.gpus if allocation.session and allocation.node == node else 0
 
     def _rank(self, instance: InstanceKey) -> tuple[Priority, float, int]:
         decision = self._decision
         declared = decision.stored.programs[instance[0]]
         program = declared.record
-        place = decision.place(instance)
+        allocation = decision.allocation(instance)
         state = decision.state(instance)
         is_ending = state is not None and state.phase in (Phase.STOPPING, Phase.ENDED)
         if is_ending or instance in decision.previous_leaving:
             priority = Priority.LEAVING
-        elif _is_restarting(program, place):
-            return Priority.RESTARTING, 0.0, -decision.stored.places[instance].revision
+        elif _is_restarting(program, allocation):
+            return Priority.RESTARTING, 0.0, -decision.stored.allocations[instance].revision
         else:
             priority = Priority.JOB if program.task.once else Priority.SERVICE
-        return priority, _due_since(program, place), declared.revision
+        return priority, _due_since(program, allocation), declared.revision
 
     def _program(self, instance: InstanceKey) -> Program:
         return self._decision.stored.programs[instance[0]].record
 
 
-def _is_restarting(program: Program, place: Place) -> bool:
+def _is_restarting(program: Program, allocation: Allocation) -> bool:
     """Whether a free instance is between two starts. A job is, if it was replaced while it ran, or
     is retried."""
-    ended = place.ended
-    if place.session or ended is None:
+    ended = allocation.ended
+    if allocation.session or ended is None:
         return False
     if not program.task.once:
-        return not (place.has_given_up and place.version == program.version)
-    if program.has_schedule or instances.is_over(program, place):
+        return not (allocation.has_given_up and allocation.version == program.version)
+    if program.has_schedule or instances.is_over(program, allocation):
         return False
     return ended.was_interrupted and ended.wall >= program.declared_wall
 
 
-def _due_since(program: Program, place: Place) -> float:
+def _due_since(program: Program, allocation: Allocation) -> float:
     """When an instance began to wait. A schedule keeps its position while more runs come due."""
-    if program.asked_wall > place.due_wall and program.has_schedule:
+    if program.asked_wall > allocation.due_wall and program.has_schedule:
         return program.asked_wall
     if not program.cron or why_never(program.cron, program.zone):
         return program.declared_wall
-    last = max(program.declared_wall, place.due_wall)
+    last = max(program.declared_wall, allocation.due_wall)
     return next_run(program.cron, program.zone, after=last, delay_s=program.delay_s)

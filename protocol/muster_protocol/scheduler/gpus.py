@@ -1,7 +1,7 @@
 """How many GPUs of each host are in use, and the notes of instances that wait for one.
 
-The leader only counts. The worker picks the devices. The counts come from the stored places, so a
-new leader has them at once, and a GPU is in use until the end of its instance is stored.
+The leader only counts. The worker picks the devices. The counts come from the stored allocations,
+so a new leader has them at once, and a GPU is in use until the end of its instance is stored.
 `gpu_queue` decides who gets the free ones.
 """
 
@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from muster_protocol.programs.reasons import Code, Reason, code_of
-from muster_protocol.programs.records import Place, Program
+from muster_protocol.programs.records import Allocation, Program
 from muster_protocol.programs.wording import say
 
 
@@ -19,18 +19,20 @@ class GpuUsage:
     """The GPUs that instances hold, by node."""
 
     def __init__(
-        self, places: Iterable[tuple[str, Place]] = (), programs: Mapping[str, Program] = {}
+        self,
+        allocations: Iterable[tuple[str, Allocation]] = (),
+        programs: Mapping[str, Program] = {},
     ) -> None:
-        """`places`: all of them, each with the name of its program."""
+        """`allocations`: all of them, each with the name of its program."""
         self.used: Counter[str] = Counter()
         self.by_services: Counter[str] = Counter()
         """Those that do not become free by waiting."""
-        for name, place in places:
-            if place.session and place.gpus:
-                self.used[place.node] += place.gpus
+        for name, allocation in allocations:
+            if allocation.session and allocation.gpus:
+                self.used[allocation.node] += allocation.gpus
                 program = programs.get(name)
                 if program is not None and program.is_wanted and not program.task.once:
-                    self.by_services[place.node] += place.gpus
+                    self.by_services[allocation.node] += allocation.gpus
 
 
 def format_gpus(count: int) -> str:
@@ -45,9 +47,9 @@ def why_too_few(*, needed: int, installed: int) -> Reason:
     return say(Code.TOO_FEW_GPUS, gpus=f"only {format_gpus(installed)}" if installed else "no GPU")
 
 
-def is_busy(why_not: Reason) -> bool:
+def is_busy(reason: Reason) -> bool:
     """Whether a host lacks nothing but free GPUs."""
-    return code_of(why_not) in (Code.GPUS_BUSY, Code.GPUS_RESERVED)
+    return code_of(reason) in (Code.GPUS_BUSY, Code.GPUS_RESERVED)
 
 
 def queued_note(program: Program, *, ahead: int) -> Reason:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import collections
 
 from muster_protocol.programs.exchange import InstanceState, Phase
-from muster_protocol.programs.records import Place, Program, StoredRecord
+from muster_protocol.programs.records import Allocation, Program, StoredRecord
 from muster_protocol.programs.rollouts import Rollout
 from muster_protocol.scheduler.gpus import GpuUsage
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
@@ -15,15 +15,15 @@ class HeldInstances:
     """The instances that workers hold, by session and by node."""
 
     def __init__(self, stored: StoredPrograms) -> None:
-        self.places = stored.places
+        self.allocations = stored.allocations
         self.programs = stored.programs
         records = {name: entry.record for name, entry in stored.programs.items()}
         self.classes = {name: each.version for name, each in records.items() if each.keyed}
         """The versions of the keyed classes, by name."""
-        self.by_session: dict[str, list[tuple[InstanceKey, StoredRecord[Place]]]] = (
+        self.by_session: dict[str, list[tuple[InstanceKey, StoredRecord[Allocation]]]] = (
             collections.defaultdict(list)
         )
-        for instance, entry in self.places.items():
+        for instance, entry in self.allocations.items():
             if entry.record.session:
                 self.by_session[entry.record.session].append((instance, entry))
         self.by_node: collections.Counter[str] = collections.Counter()
@@ -36,8 +36,8 @@ class HeldInstances:
         }
         self.turns = {node: n for n, node in enumerate(sorted(newest, key=newest.__getitem__), 1)}
         """The nodes in the order in which they got their newest instance: 1 waits longest."""
-        places = ((name, entry.record) for (name, _), entry in self.places.items())
-        self.gpus = GpuUsage(places, records)
+        allocations = ((name, entry.record) for (name, _), entry in self.allocations.items())
+        self.gpus = GpuUsage(allocations, records)
 
 
 def may_stay(state: InstanceState, stored: StoredPrograms) -> bool:
@@ -46,23 +46,23 @@ def may_stay(state: InstanceState, stored: StoredPrograms) -> bool:
     if state.phase is Phase.ENDED:
         return True  # there is nothing to stop
     program = stored.programs.get(state.name)
-    place = stored.places.get((state.name, state.slot))
+    allocation = stored.allocations.get((state.name, state.slot))
     if program is None or not (program.record.is_wanted and program.record.task.may_overlap):
         return False
     # If no open session has the instance, its host may get it back. Otherwise it runs on another
     # host.
-    return place is None or place.record.session not in stored.sessions
+    return allocation is None or allocation.record.session not in stored.sessions
 
 
-def is_superseded(place: Place, program: Program, rollout: Rollout | None) -> bool:
+def is_superseded(allocation: Allocation, program: Program, rollout: Rollout | None) -> bool:
     """Whether a service has got other code since this instance was assigned. If it has not started
     yet, it never does: it would run the new code under the rules for the old. Nor does a job that
     needs another number of GPUs by now."""
-    if place.gpus != program.task.gpus:
+    if allocation.gpus != program.task.gpus:
         return True
-    if program.task.once or place.version == program.version:
+    if program.task.once or allocation.version == program.version:
         return False
     is_current = rollout is not None and rollout.version == program.version
-    if rollout is not None and is_current and place.version in rollout.continuing:
+    if rollout is not None and is_current and allocation.version in rollout.continuing:
         return False
-    return not 0 < program.alike_since <= place.version
+    return not 0 < program.alike_since <= allocation.version

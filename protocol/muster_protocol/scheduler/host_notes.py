@@ -33,13 +33,13 @@ def no_host_notes(
 def no_other_host_notes(stored: StoredPrograms, hosts: Hosts) -> dict[InstanceKey, Reason]:
     """For each running service that no other host could take over if its own died: why not."""
     notes = {}
-    for instance, place in stored.places.items():
+    for instance, allocation in stored.allocations.items():
         entry = stored.programs.get(instance[0])
-        if not place.record.session or entry is None or not entry.record.is_wanted:
+        if not allocation.record.session or entry is None or not entry.record.is_wanted:
             continue  # the instance does not run, or should not
         if entry.record.task.once or not may_move(entry.record):
             continue  # its user does not expect another host to take over
-        unwanted = hosts.unwanted(entry.record, but=place.record.node)
+        unwanted = hosts.unwanted(entry.record, but=allocation.record.node)
         if unwanted is not None:
             notes[instance] = explained("no other host can run it", unwanted)
     return notes
@@ -55,9 +55,9 @@ def no_spare_notes(
         program = entry.record
         if program.task.deps is None or program.task.once or program.everywhere:
             continue
-        held = {key: each.record for key, each in stored.places.items() if key[0] == name}
-        held = {key: place for key, place in held.items() if place.session}
-        busy = {place.node for place in held.values()}
+        held = {key: each.record for key, each in stored.allocations.items() if key[0] == name}
+        held = {key: allocation for key, allocation in held.items() if allocation.session}
+        busy = {allocation.node for allocation in held.values()}
         if program.keyed and len(busy) > 1:
             continue  # its hosts take over from each other
         spare = hosts.answers(name, program).keys() - busy

@@ -21,7 +21,7 @@ from muster_protocol.programs.exchange import (
 from muster_protocol.programs.images import DIGESTS_SINCE, is_pinned, is_unresolved
 from muster_protocol.programs.options import is_too_new
 from muster_protocol.programs.reasons import Code, Reason, code_of
-from muster_protocol.programs.records import Drain, Place, Program, StoredRecord
+from muster_protocol.programs.records import Allocation, Drain, Program, StoredRecord
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.capacity import Memory, Shortage
 from muster_protocol.scheduler.gpus import GpuUsage
@@ -67,7 +67,7 @@ class Hosts:
         *,
         workers: Mapping[str, ReportedWorker],
         counts: Mapping[str, int],
-        places: Iterable[tuple[str, Place]],
+        allocations: Iterable[tuple[str, Allocation]],
         drains: Mapping[str, StoredRecord[Drain]],
         names: Mapping[NodeId, str],
         strategy: Strategy = "weighted",
@@ -77,9 +77,9 @@ class Hosts:
         gpus: GpuUsage | None = None,
     ) -> None:
         """`workers`: by session, only those that may get instances. `counts`: how many each node
-        has. `places`: of the programs that are evaluated, with their names. `names`: of the nodes.
-        `turns`: higher for a node that got an instance later. `memory`: is asked only if a program
-        is evaluated. `classes`: the keyed ones. All shards of one count as one instance."""
+        has. `allocations`: of the programs that are evaluated, with their names. `names`: of the
+        nodes. `turns`: higher for a node that got an instance later. `memory`: is asked only if a
+        program is evaluated. `classes`: the keyed ones. All shards of one count as one instance."""
         self._strategy = strategy
         self._drains = drains
         self._names = names
@@ -97,11 +97,11 @@ class Hosts:
         """How many instances of each program that is evaluated each node has."""
         self._homes: dict[str, set[str]] = collections.defaultdict(set)
         """The nodes where each program runs, or ran last."""
-        for name, place in places:
-            if place.node:
-                self._homes[name].add(place.node)
-            if place.session:
-                self.instances_by_program[name, place.node] += 1
+        for name, allocation in allocations:
+            if allocation.node:
+                self._homes[name].add(allocation.node)
+            if allocation.session:
+                self.instances_by_program[name, allocation.node] += 1
 
     def add(self, name: str, node: str) -> None:
         """This node gets one more instance of this program."""
@@ -147,7 +147,7 @@ class Hosts:
         return not need or self._free(node) >= need
 
     def free_gpus(self, node: str) -> int:
-        """The GPUs that no stored place holds. Negative if the host has lost some."""
+        """The GPUs that no stored allocation holds. Negative if the host has lost some."""
         return self._installed_gpus(node) - self._gpus.used[node]
 
     def gpus_beside_services(self, node: str) -> int:
@@ -221,8 +221,8 @@ class Hosts:
     @functools.cached_property
     def _runnable_everywhere(self) -> frozenset[tuple[str, int]]:
         """The programs that every host has checked and can run, by name and version."""
-        answers = dict.fromkeys(worker.answers for _, worker in self._by_node.values())
-        able = [each.runnable for each in answers]
+        replies = dict.fromkeys(worker.answers for _, worker in self._by_node.values())
+        able = [each.runnable for each in replies]
         return able[0].intersection(*able[1:]) if able else frozenset()
 
     def session(self, node: NodeId) -> str:
@@ -256,9 +256,9 @@ class Hosts:
             if each == name and count > 0
         ]
 
-    def loss(self, place: Place) -> dict[str, object]:
+    def loss(self, allocation: Allocation) -> dict[str, object]:
         """The data of a signal about a start that lacks the newest changes."""
-        origin = place.origin
+        origin = allocation.origin
         if origin is None or origin.base == origin.before:
             return {}
         since, until = map(datetime.fromtimestamp, (origin.wall, origin.until))
@@ -339,8 +339,8 @@ class Hosts:
 
     def refusals(self, name: str, program: Program) -> list[Reason]:
         """The reasons of the hosts that have checked this program, and cannot run it."""
-        answers = (worker.answers.of for _, worker in self._by_node.values())
-        fits = (each.get((name, program.version)) for each in answers)
+        replies = (worker.answers.of for _, worker in self._by_node.values())
+        fits = (each.get((name, program.version)) for each in replies)
         return [fit.reason for fit in fits if fit is not None and is_refusal(fit.reason)]
 
     def answers(self, name: str, program: Program) -> dict[NodeId, Reason]:
@@ -376,10 +376,10 @@ class Hosts:
         for node in self._by_node:
             if node == but:
                 continue
-            why_not = excluded(program, self._candidate(node, "", program))
-            if not why_not:
+            reason = excluded(program, self._candidate(node, "", program))
+            if not reason:
                 return None
-            choices.append(Choice(node, self.name(node), why_not, 0.0))
+            choices.append(Choice(node, self.name(node), reason, 0.0))
         return choices
 
     def why_not_here(self, name: str, program: Program, node: str) -> Reason:
@@ -387,8 +387,8 @@ class Hosts:
         if NodeId(node) not in self._by_node:
             return ""
         host = self._candidate(NodeId(node), name, program)
-        if why_not := excluded(program, host):
-            return why_not
+        if reason := excluded(program, host):
+            return reason
         return (host.fit or "") if program.task.where else ""
 
     def _candidate(

@@ -1,5 +1,5 @@
 """The leader's part in pinning images (`programs.images`): which hosts look up which tags, which of
-their answers counts, and whether the hosts have the same images."""
+their replies counts, and whether the hosts have the same images."""
 
 from __future__ import annotations
 
@@ -96,8 +96,8 @@ class Images:
         for lookup in lookups if self._hosts else ():
             self._requested[lookup] = now
             if lookup.source == "pull" and (older := self._older(lookup)):
-                why = f"the muster-worker of {older[0]} is older: restart it"
-                results[lookup.image] = HostImage(error=why)
+                reason = f"the muster-worker of {older[0]} is older: restart it"
+                results[lookup.image] = HostImage(error=reason)
             elif (found := self._result(lookup, now)) is not None:
                 results[lookup.image] = found
         return results
@@ -124,11 +124,11 @@ class Images:
         return [name for name, worker in asked.items() if worker.renew.version < DIGESTS_SINCE]
 
     def _result(self, lookup: ImageLookup, now: float) -> HostImage | None:
-        """The answer that counts; None while a better one may come."""
+        """The reply that counts; None while a better one may come."""
         workers = [w for w in self._asked(lookup).values() if w.renew.version >= DIGESTS_SINCE]
-        answers = [worker.images[lookup] for worker in workers if lookup in worker.images]
-        best = max(answers, key=_rank, default=HostImage(error="no host can run it"))
-        if len(answers) == len(workers):
+        replies = [worker.images[lookup] for worker in workers if lookup in worker.images]
+        best = max(replies, key=_rank, default=HostImage(error="no host can run it"))
+        if len(replies) == len(workers):
             return best
         if not (best.id or (lookup.source == "tag" and not best.error)):
             return None
@@ -154,13 +154,13 @@ class Images:
         found = {}
         for lookup in self._standing:
             asked = self._asked(lookup)
-            answers = {name: w.images[lookup] for name, w in asked.items() if lookup in w.images}
+            replies = {name: w.images[lookup] for name, w in asked.items() if lookup in w.images}
             program = self._programs[lookup.program].record
             problem = None
             if lookup.source == "tag" and not lookup.digest:
-                problem = _difference(lookup, answers)
-            elif lookup.source == "digest" and len(asked) - len(answers) <= program.replicas:
-                problem = _unavailable(lookup, answers)
+                problem = _difference(lookup, replies)
+            elif lookup.source == "digest" and len(asked) - len(replies) <= program.replicas:
+                problem = _unavailable(lookup, replies)
             if problem is not None:
                 found[lookup.program] = problem
         return found
@@ -190,9 +190,9 @@ def _rank(image: HostImage) -> tuple[int, ...]:
     return bool(image.id), image.is_moved, image.created, bool(image.digest), image.is_allowed
 
 
-def _difference(lookup: ImageLookup, answers: Mapping[str, HostImage]) -> ImageProblem | None:
+def _difference(lookup: ImageLookup, replies: Mapping[str, HostImage]) -> ImageProblem | None:
     """Hosts with the same architecture have different images under one tag."""
-    present = {name: each for name, each in sorted(answers.items()) if each.id}
+    present = {name: each for name, each in sorted(replies.items()) if each.id}
     ids = dict.fromkeys(each.id for each in present.values())
     if len(ids) == len({each.architecture for each in present.values()}):
         return None

@@ -1,4 +1,4 @@
-"""The lifecycle of one instance of a program, as its `Place` in the store records it.
+"""The lifecycle of one instance of a program, as its `Allocation` in the store records it.
 
     free ──assign──▶ held ──the worker reports the end──▶ free
                        └────the session is closed───────▶ free
@@ -22,7 +22,7 @@ import msgspec
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.programs.agent_names import SHARDS
 from muster_protocol.programs.reasons import Code, code_of
-from muster_protocol.programs.records import InstanceEnd, Place, Program, Task
+from muster_protocol.programs.records import Allocation, InstanceEnd, Program, Task
 from muster_protocol.types import NodeId
 
 STABLE_S: Final = 60.0
@@ -61,70 +61,75 @@ def may_move(program: Program) -> bool:
 
 
 def why_not_now(
-    program: Program, place: Place, wall: float, *, backoff_s_max: float = BACKOFF_S_MAX
+    program: Program, allocation: Allocation, wall: float, *, backoff_s_max: float = BACKOFF_S_MAX
 ) -> str:
     """Why a free instance without a schedule should not start at this moment; "" if it should."""
-    if place.version != program.version or place.ended is None:  # this version has not run yet
+    if (
+        allocation.version != program.version or allocation.ended is None
+    ):  # this version has not run yet
         return ""
-    if is_over(program, place):
+    if is_over(program, allocation):
         return "it has ended"
-    if place.has_given_up:
-        return f"it failed {place.failures} times: see `muster logs`, then `muster restart`"
-    if place.ended.was_interrupted:  # a move or a failover: the backoff came before that run
+    if allocation.has_given_up:
+        return f"it failed {allocation.failures} times: see `muster logs`, then `muster restart`"
+    if allocation.ended.was_interrupted:  # a move or a failover: the backoff came before that run
         return ""
     backoff = ExponentialBackoff(1.0, backoff_s_max)
-    backoff_s = backoff.delay_s(place.failures - 1) if place.failures else 0.0
-    age_s = wall - place.ended.wall
+    backoff_s = backoff.delay_s(allocation.failures - 1) if allocation.failures else 0.0
+    age_s = wall - allocation.ended.wall
     is_backing_off = 0 <= age_s < backoff_s  # the age is negative if a leader's clock was wrong
     return f"it starts again within {backoff_s:.0f} s" if is_backing_off else ""
 
 
-def is_over(program: Program, place: Place) -> bool:
+def is_over(program: Program, allocation: Allocation) -> bool:
     """Whether a job has ended, and is not repeated."""
-    ended = place.ended
-    if not program.task.once or ended is None or place.version != program.version:
+    ended = allocation.ended
+    if not program.task.once or ended is None or allocation.version != program.version:
         return False
     return not (ended.was_interrupted and program.retry)
 
 
-def has_failed(program: Program, place: Place) -> bool:
+def has_failed(program: Program, allocation: Allocation) -> bool:
     """Whether the end of this instance is a failure. So is a job that was interrupted for good."""
-    ended = place.ended
+    ended = allocation.ended
     if ended is None or not program.is_wanted:
         return False
     if ended.was_interrupted:  # and not by a user, who has started it again since
-        return is_over(program, place) and ended.wall >= program.declared_wall
+        return is_over(program, allocation) and ended.wall >= program.declared_wall
     return not program.task.once or ended.code != 0 or bool(ended.why)
 
 
-def assigned(program: Program, place: Place, session: str, node: NodeId) -> Place:
-    """The place of an instance that is assigned to a host."""
-    is_new = place.version != program.version
+def assigned(program: Program, allocation: Allocation, session: str, node: NodeId) -> Allocation:
+    """The allocation of an instance that is assigned to a host."""
+    is_new = allocation.version != program.version
     return msgspec.structs.replace(
-        place,
+        allocation,
         session=session,
         node=node,
         version=program.version,
-        failures=0 if is_new else place.failures,
+        failures=0 if is_new else allocation.failures,
         has_given_up=False,
         boot="",
         gpus=program.task.gpus,
     )
 
 
-def freed(program: Program, place: Place, ended: InstanceEnd, *, lived_s: float | None) -> Place:
-    """The place of an instance that has ended. `lived_s`: None if only its lost host knew that."""
+def freed(
+    program: Program, allocation: Allocation, ended: InstanceEnd, *, lived_s: float | None
+) -> Allocation:
+    """The allocation of an instance that has ended. `lived_s`: None if only its lost host knew
+    that."""
     if lived_s is None:
-        lived_s = ended.wall - place.ended.wall if place.ended is not None else 0.0
+        lived_s = ended.wall - allocation.ended.wall if allocation.ended is not None else 0.0
     was_up = lived_s >= STABLE_S and not program.task.once  # a long job may fail each time
     has_worked = was_up and lived_s >= STABLE_S + _check_grace_s(program.task)
-    failures = 0 if has_worked else place.failures
+    failures = 0 if has_worked else allocation.failures
     if not ended.was_interrupted:
         # A service that ends by itself has failed, whatever its exit code.
         has_succeeded = program.task.once and ended.code == 0 and not ended.why
         failures = 0 if has_succeeded else failures + 1
     return msgspec.structs.replace(
-        place,
+        allocation,
         session="",
         failures=failures,
         has_given_up=failures >= FAILURES_MAX and not was_up,
@@ -144,17 +149,17 @@ def _check_grace_s(task: Task) -> float:
     return health.start_period_s + health.failures * (health.every_s + health.within_s)
 
 
-def avoided(place: Place) -> str:
+def avoided(allocation: Allocation) -> str:
     """The node that gets this instance only if no other can, because it keeps failing there."""
-    return place.node if place.failures == FAILURES_PER_HOST else ""
+    return allocation.node if allocation.failures == FAILURES_PER_HOST else ""
 
 
-def evicted_from(place: Place, wall: float) -> str:
+def evicted_from(allocation: Allocation, wall: float) -> str:
     """The node that this instance has left because it kept failing there, or because that host was
     lost less than `FAILBACK_DELAY_S` ago; "" if there is none."""
-    ended = place.ended
-    if ended is None or ended.node == place.node:
+    ended = allocation.ended
+    if ended is None or ended.node == allocation.node:
         return ""
-    has_failed = place.failures >= FAILURES_PER_HOST and not ended.was_interrupted
+    has_failed = allocation.failures >= FAILURES_PER_HOST and not ended.was_interrupted
     is_lost = code_of(ended.reason) is Code.HOST_LOST and wall - ended.wall < FAILBACK_DELAY_S
     return ended.node if has_failed or is_lost else ""

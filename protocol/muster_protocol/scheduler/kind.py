@@ -14,7 +14,7 @@ import abc
 from typing import ClassVar
 
 from muster_protocol.programs.reasons import Reason
-from muster_protocol.programs.records import InstanceEnd, Place, Program
+from muster_protocol.programs.records import Allocation, InstanceEnd, Program
 from muster_protocol.scheduler import instances
 from muster_protocol.scheduler.changes import ClusterSignal
 from muster_protocol.scheduler.decision import Decision, HostSearch
@@ -39,66 +39,77 @@ class Kind(abc.ABC):
     def __init__(self, program: Program) -> None:
         self.program = program
 
-    # --- the place of an instance -----------------------------------------------------------
+    # --- the allocation of an instance -----------------------------------------------------------
 
-    def why_not_now(self, place: Place, wall: float, boot: str = "") -> Reason:
+    def why_not_now(self, allocation: Allocation, wall: float, boot: str = "") -> Reason:
         """Why a free instance should not start now; "" if it should. `boot`: the boot id of the
         host that its slot names, if it names one."""
-        return instances.why_not_now(self.program, place, wall)
+        return instances.why_not_now(self.program, allocation, wall)
 
     def assigned(
-        self, place: Place, session: str, node: NodeId, wall: float, boot: str = ""
-    ) -> Place:
-        """The place of an instance that a host gets. `boot`: as in `why_not_now`."""
-        return instances.assigned(self.program, place, session, node)
+        self, allocation: Allocation, session: str, node: NodeId, wall: float, boot: str = ""
+    ) -> Allocation:
+        """The allocation of an instance that a host gets. `boot`: as in `why_not_now`."""
+        return instances.assigned(self.program, allocation, session, node)
 
-    def freed(self, place: Place, ended: InstanceEnd, *, lived_s: float | None) -> Place:
-        """The place of an instance that has ended. `lived_s`: None if only its lost host knew."""
-        return instances.freed(self.program, place, ended, lived_s=lived_s)
+    def freed(
+        self, allocation: Allocation, ended: InstanceEnd, *, lived_s: float | None
+    ) -> Allocation:
+        """The allocation of an instance that has ended. `lived_s`: None if only its lost host
+        knew."""
+        return instances.freed(self.program, allocation, ended, lived_s=lived_s)
 
-    def correct_records(self, decision: Decision, instance: InstanceKey, place: Place) -> bool:
+    def correct_records(
+        self, decision: Decision, instance: InstanceKey, allocation: Allocation
+    ) -> bool:
         """Correct the records of a free instance. True if it has to wait for that commit."""
         return False
 
-    def retains_place(self, decision: Decision, instance: InstanceKey) -> bool:
-        """Whether a free instance keeps its place although its slot is not wanted now."""
+    def retains_allocation(self, decision: Decision, instance: InstanceKey) -> bool:
+        """Whether a free instance keeps its allocation although its slot is not wanted now."""
         return False
 
     # --- running instances ------------------------------------------------------------------
 
     @abc.abstractmethod
     def is_outdated(
-        self, decision: Decision, search: HostSearch, instance: InstanceKey, place: Place
+        self, decision: Decision, search: HostSearch, instance: InstanceKey, allocation: Allocation
     ) -> bool:
         """Whether an instance needs a restart to get the newest version."""
 
     @abc.abstractmethod
     def may_replace(
-        self, decision: Decision, search: HostSearch, instance: InstanceKey, place: Place
+        self, decision: Decision, search: HostSearch, instance: InstanceKey, allocation: Allocation
     ) -> bool:
         """Whether an outdated instance may stop now."""
 
-    def is_misplaced(self, decision: Decision, instance: InstanceKey, place: Place) -> bool:
+    def is_misplaced(
+        self, decision: Decision, instance: InstanceKey, allocation: Allocation
+    ) -> bool:
         """Whether an instance should move: its host is drained, or may not run it any more."""
-        return bool(decision.hosts.why_not_here(instance[0], self.program, place.node))
+        return bool(decision.hosts.why_not_here(instance[0], self.program, allocation.node))
 
     # --- the search for a host --------------------------------------------------------------
 
     def pick_host(
-        self, decision: Decision, instance: InstanceKey, place: Place, fitting: list[Choice]
+        self,
+        decision: Decision,
+        instance: InstanceKey,
+        allocation: Allocation,
+        fitting: list[Choice],
     ) -> Choice:
         """Of these hosts, the one where the instance ran last, since nothing moves without a
         reason. Otherwise the best."""
         for choice in fitting:
-            if choice.node == place.node and choice.node != instances.avoided(place):
+            if choice.node == allocation.node and choice.node != instances.avoided(allocation):
                 return choice
         return fitting[0]
 
-    def cached_wait(self, place: Place) -> Reason:
+    def cached_wait(self, allocation: Allocation) -> Reason:
         """The note from `cache_wait`, if it holds for this instance, too; else ""."""
         return ""
 
-    def cache_wait(self, place: Place, note: Reason) -> None:
+    def cache_wait(self, allocation: Allocation, note: Reason) -> None:
         """An instance waits for the checks of hosts, with this note."""
 
     def on_no_verdict(self, decision: Decision, name: str) -> None:
@@ -106,20 +117,22 @@ class Kind(abc.ABC):
 
     # --- events -----------------------------------------------------------------------------
 
-    def on_staying(self, decision: Decision, instance: InstanceKey, place: Place) -> None:
+    def on_staying(self, decision: Decision, instance: InstanceKey, allocation: Allocation) -> None:
         """A running instance stays on its host."""
 
     def on_ended(
-        self, decision: Decision, instance: InstanceKey, place: Place, ended: InstanceEnd
+        self, decision: Decision, instance: InstanceKey, allocation: Allocation, ended: InstanceEnd
     ) -> list[ClusterSignal]:
-        """More signals about an end. `place`: that before the end."""
+        """More signals about an end. `allocation`: that before the end."""
         return []
 
     def on_assigned(
-        self, decision: Decision, instance: InstanceKey, place: Place, after: Place
+        self, decision: Decision, instance: InstanceKey, allocation: Allocation, after: Allocation
     ) -> list[ClusterSignal]:
-        """More signals about a start. `place`, `after`: before and after the assignment."""
+        """More signals about a start. `allocation`, `after`: before and after the assignment."""
         return []
 
-    def on_unassigned(self, decision: Decision, instance: InstanceKey, place: Place) -> None:
+    def on_unassigned(
+        self, decision: Decision, instance: InstanceKey, allocation: Allocation
+    ) -> None:
         """A free instance should start, and has got no host."""

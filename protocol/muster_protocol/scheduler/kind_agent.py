@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from muster_protocol.programs.reasons import Code, code_of
-from muster_protocol.programs.records import Place, Program, StoredRecord
+from muster_protocol.programs.records import Allocation, Program, StoredRecord
 from muster_protocol.scheduler import rollout
 from muster_protocol.scheduler.decision import Decision, HostSearch
 from muster_protocol.scheduler.hosts import Hosts
@@ -35,51 +35,57 @@ class AgentService(Service):
         decision.checks[name] = decision.now
 
     def _has_replacement(
-        self, decision: Decision, search: HostSearch, instance: InstanceKey, place: Place
+        self, decision: Decision, search: HostSearch, instance: InstanceKey, allocation: Allocation
     ) -> bool:
         """Also if a host can try the new version only once this instance has ended."""
-        if not _must_stop_first(place, search.choices(instance, place)):
-            return super()._has_replacement(decision, search, instance, place)
+        if not _must_stop_first(allocation, search.choices(instance, allocation)):
+            return super()._has_replacement(decision, search, instance, allocation)
         decision.check(instance[0])
-        if not self._has_stalled(decision, instance[0], place):
+        if not self._has_stalled(decision, instance[0], allocation):
             return True
         decision.notes[instance] = rollout.KEEPS_EARLIER.format("the first new instance")
         decision.refused[instance] = None
         return False
 
-    def _has_stalled(self, decision: Decision, name: str, running: Place) -> bool:
+    def _has_stalled(self, decision: Decision, name: str, running: Allocation) -> bool:
         """Whether an instance with the version of the `running` one has ended, and its host has not
         started it again. The others must then keep running."""
         hosts = decision.hosts
         for slot in decision.slots(name, self.program):
-            place = decision.place((name, slot))
-            if place.session or place.version != running.version:
+            allocation = decision.allocation((name, slot))
+            if allocation.session or allocation.version != running.version:
                 continue
-            if place.node in hosts and not hosts.why_not_here(name, self.program, place.node):
+            if allocation.node in hosts and not hosts.why_not_here(
+                name, self.program, allocation.node
+            ):
                 return True
         return False
 
-    def on_unassigned(self, decision: Decision, instance: InstanceKey, place: Place) -> None:
+    def on_unassigned(
+        self, decision: Decision, instance: InstanceKey, allocation: Allocation
+    ) -> None:
         """Roll back if no host has ever been able to run the new version. The earlier one has
         ended, perhaps with its host."""
         name = instance[0]
         program = self.program
         if instance not in decision.refused or not _is_verdict(decision.hosts, name, program):
             return
-        earlier = _rollback_target(program, place, decision.stored.earlier.get(name))
+        earlier = _rollback_target(program, allocation, decision.stored.earlier.get(name))
         if earlier is None and decision.hosts.refusals(name, program):
             decision.unloadable[instance] = None
         if earlier is None or decision.now - decision.check(name) < ROLLBACK_DELAY_S:
             return
         earlier = replace(earlier, version=program.version + 1, is_wanted=True)
-        why = str(decision.notes[instance])
-        signal = decision.signal("cluster.agent.reverted", instance, place, why=why)
+        reason = str(decision.notes[instance])
+        signal = decision.signal("cluster.agent.reverted", instance, allocation, why=reason)
         decision.write_program(name, earlier, signal)
 
 
-def _must_stop_first(place: Place, choices: list[Choice]) -> bool:
+def _must_stop_first(allocation: Allocation, choices: list[Choice]) -> bool:
     """Whether a running agent has to end before any host can import its new version."""
-    is_blocked = Code.LOAD_BLOCKED in (code_of(c.why_not) for c in choices if c.node == place.node)
+    is_blocked = Code.LOAD_BLOCKED in (
+        code_of(c.why_not) for c in choices if c.node == allocation.node
+    )
     return is_blocked and all(each.why_not and not is_awaited(each.why_not) for each in choices)
 
 
@@ -91,9 +97,11 @@ def _is_verdict(hosts: Hosts, name: str, program: Program) -> bool:
 
 
 def _rollback_target(
-    program: Program, place: Place, earlier: StoredRecord[Program] | None
+    program: Program, allocation: Allocation, earlier: StoredRecord[Program] | None
 ) -> Program | None:
     """The earlier version of an agent, if it has other code, and the present one has never run."""
     if earlier is None or earlier.record.task.agent == program.task.agent:
         return None
-    return earlier.record if place.version <= earlier.record.version < program.version else None
+    return (
+        earlier.record if allocation.version <= earlier.record.version < program.version else None
+    )

@@ -10,14 +10,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from muster_protocol.programs.records import InstanceEnd, Place
+from muster_protocol.programs.records import Allocation, InstanceEnd
 from muster_protocol.scheduler import rollout
 from muster_protocol.scheduler.decision import Decision, HostSearch
 from muster_protocol.scheduler.kind import Kind
 from muster_protocol.scheduler.stored import InstanceKey
 
 RETRY_BOOT: Final = "again"
-"""In `Place.boot`, in place of the id of a boot whose run has to be repeated."""
+"""In `Allocation.boot`, in place of the id of a boot whose run has to be repeated."""
 
 
 class Job(Kind):
@@ -25,24 +25,32 @@ class Job(Kind):
 
     runs_to_completion = True
 
-    def freed(self, place: Place, ended: InstanceEnd, *, lived_s: float | None) -> Place:
-        after = super().freed(place, ended, lived_s=lived_s)
+    def freed(
+        self, allocation: Allocation, ended: InstanceEnd, *, lived_s: float | None
+    ) -> Allocation:
+        after = super().freed(allocation, ended, lived_s=lived_s)
         if ended.was_interrupted and self.program.retry:
             return self._due_again(after)
         return after
 
-    def _due_again(self, place: Place) -> Place:
-        """The place with which an interrupted run counts as not started."""
-        return replace(place, due_wall=place.due_wall - 1, boot=RETRY_BOOT if place.boot else "")
+    def _due_again(self, allocation: Allocation) -> Allocation:
+        """The allocation with which an interrupted run counts as not started."""
+        return replace(
+            allocation, due_wall=allocation.due_wall - 1, boot=RETRY_BOOT if allocation.boot else ""
+        )
 
     def is_outdated(
-        self, _decision: Decision, _search: HostSearch, _instance: InstanceKey, place: Place
+        self,
+        _decision: Decision,
+        _search: HostSearch,
+        _instance: InstanceKey,
+        allocation: Allocation,
     ) -> bool:
-        return place.version != self.program.version
+        return allocation.version != self.program.version
 
     def may_replace(
-        self, decision: Decision, search: HostSearch, instance: InstanceKey, place: Place
+        self, decision: Decision, search: HostSearch, instance: InstanceKey, allocation: Allocation
     ) -> bool:
         if not rollout.is_its_turn(decision, search, instance, self.program):
             return False
-        return search.find_host(instance, place) is not None
+        return search.find_host(instance, allocation) is not None

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from muster_protocol.programs.exchange import Phase
 from muster_protocol.programs.reasons import Code, Reason, code_of
-from muster_protocol.programs.records import InstanceEnd, Place, Program
+from muster_protocol.programs.records import Allocation, InstanceEnd, Program
 from muster_protocol.scheduler import instances
 from muster_protocol.scheduler.decision import Decision, HostSearch
 from muster_protocol.scheduler.kind_agent import AgentService
@@ -44,17 +44,19 @@ class KeyedClass(AgentService):
         """The note of a shard that waits for checks. Evaluating all hosts for its 63 siblings, too,
         would take most of the leader's time while the hosts import the class."""
 
-    def why_not_now(self, place: Place, wall: float, _boot: str = "") -> str:
+    def why_not_now(self, allocation: Allocation, wall: float, _boot: str = "") -> str:
         longest_s = instances.SHARD_BACKOFF_S_MAX
-        return instances.why_not_now(self.program, place, wall, backoff_s_max=longest_s)
+        return instances.why_not_now(self.program, allocation, wall, backoff_s_max=longest_s)
 
-    def freed(self, place: Place, ended: InstanceEnd, *, lived_s: float | None) -> Place:
-        return replace(super().freed(place, ended, lived_s=lived_s), has_given_up=False)
+    def freed(
+        self, allocation: Allocation, ended: InstanceEnd, *, lived_s: float | None
+    ) -> Allocation:
+        return replace(super().freed(allocation, ended, lived_s=lived_s), has_given_up=False)
 
     def may_replace(
-        self, decision: Decision, search: HostSearch, instance: InstanceKey, place: Place
+        self, decision: Decision, search: HostSearch, instance: InstanceKey, allocation: Allocation
     ) -> bool:
-        if not self._has_replacement(decision, search, instance, place):
+        if not self._has_replacement(decision, search, instance, allocation):
             return False
         name, slot = instance
         if slot == CANARY or not self._awaits_canary(decision, name):
@@ -75,33 +77,41 @@ class KeyedClass(AgentService):
         is_up = state is not None and state.phase is Phase.RUNNING
         return not (is_up and decision.version(canary) == self.program.version)
 
-    def _has_stalled(self, _decision: Decision, _name: str, _running: Place) -> bool:
+    def _has_stalled(self, _decision: Decision, _name: str, _running: Allocation) -> bool:
         return False
 
-    def cached_wait(self, place: Place) -> Reason:
-        return self._waits.get((bool(place.session), place.version), "")
+    def cached_wait(self, allocation: Allocation) -> Reason:
+        return self._waits.get((bool(allocation.session), allocation.version), "")
 
-    def cache_wait(self, place: Place, note: Reason) -> None:
-        self._waits[bool(place.session), place.version] = note
+    def cache_wait(self, allocation: Allocation, note: Reason) -> None:
+        self._waits[bool(allocation.session), allocation.version] = note
 
     def pick_host(
-        self, decision: Decision, instance: InstanceKey, place: Place, fitting: list[Choice]
+        self,
+        decision: Decision,
+        instance: InstanceKey,
+        allocation: Allocation,
+        fitting: list[Choice],
     ) -> Choice:
         """The host with the fewest shards of this class; of equal ones, that where it ran last."""
         name = instance[0]
         evicted = self._evicted_from(decision, name)
 
         def rank(choice: Choice) -> tuple[bool, bool, int, bool]:
-            is_home = choice.node == place.node
+            is_home = choice.node == allocation.node
             others = decision.hosts.instances_by_program[name, choice.node]
-            if is_home and place.session:
+            if is_home and allocation.session:
                 others -= 1
-            is_bad = evicted[choice.node] > EVICTED_MAX or choice.node == instances.avoided(place)
+            is_bad = evicted[choice.node] > EVICTED_MAX or choice.node == instances.avoided(
+                allocation
+            )
             return is_bad, not choice.has_capacity, others, not is_home
 
         return min(fitting, key=rank)
 
-    def is_misplaced(self, decision: Decision, instance: InstanceKey, _place: Place) -> bool:
+    def is_misplaced(
+        self, decision: Decision, instance: InstanceKey, _allocation: Allocation
+    ) -> bool:
         """Also if its host has too many shards."""
         name, slot = instance
         if self._misplaced is None:
@@ -112,7 +122,7 @@ class KeyedClass(AgentService):
         hosts = decision.hosts
         choices = hosts.evaluate(name, self.program)
         shards: dict[str, list[str]] = {each.node: [] for each in choices if each.node}
-        for (program_name, slot), entry in decision.stored.places.items():
+        for (program_name, slot), entry in decision.stored.allocations.items():
             if program_name == name and entry.record.session and entry.record.node in shards:
                 shards[entry.record.node].append(slot)
         excluded = [node for node in shards if hosts.why_not_here(name, self.program, node)]
@@ -137,7 +147,7 @@ class KeyedClass(AgentService):
         if self._evicted is None:
             self._evicted = Counter(
                 instances.evicted_from(entry.record, decision.wall)
-                for (program_name, _), entry in decision.stored.places.items()
+                for (program_name, _), entry in decision.stored.allocations.items()
                 if program_name == name
             )
         return self._evicted

@@ -4,8 +4,8 @@ Each run starts on the best host, and with the newest version. A schedule never 
 often its runs fail. A run that comes due while the last one goes on is skipped, or with
 `Program.waits` starts after it. A signal reports the runs that were missed.
 
-**Jobs at boot** have an instance for each host. Its place names the newest boot that it has
-followed, so each boot brings one run, whoever leads. The place stays while its host is away.
+**Jobs at boot** have an instance for each host. Its allocation names the newest boot that it has
+followed, so each boot brings one run, whoever leads. The allocation stays while its host is away.
 
 **Clocks** may jump. Each time in a record comes from the clock of a leader, or of the node that a
 user asked. Once that clock is set back, such a time may lie a year ahead, and no run would come for
@@ -19,7 +19,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from muster_protocol.programs.reasons import Code, Reason
-from muster_protocol.programs.records import InstanceEnd, Place, Program
+from muster_protocol.programs.records import Allocation, InstanceEnd, Program
 from muster_protocol.programs.schedule import Due, ReportedMisses, run_due, why_never
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.changes import ClusterSignal
@@ -39,58 +39,70 @@ class ScheduledJob(Job):
 
     has_planned_starts = True
 
-    def why_not_now(self, place: Place, wall: float, boot: str = "") -> Reason:
+    def why_not_now(self, allocation: Allocation, wall: float, boot: str = "") -> Reason:
         program = self.program
-        if run_due(program, place, wall, boot) is not None:
+        if run_due(program, allocation, wall, boot) is not None:
             return ""
-        why_not = why_never(program.cron, program.zone) if program.cron else ""
-        return why_not or say(Code.NOT_DUE)
+        reason = why_never(program.cron, program.zone) if program.cron else ""
+        return reason or say(Code.NOT_DUE)
 
     def assigned(
-        self, place: Place, session: str, node: NodeId, wall: float, boot: str = ""
-    ) -> Place:
-        run = run_due(self.program, place, wall, boot)
-        after = super().assigned(place, session, node, wall, boot)
+        self, allocation: Allocation, session: str, node: NodeId, wall: float, boot: str = ""
+    ) -> Allocation:
+        run = run_due(self.program, allocation, wall, boot)
+        after = super().assigned(allocation, session, node, wall, boot)
         return after if run is None else replace(after, due_wall=run.planned)
 
-    def freed(self, place: Place, ended: InstanceEnd, *, lived_s: float | None) -> Place:
-        after = replace(super().freed(place, ended, lived_s=lived_s), has_given_up=False)
-        late = self._overrun(place, ended)
+    def freed(
+        self, allocation: Allocation, ended: InstanceEnd, *, lived_s: float | None
+    ) -> Allocation:
+        after = replace(super().freed(allocation, ended, lived_s=lived_s), has_given_up=False)
+        late = self._overrun(allocation, ended)
         if late is None:
             return after
-        # A run stays due as long as the place names an earlier time.
+        # A run stays due as long as the allocation names an earlier time.
         return replace(after, due_wall=late.planned - 1 if self.program.waits else late.planned)
 
-    def _overrun(self, place: Place, ended: InstanceEnd) -> Due | None:
+    def _overrun(self, allocation: Allocation, ended: InstanceEnd) -> Due | None:
         """The runs that came due while this one ran. They are skipped. With `Program.waits`, the
         newest of them starts now."""
         if ended.was_interrupted and not self.program.waits:
             return None
-        return run_due(self.program, place, ended.wall)
+        return run_due(self.program, allocation, ended.wall)
 
     def is_outdated(
-        self, _decision: Decision, _search: HostSearch, _instance: InstanceKey, _place: Place
+        self,
+        _decision: Decision,
+        _search: HostSearch,
+        _instance: InstanceKey,
+        _allocation: Allocation,
     ) -> bool:
         return False  # the next run has the new version
 
     def pick_host(
-        self, _decision: Decision, _instance: InstanceKey, _place: Place, fitting: list[Choice]
+        self,
+        _decision: Decision,
+        _instance: InstanceKey,
+        _allocation: Allocation,
+        fitting: list[Choice],
     ) -> Choice:
         return fitting[0]
 
     # --- clocks that were ahead -------------------------------------------------------------
 
-    def correct_records(self, decision: Decision, instance: InstanceKey, place: Place) -> bool:
+    def correct_records(
+        self, decision: Decision, instance: InstanceKey, allocation: Allocation
+    ) -> bool:
         # The program comes first: otherwise, a run that a user has asked for would start again.
         program = self._corrected_program(decision.wall)
         if program is not self.program:
             decision.notes[instance] = say(Code.NOT_DUE)
             decision.write_program(instance[0], program)
             return True
-        after = self._corrected_place(decision, instance, place)
-        if after is not place:
+        after = self._corrected_allocation(decision, instance, allocation)
+        if after is not allocation:
             decision.write(instance, after)
-        return after is not place
+        return after is not allocation
 
     def _corrected_program(self, wall: float) -> Program:
         """The record without times that are too far ahead. An extra run that has not started yet
@@ -105,50 +117,60 @@ class ScheduledJob(Job):
             asked_wall=min(program.asked_wall, latest),
         )
 
-    def _corrected_place(self, decision: Decision, _instance: InstanceKey, place: Place) -> Place:
-        """The place without a run that is too far ahead. On a host that joins, boots or takes
+    def _corrected_allocation(
+        self, decision: Decision, _instance: InstanceKey, allocation: Allocation
+    ) -> Allocation:
+        """The allocation without a run that is too far ahead. On a host that joins, boots or takes
         programs again, the runs of a schedule count from now."""
         program = self.program
         wall = decision.wall
-        if program.everywhere and program.cron and not place.due_wall:
-            return replace(place, due_wall=wall)
-        if place.due_wall <= wall + CLOCK_SKEW_S:
-            return place
-        return replace(place, due_wall=max(wall, program.asked_wall))
+        if program.everywhere and program.cron and not allocation.due_wall:
+            return replace(allocation, due_wall=wall)
+        if allocation.due_wall <= wall + CLOCK_SKEW_S:
+            return allocation
+        return replace(allocation, due_wall=max(wall, program.asked_wall))
 
     # --- missed runs ------------------------------------------------------------------------
 
-    def on_staying(self, decision: Decision, instance: InstanceKey, place: Place) -> None:
+    def on_staying(self, decision: Decision, instance: InstanceKey, allocation: Allocation) -> None:
         """Find out whether this run goes on although the next one is due."""
-        run = run_due(self.program, place, decision.wall)
+        run = run_due(self.program, allocation, decision.wall)
         skipped = None if self.program.waits else run
-        decision.publish(self._report_misses(decision, instance, place, skipped, is_skipped=True))
+        decision.publish(
+            self._report_misses(decision, instance, allocation, skipped, is_skipped=True)
+        )
         if run is not None:
             code = Code.NEXT_RUN_WAITS if self.program.waits else Code.RUNS_SKIPPED
             decision.notes[instance] = say(code)
 
     def on_ended(
-        self, decision: Decision, instance: InstanceKey, place: Place, ended: InstanceEnd
+        self, decision: Decision, instance: InstanceKey, allocation: Allocation, ended: InstanceEnd
     ) -> list[ClusterSignal]:
-        run = None if self.program.waits else self._overrun(place, ended)
-        return self._report_misses(decision, instance, place, run, is_skipped=True, is_last=True)
+        run = None if self.program.waits else self._overrun(allocation, ended)
+        return self._report_misses(
+            decision, instance, allocation, run, is_skipped=True, is_last=True
+        )
 
     def on_assigned(
-        self, decision: Decision, instance: InstanceKey, place: Place, after: Place
+        self, decision: Decision, instance: InstanceKey, allocation: Allocation, after: Allocation
     ) -> list[ClusterSignal]:
-        run = run_due(self.program, place, decision.wall, decision.hosts.boot_id(instance[1]))
+        run = run_due(self.program, allocation, decision.wall, decision.hosts.boot_id(instance[1]))
         return self._report_misses(decision, instance, after, run, is_last=True)
 
-    def on_unassigned(self, decision: Decision, instance: InstanceKey, place: Place) -> None:
+    def on_unassigned(
+        self, decision: Decision, instance: InstanceKey, allocation: Allocation
+    ) -> None:
         if decision.may_assign:
-            run = run_due(self.program, place, decision.wall, decision.hosts.boot_id(instance[1]))
-            decision.publish(self._report_misses(decision, instance, place, run))
+            run = run_due(
+                self.program, allocation, decision.wall, decision.hosts.boot_id(instance[1])
+            )
+            decision.publish(self._report_misses(decision, instance, allocation, run))
 
     def _report_misses(
         self,
         decision: Decision,
         instance: InstanceKey,
-        place: Place,
+        allocation: Allocation,
         run: Due | None,
         *,
         is_skipped: bool = False,
@@ -166,8 +188,10 @@ class ScheduledJob(Job):
         signals = []
         if run is not None and runs and run.planned != reported.planned and is_time:
             reported = ReportedMisses(run.planned, decision.now)
-            why = "the run before takes too long" if is_skipped else "no host could start them"
-            signal = decision.signal("cluster.agent.missed", instance, place, runs=runs, why=why)
+            reason = "the run before takes too long" if is_skipped else "no host could start them"
+            signal = decision.signal(
+                "cluster.agent.missed", instance, allocation, runs=runs, why=reason
+            )
             signals.append(signal)
         if not is_last:
             decision.missed[instance] = reported
@@ -178,19 +202,25 @@ class BootJob(ScheduledJob):
     """A job that runs on each host once after each boot (`Program.at_boot`)."""
 
     def assigned(
-        self, place: Place, session: str, node: NodeId, wall: float, boot: str = ""
-    ) -> Place:
-        return replace(super().assigned(place, session, node, wall, boot), boot=boot)
+        self, allocation: Allocation, session: str, node: NodeId, wall: float, boot: str = ""
+    ) -> Allocation:
+        return replace(super().assigned(allocation, session, node, wall, boot), boot=boot)
 
-    def retains_place(self, decision: Decision, instance: InstanceKey) -> bool:
+    def retains_allocation(self, decision: Decision, instance: InstanceKey) -> bool:
         return decision.hosts.is_member(instance[1], self.program)
 
-    def _corrected_place(self, decision: Decision, instance: InstanceKey, place: Place) -> Place:
+    def _corrected_allocation(
+        self, decision: Decision, instance: InstanceKey, allocation: Allocation
+    ) -> Allocation:
         """A boot is also recorded without a run if the host had booted before somebody declared the
         job, or while the schedule is paused."""
-        place = super()._corrected_place(decision, instance, place)
+        allocation = super()._corrected_allocation(decision, instance, allocation)
         facts = decision.hosts.facts(instance[1])
-        if facts is None or facts.boot == place.boot:
-            return place
-        is_older = not place.boot and facts.booted <= self.program.declared_wall
-        return replace(place, boot=facts.boot) if is_older or self.program.is_paused else place
+        if facts is None or facts.boot == allocation.boot:
+            return allocation
+        is_older = not allocation.boot and facts.booted <= self.program.declared_wall
+        return (
+            replace(allocation, boot=facts.boot)
+            if is_older or self.program.is_paused
+            else allocation
+        )

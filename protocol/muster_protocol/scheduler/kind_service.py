@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from muster_protocol.programs.records import Place
+from muster_protocol.programs.records import Allocation
 from muster_protocol.scheduler import rollout
 from muster_protocol.scheduler.decision import Decision, HostSearch
 from muster_protocol.scheduler.kind import Kind
@@ -13,26 +13,26 @@ class Service(Kind):
     """A command, unit, container, group or address that should always run."""
 
     def is_outdated(
-        self, decision: Decision, search: HostSearch, instance: InstanceKey, place: Place
+        self, decision: Decision, search: HostSearch, instance: InstanceKey, allocation: Allocation
     ) -> bool:
-        if rollout.is_updated_in_place(decision, search, instance, self.program, place):
+        if rollout.is_updated_in_place(decision, search, instance, self.program, allocation):
             return False
         newest = decision.rollouts.get(instance[0])
         if newest is not None and decision.version(instance) in newest.continuing:
             return False  # a rollback has returned to its version
-        return place.version != self.program.version
+        return allocation.version != self.program.version
 
     def may_replace(
-        self, decision: Decision, search: HostSearch, instance: InstanceKey, place: Place
+        self, decision: Decision, search: HostSearch, instance: InstanceKey, allocation: Allocation
     ) -> bool:
         if decision.stored.is_gated(instance):
             return True  # it serves nobody, and no other host has its data
         if not rollout.is_its_turn(decision, search, instance, self.program):
             return False
-        return self._has_replacement(decision, search, instance, place)
+        return self._has_replacement(decision, search, instance, allocation)
 
     def _has_replacement(
-        self, _decision: Decision, search: HostSearch, instance: InstanceKey, place: Place
+        self, _decision: Decision, search: HostSearch, instance: InstanceKey, allocation: Allocation
     ) -> bool:
         """Whether a host can run the new version in place of this instance."""
-        return search.find_host(instance, place) is not None
+        return search.find_host(instance, allocation) is not None

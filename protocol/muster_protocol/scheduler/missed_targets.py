@@ -15,7 +15,7 @@ from muster_protocol.types import Severity
 def scores_of(program: Program, instances: Iterable[InstanceView]) -> list[TargetScore]:
     """How the calls of these instances compare with each target of their program."""
     reports = {
-        each.place.node: each.state.calls
+        each.allocation.node: each.state.calls
         for each in instances
         if each.state is not None and each.state.calls is not None and each.state.calls.histogram
     }

@@ -20,7 +20,7 @@ import msgspec
 
 from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S, InstanceState, Phase
 from muster_protocol.programs.reasons import LOADS, Code, Reason, code_of
-from muster_protocol.programs.records import MOVES, Place, Program, StoredRecord
+from muster_protocol.programs.records import MOVES, Allocation, Program, StoredRecord
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.hosts import Hosts
@@ -43,7 +43,7 @@ ASKED: Final = (
 
 
 class TrackedMove(msgspec.Struct, frozen=True):
-    """An instance that moves. `node`, `epoch`: those of the place that it leaves."""
+    """An instance that moves. `node`, `epoch`: those of the allocation that it leaves."""
 
     node: str
     epoch: int
@@ -74,36 +74,38 @@ class MoveTracker:
         """The signals about moves since the last call. `states`: as in `Decision`. `leaving`: the
         instances that have to end on their host."""
         signals = []
-        for instance, entry in stored.places.items():
-            place = entry.record
+        for instance, entry in stored.allocations.items():
+            allocation = entry.record
             move = self.under_way.get(instance)
-            has_died = bool(place.session) and place.session not in stored.sessions
-            may_move = _may_move(stored.programs.get(instance[0]), place)
-            state = states.get((place.session, entry.revision))
+            has_died = bool(allocation.session) and allocation.session not in stored.sessions
+            may_move = _may_move(stored.programs.get(instance[0]), allocation)
+            state = states.get((allocation.session, entry.revision))
             phase = state.phase if state is not None else None
-            ended = place.ended
+            ended = allocation.ended
             lost = ended if ended and code_of(ended.reason) is Code.HOST_LOST else None
-            fails = not place.session and bool(avoided(place))
+            fails = not allocation.session and bool(avoided(allocation))
             is_displaced = has_died or fails or instance in leaving
             if move is None and may_move and is_displaced:
                 if has_died:
-                    why: Reason = say(Code.HOST_LOST)
+                    reason: Reason = say(Code.HOST_LOST)
                 elif fails:
-                    why = say(Code.KEPT_FAILING)
+                    reason = say(Code.KEPT_FAILING)
                 else:
-                    why = self._why(instance, place.node, stored, hosts)
-                self.under_way[instance] = TrackedMove(place.node, entry.revision, why, now)
-                signals.append(_signal("displaced", instance, hosts.name(place.node), why=why))
+                    reason = self._why(instance, allocation.node, stored, hosts)
+                self.under_way[instance] = TrackedMove(allocation.node, entry.revision, reason, now)
+                signals.append(
+                    _signal("displaced", instance, hosts.name(allocation.node), why=reason)
+                )
             elif move is None and may_move and phase is Phase.STARTING and lost:
                 # The leader that gave it to this host has died since.
                 self.under_way[instance] = TrackedMove(lost.node, lost.epoch, lost.reason, now)
             elif move is not None and entry.revision != move.epoch and phase is Phase.RUNNING:
                 del self.under_way[instance]
-                signals.append(_settled(instance, move, place, hosts, now))
+                signals.append(_settled(instance, move, allocation, hosts, now))
         for instance, move in list(self.under_way.items()):
             program = stored.programs.get(instance[0])
             is_wanted = program is not None and program.record.is_wanted
-            if not is_wanted or instance not in stored.places:
+            if not is_wanted or instance not in stored.allocations:
                 del self.under_way[instance]
                 node = hosts.name(move.node)
                 signals.append(_signal("stayed", instance, node, why="somebody has stopped it"))
@@ -130,13 +132,13 @@ class MoveTracker:
             if (
                 instance in self.under_way
                 or now - since < MOVE_TIMEOUT_S
-                or instance not in stored.places
+                or instance not in stored.allocations
             ):
                 continue
             name, slot = instance
             entry = stored.moves[instance]
             self.reasons.pop(instance, None)
-            node = hosts.name(stored.places[instance].record.node)
+            node = hosts.name(stored.allocations[instance].record.node)
             stayed = _signal("stayed", instance, node, to=entry.record, why=notes.get(instance, ""))
             changes.append(
                 PlannedChange(Delete(f"{MOVES}{name}/{slot}", entry.revision), (stayed,))
@@ -163,19 +165,19 @@ def is_preparing(note: Reason) -> bool:
     return code_of(note) in (Code.COPYING, Code.PULLING, *LOADS)
 
 
-def _may_move(program: StoredRecord[Program] | None, place: Place) -> bool:
+def _may_move(program: StoredRecord[Program] | None, allocation: Allocation) -> bool:
     """Whether the end of this instance on its host begins a move. An instance also ends for a new
     version, and then starts again on the same host."""
     if program is None or not program.record.is_wanted:
         return False
     wanted = program.record
-    return place.version == wanted.version and not (wanted.everywhere or wanted.task.once)
+    return allocation.version == wanted.version and not (wanted.everywhere or wanted.task.once)
 
 
 def _settled(
-    instance: InstanceKey, move: TrackedMove, place: Place, hosts: Hosts, now: float
+    instance: InstanceKey, move: TrackedMove, allocation: Allocation, hosts: Hosts, now: float
 ) -> ClusterSignal:
-    node = place.node
+    node = allocation.node
     if node == move.node:
         return _signal("stayed", instance, hosts.name(node), why="it started there again")
     previous = hosts.name(move.node)
@@ -183,7 +185,7 @@ def _settled(
     # A lost host was unresponsive before the move began.
     away_s = took_s + EXPIRY_TIMEOUT_S if code_of(move.why) is Code.HOST_LOST else took_s
     fields = {"previous": previous, "took_s": round(took_s, 3), "away_s": round(away_s, 3)}
-    fields |= {"is_asked": code_of(move.why) in ASKED, **hosts.loss(place)}
+    fields |= {"is_asked": code_of(move.why) in ASKED, **hosts.loss(allocation)}
     return _signal("settled", instance, hosts.name(node), why=move.why, **fields)
 
 

@@ -12,7 +12,7 @@ must not reach another program after somebody has added one.
 **Without a leader.** Each node asks the leader. If no leader answers, the last answer counts for
 `EXPIRY_TIMEOUT_S`, because no instance of an unresponsive host starts elsewhere before that. Then a
 node answers only for programs that go on alone (`Task.may_overlap`). All others on this side have
-ended with their leases. They may run on the other side, so the answer is SERVFAIL, and not "there
+ended with their leases. They may run on the other side, so the reply is SERVFAIL, and not "there
 is none".
 """
 
@@ -60,11 +60,11 @@ def named_programs(
     programs = {name: program for name, program in programs.items() if not program.task.once}
     nodes: dict[str, dict[NodeId, None]] = collections.defaultdict(dict)
     for instance in instances:
-        is_unreported = instance.state is None and instance.place.session in unheard
+        is_unreported = instance.state is None and instance.allocation.session in unheard
         is_presumed = is_unreported and instance.epoch not in doubtful
         is_running = instance.state is not None and instance.state.phase is Phase.RUNNING
         if instance.epoch and (is_presumed or is_running):
-            nodes[instance.name][NodeId(instance.place.node)] = None
+            nodes[instance.name][NodeId(instance.allocation.node)] = None
     label_counts = collections.Counter(map(label, programs))
     return {
         name: NamedProgram(

@@ -15,7 +15,7 @@ from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.programs.exchange import Gpu, HostData, InstanceState, Phase
 from muster_protocol.programs.images import HostImage, ImageLookup
 from muster_protocol.programs.reasons import Cause, Code, Reason, cause_of
-from muster_protocol.programs.records import Fence, NewestReplica, Place, Program, ProgramName
+from muster_protocol.programs.records import Allocation, Fence, NewestReplica, Program, ProgramName
 from muster_protocol.programs.released_reasons import OF_HOST, OF_NOTE, received
 from muster_protocol.programs.rollouts import Failure
 from muster_protocol.programs.wording import say
@@ -54,7 +54,7 @@ class InstanceView(msgspec.Struct, frozen=True, array_like=True):
     name: ProgramName
     slot: str
     epoch: UInt
-    place: Place
+    allocation: Allocation
     state: InstanceState | None = None
     note: str = ""
     is_refused: bool = False
@@ -158,7 +158,7 @@ class ImageProblem(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """The answer to an `OverviewRequest`. `is_leader`: False if this node does not lead; then the
+    """The reply to an `OverviewRequest`. `is_leader`: False if this node does not lead; then the
     rest is empty. `moves`: the plan; None if nobody asked for it, or if an older release leads."""
 
     is_leader: bool
@@ -204,7 +204,7 @@ def is_gated(overview: Overview, name: str) -> bool:
 
 def gpus_in_use(overview: Overview) -> Mapping[str, int]:
     """How many GPUs instances hold on each node."""
-    return gpus.GpuUsage((each.name, each.place) for each in overview.instances).used
+    return gpus.GpuUsage((each.name, each.allocation) for each in overview.instances).used
 
 
 def choices_now(overview: Overview, name: str) -> list[Choice]:
@@ -231,13 +231,13 @@ def unfenced(overview: Overview) -> dict[NodeId, list[InstanceView]]:
     for instance in overview.instances:
         program = overview.programs.get(instance.name)
         if (
-            instance.place.unfenced
+            instance.allocation.unfenced
             and not instance.epoch
             and program is not None
             and program.is_wanted
             and program.fence
         ):
-            waiting.setdefault(NodeId(instance.place.node), []).append(instance)
+            waiting.setdefault(NodeId(instance.allocation.node), []).append(instance)
     return waiting
 
 
@@ -274,20 +274,20 @@ def instances_of(
 ) -> tuple[InstanceView, ...]:
     """All instances that exist, or that wait for a host."""
     views = []
-    for name, slot in sorted({*stored.places, *notes, *_numbered(stored)}):
-        entry = stored.places.get((name, slot))
-        place = entry.record if entry is not None else Place()
+    for name, slot in sorted({*stored.allocations, *notes, *_numbered(stored)}):
+        entry = stored.allocations.get((name, slot))
+        allocation = entry.record if entry is not None else Allocation()
         revision = entry.revision if entry is not None else 0
-        if name not in stored.programs and not place.session:
+        if name not in stored.programs and not allocation.session:
             continue  # it is removed (`Fencing.retained`)
-        state = states.get((place.session, revision))
+        state = states.get((allocation.session, revision))
         note = notes.get((name, slot)) or _slow_stop(stored, name, state)
         views.append(
             InstanceView(
                 name=name,
                 slot=slot,
-                epoch=revision if place.session else 0,
-                place=place,
+                epoch=revision if allocation.session else 0,
+                allocation=allocation,
                 state=state,
                 note=str(note),
                 cause=cause_of(note),

@@ -40,7 +40,7 @@ from muster_protocol.programs.reasons import (
     prefixed,
     with_text,
 )
-from muster_protocol.programs.records import Place, Program
+from muster_protocol.programs.records import Allocation, Program
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.gpus import is_busy, why_too_few
 from muster_protocol.types import NodeId
@@ -108,8 +108,8 @@ def evaluate(
     choices = []
     for host, free_cpu, free_memory, near in zip(candidates, cpu, memory, nearness, strict=True):
         score = _score(_base_score(free_cpu, free_memory, near), host.instances, most)
-        why_not = refusal(program, host) or _why_elsewhere(program, host, running, homes)
-        choices.append(Choice(host.node, host.name, why_not, score, host.has_capacity))
+        reason = refusal(program, host) or _why_elsewhere(program, host, running, homes)
+        choices.append(Choice(host.node, host.name, reason, score, host.has_capacity))
     return sorted(choices, key=lambda choice: _rank(program, choice, avoid))
 
 
@@ -161,14 +161,14 @@ class HostRanking:
         return -_score(self._bases[node], self._counts[node], self._most), node
 
 
-def is_awaited(why_not: Reason) -> bool:
+def is_awaited(reason: Reason) -> bool:
     """Whether a host's check is still under way."""
-    return code_of(why_not) in (Code.UNCHECKED, *LOADS)
+    return code_of(reason) in (Code.UNCHECKED, *LOADS)
 
 
-def is_refusal(why_not: Reason) -> bool:
+def is_refusal(reason: Reason) -> bool:
     """Whether a host cannot run a program, and that will not change by waiting."""
-    return bool(why_not) and code_of(why_not) not in _TRANSIENT and not is_busy(why_not)
+    return bool(reason) and code_of(reason) not in _TRANSIENT and not is_busy(reason)
 
 
 def strays(candidates: Sequence[CandidateHost]) -> list[str]:
@@ -191,8 +191,8 @@ def excluded(program: Program, host: CandidateHost) -> Reason:
     "" if there is no reason."""
     if host.is_drained:
         return "the host is drained"
-    if why_not := mismatch(program, host.name, host.labels):
-        return why_not
+    if reason := mismatch(program, host.name, host.labels):
+        return reason
     return why_too_few(needed=program.task.gpus, installed=host.gpus) if program.task.needs else ""
 
 
@@ -200,8 +200,8 @@ def refusal(program: Program, host: CandidateHost) -> Reason:
     """Why this host cannot get an instance, whatever runs elsewhere; "" if it can."""
     if program.task.units and host.fit is None:
         return say(Code.UNCHECKED)  # the unit may run there, even on a host where it should not
-    if why_not := excluded(program, host):
-        return why_not
+    if reason := excluded(program, host):
+        return reason
     if host.siblings and not (program.everywhere or program.keyed):
         return "an instance runs there already"
     return say(Code.UNCHECKED) if host.fit is None else host.fit
@@ -242,16 +242,18 @@ def _listed(names: list[str]) -> str:
     return ", ".join(names) if len(names) <= NAMED_MAX else f"{len(names)} hosts"
 
 
-def progress(program: Program, place: Place, choices: list[Choice]) -> Reason:
+def progress(program: Program, allocation: Allocation, choices: list[Choice]) -> Reason:
     """The note about hosts that import an agent, such as `loading on n3 (12 s)`, or ""."""
     loading = {each.name: each.why_not for each in choices if code_of(each.why_not) in LOADS}
-    what = " the new version" if place.session and place.version != program.version else ""
+    what = (
+        " the new version" if allocation.session and allocation.version != program.version else ""
+    )
     hosts = [f"{name} ({detail_of(loading[name])})" for name in sorted(loading)]
     code = Code.BUILDING if Code.BUILDING in map(code_of, loading.values()) else Code.LOADING
     return with_text(say(code), f"loading{what} on {_listed(hosts)}") if hosts else ""
 
 
-def under_way(program: Program, place: Place, choices: list[Choice]) -> Reason:
+def under_way(program: Program, allocation: Allocation, choices: list[Choice]) -> Reason:
     """The note about those of these hosts that get ready for an instance; "" if none does."""
 
     def hosts(code: Code) -> list[str]:
@@ -259,7 +261,7 @@ def under_way(program: Program, place: Place, choices: list[Choice]) -> Reason:
 
     if hosts(Code.PULLING):
         return say(Code.PULLING)
-    if note := progress(program, place, choices):
+    if note := progress(program, allocation, choices):
         return note
     checking = say(Code.CHECKING)
     if names := hosts(Code.UNCHECKED):
@@ -278,26 +280,28 @@ def copying(host: str, missing_bytes: int = 0) -> Reason:
     return say(Code.COPYING, host=host, detail=amount, left=amount and f": {amount} to go")
 
 
-def why_not_moved(program: Program, place: Place, choices: list[Choice], target: str) -> Reason:
+def why_not_moved(
+    program: Program, allocation: Allocation, choices: list[Choice], target: str
+) -> Reason:
     """Why an instance does not leave for the host `target` yet."""
     there = [choice for choice in choices if choice.name == target]
-    why_not = there[0].why_not if there else NO_WORKER
-    if code_of(why_not) is Code.NO_REPLICA:  # the next decision orders one
+    reason = there[0].why_not if there else NO_WORKER
+    if code_of(reason) is Code.NO_REPLICA:  # the next decision orders one
         return prefixed(f"it moves to {target}", copying(target))
-    note = summary(f"it cannot move to {target}: {why_not}", there)
-    return under_way(program, place, there) or note
+    note = summary(f"it cannot move to {target}: {reason}", there)
+    return under_way(program, allocation, there) or note
 
 
-def why_none(program: Program, place: Place, choices: list[Choice]) -> Reason:
+def why_none(program: Program, allocation: Allocation, choices: list[Choice]) -> Reason:
     """Why no host can run an instance, each reason once."""
     what = "no host can run it"
-    if note := under_way(program, place, choices):
+    if note := under_way(program, allocation, choices):
         return note
-    if place.session and place.version != program.version:
+    if allocation.session and allocation.version != program.version:
         what = "no host can run the wanted version"
-    elif place.session:  # it still runs, but should move to another host
+    elif allocation.session:  # it still runs, but should move to another host
         what = "no other host can run it"
-        choices = [c for c in choices if c.node != place.node]
+        choices = [c for c in choices if c.node != allocation.node]
     elif program.everywhere and choices:
         what = f"{choices[0].name} cannot run it"
     return explained(what, choices)
@@ -324,4 +328,4 @@ def reasons(choices: list[Choice]) -> str:
     hosts: dict[str, list[str]] = {}
     for choice in sorted(choices, key=lambda choice: choice.name):
         hosts.setdefault(str(choice.why_not), []).append(choice.name)
-    return "; ".join(f"{_listed(names)}: {why_not}" for why_not, names in hosts.items())
+    return "; ".join(f"{_listed(names)}: {reason}" for reason, names in hosts.items())

@@ -7,7 +7,7 @@ These steps are the same for all programs. What differs is in four places:
 
     kind          each program has one: service, agent, keyed class, job, scheduled job, boot job
     constraints   it may have several: everywhere, systemd unit, address, volume
-    fencing       belongs to a place, which may outlive its program
+    fencing       belongs to an allocation, which may outlive its program
     gpu_queue     the instances with GPUs compete, so they come last, and in its order
 """
 
@@ -23,8 +23,8 @@ from muster_protocol.programs.reasons import Code, Reason, code_of
 from muster_protocol.programs.records import (
     OWN_GRANTS_SINCE,
     SAVED_BY_AGENTS,
+    Allocation,
     InstanceEnd,
-    Place,
     StoredRecord,
 )
 from muster_protocol.programs.wording import say
@@ -44,13 +44,13 @@ PREFERRED_TIMEOUT_S: Final = 5.0
 a busy one is worth the wait."""
 
 
-def _awaits_build(prefer: tuple[str, ...], place: Place, choices: list[Choice]) -> bool:
+def _awaits_build(prefer: tuple[str, ...], allocation: Allocation, choices: list[Choice]) -> bool:
     """Whether the host of a running instance still installs packages, or a preferred host of one
     that has never run. Otherwise the fastest build would decide. A failover does not wait."""
     building = [choice for choice in choices if code_of(choice.why_not) is Code.BUILDING]
-    if place.session:
-        return any(choice.node == place.node for choice in building)
-    return not place.node and any(choice.name in prefer for choice in building)
+    if allocation.session:
+        return any(choice.node == allocation.node for choice in building)
+    return not allocation.node and any(choice.name in prefer for choice in building)
 
 
 class Plan:
@@ -76,8 +76,8 @@ class Plan:
 
     def make(self) -> None:
         """Fill the decision."""
-        places = self._stored.places.items()  # in a failover, large programs go first
-        for instance, entry in sorted(places, key=lambda item: -self._hosts.need(item[0][0])):
+        allocations = self._stored.allocations.items()  # in a failover, large programs go first
+        for instance, entry in sorted(allocations, key=lambda item: -self._hosts.need(item[0][0])):
             if instance in self._gpus.instances:
                 continue
             if entry.record.session:
@@ -88,8 +88,8 @@ class Plan:
             if instance not in self._gpus.instances:
                 self._reconcile_free(instance)
         for instance in self._gpus.instances:
-            if self._decision.place(instance).session:
-                self._reconcile_assigned(instance, self._stored.places[instance])
+            if self._decision.allocation(instance).session:
+                self._reconcile_assigned(instance, self._stored.allocations[instance])
             else:
                 self._reconcile_free(instance)
         self._keep_stand_ins()
@@ -104,62 +104,66 @@ class Plan:
     def _reconcile_free(self, instance: InstanceKey) -> None:
         """Start an instance that should run, unless a worker holds it."""
         decision = self._decision
-        place = decision.place(instance)
+        allocation = decision.allocation(instance)
         kind = self._kinds[instance[0]]
-        if place.session or kind.correct_records(decision, instance, place):
+        if allocation.session or kind.correct_records(decision, instance, allocation):
             return
-        if decision.fencing.is_resolved(kind.program, place):
-            decision.write(instance, replace(place, unfenced=""))
+        if decision.fencing.is_resolved(kind.program, allocation):
+            decision.write(instance, replace(allocation, unfenced=""))
         else:
-            self._assign(instance, place)
+            self._assign(instance, allocation)
 
-    def _reconcile_unwanted(self, instance: InstanceKey, place: Place) -> None:
-        """A free instance that should not run. Its place is deleted, unless its program is only
-        stopped, or its kind retains it."""
+    def _reconcile_unwanted(self, instance: InstanceKey, allocation: Allocation) -> None:
+        """A free instance that should not run. Its allocation is deleted, unless its program is
+        only stopped, or its kind retains it."""
         decision = self._decision
         kind = self._kinds.get(instance[0])
-        if kind is None or (kind.program.is_wanted and not kind.retains_place(decision, instance)):
-            retained = decision.fencing.retained(place)
-            if retained != place:
+        if kind is None or (
+            kind.program.is_wanted and not kind.retains_allocation(decision, instance)
+        ):
+            retained = decision.fencing.retained(allocation)
+            if retained != allocation:
                 decision.write(instance, retained)
         elif instance in self._stored.moves and decision.may_assign:
             for constraint in self._constraints[instance[0]]:
-                constraint.move_stopped(instance, place)
+                constraint.move_stopped(instance, allocation)
 
     # --- instances that a worker holds ------------------------------------------------------
 
-    def _reconcile_assigned(self, instance: InstanceKey, entry: StoredRecord[Place]) -> None:
-        place = entry.record
-        state = self._decision.states.get((place.session, entry.revision))
-        if place.session not in self._stored.sessions:
+    def _reconcile_assigned(self, instance: InstanceKey, entry: StoredRecord[Allocation]) -> None:
+        allocation = entry.record
+        state = self._decision.states.get((allocation.session, entry.revision))
+        if allocation.session not in self._stored.sessions:
             self._end(instance, entry, None)  # its worker is unresponsive, or has left
         elif state is not None and state.phase is Phase.ENDED:
             self._end(instance, entry, state)
-        elif instance not in self._wanted or self._must_leave(instance, place):
+        elif instance not in self._wanted or self._must_leave(instance, allocation):
             self._decision.leaving[instance] = None
         else:
             for constraint in self._constraints[instance[0]]:
-                constraint.on_staying(instance, place)
-            self._kinds[instance[0]].on_staying(self._decision, instance, place)
+                constraint.on_staying(instance, allocation)
+            self._kinds[instance[0]].on_staying(self._decision, instance, allocation)
 
     def _end(
-        self, instance: InstanceKey, entry: StoredRecord[Place], state: InstanceState | None
+        self, instance: InstanceKey, entry: StoredRecord[Allocation], state: InstanceState | None
     ) -> None:
         """Record an end. `state`: what the worker reports; None if its session was closed."""
         decision = self._decision
         name, slot = instance
-        place = entry.record
+        allocation = entry.record
         kind = self._kinds.get(name)
-        if state is not None and state.version > place.version:  # it got a new health check
-            place = replace(place, version=state.version)
+        if state is not None and state.version > allocation.version:  # it got a new health check
+            allocation = replace(allocation, version=state.version)
         if kind is None:  # a user has removed it, but a shard could save new agents until now
-            decision.write(instance, decision.fencing.retained(place) if state is None else None)
+            decision.write(
+                instance, decision.fencing.retained(allocation) if state is None else None
+            )
             for prefix in SAVED_BY_AGENTS:
                 decision.changes.append(PlannedChange(DeletePrefix(f"{prefix}{name}/{slot}/")))
             return
         reason = state.reason if state is not None else say(Code.HOST_LOST)
         ended = InstanceEnd(
-            node=place.node,
+            node=allocation.node,
             epoch=entry.revision,
             code=state.code if state is not None else None,
             why=str(reason),
@@ -167,15 +171,15 @@ class Plan:
             wall=decision.wall,
             was_interrupted=state is None or state.was_asked_to_stop,
         )
-        after = kind.freed(place, ended, lived_s=state.age_s if state is not None else None)
-        lost_session = place.session if state is None else ""
+        after = kind.freed(allocation, ended, lived_s=state.age_s if state is not None else None)
+        lost_session = allocation.session if state is None else ""
         after = decision.fencing.marked(kind.program, after, lost_session)
         signals = []
         if instances.has_failed(kind.program, after):
             event = "cluster.agent.parked" if after.has_given_up else "cluster.agent.failed"
             signals.append(decision.signal(event, instance, after, code=ended.code, why=ended.why))
-        signals += kind.on_ended(decision, instance, place, ended)
-        self._hosts.drop(name, place.node)
+        signals += kind.on_ended(decision, instance, allocation, ended)
+        self._hosts.drop(name, allocation.node)
         # Only an interrupted instance may start again at once, so that a move takes one commit.
         may_restart = instance in self._wanted and ended.was_interrupted and not after.unfenced
         if may_restart and instance in self._gpus.instances:
@@ -186,45 +190,49 @@ class Plan:
         if not (may_restart and self._assign(instance, after, *signals)):
             decision.write(instance, after, *signals)
 
-    def _must_leave(self, instance: InstanceKey, place: Place) -> bool:
+    def _must_leave(self, instance: InstanceKey, allocation: Allocation) -> bool:
         """Whether an instance that should run has to end on its host."""
         decision = self._decision
         kind = self._kinds[instance[0]]
         constraints = self._constraints[instance[0]]
         for constraint in constraints:
             constraint.on_running()
-        if kind.is_outdated(decision, self, instance, place):
-            may_replace = kind.may_replace(decision, self, instance, place)
-            return may_replace and all(each.may_replace(instance, place) for each in constraints)
+        if kind.is_outdated(decision, self, instance, allocation):
+            may_replace = kind.may_replace(decision, self, instance, allocation)
+            return may_replace and all(
+                each.may_replace(instance, allocation) for each in constraints
+            )
         if kind.runs_to_completion:
             return False
         for constraint in constraints:
-            constraint.on_serving(instance, place)
+            constraint.on_serving(instance, allocation)
         if instance in self._stored.moves:
-            return self._must_move(instance, place)
-        if not kind.is_misplaced(decision, instance, place):
+            return self._must_move(instance, allocation)
+        if not kind.is_misplaced(decision, instance, allocation):
             return False
-        choice = self.find_host(instance, place)
-        return choice is not None and choice.node != place.node
+        choice = self.find_host(instance, allocation)
+        return choice is not None and choice.node != allocation.node
 
-    def _must_move(self, instance: InstanceKey, place: Place) -> bool:
+    def _must_move(self, instance: InstanceKey, allocation: Allocation) -> bool:
         """Whether an instance has to end, because an operator moves it to a host that fits."""
         target = self._stored.moves[instance].record
-        if self._hosts.name(place.node) == target:  # it has arrived
+        if self._hosts.name(allocation.node) == target:  # it has arrived
             self._decision.delete_move(instance)
             return False
-        choice = self.find_host(instance, place)
+        choice = self.find_host(instance, allocation)
         if choice is not None and choice.name != target:
-            choices = self.choices(instance, place)
+            choices = self.choices(instance, allocation)
             program = self._kinds[instance[0]].program
             self._decision.notes[instance] = placement.why_not_moved(
-                program, place, choices, target
+                program, allocation, choices, target
             )
         return choice is not None and choice.name == target
 
     # --- free instances ---------------------------------------------------------------------
 
-    def _assign(self, instance: InstanceKey, place: Place, *end_signals: ClusterSignal) -> bool:
+    def _assign(
+        self, instance: InstanceKey, allocation: Allocation, *end_signals: ClusterSignal
+    ) -> bool:
         """Assign a free instance to a host. False if it stays free; a note then has the reason.
 
         An instance that has just ended is assigned in the commit that records its end.
@@ -233,22 +241,22 @@ class Plan:
         decision = self._decision
         name, slot = instance
         kind = self._kinds[name]
-        why_not = self._why_on_hold()
-        why_not = why_not or kind.why_not_now(place, decision.wall, self._hosts.boot_id(slot))
-        if why_not:  # such as a backoff after a failure, or a run that is not due
-            decision.notes[instance] = why_not
+        reason = self._why_on_hold()
+        reason = reason or kind.why_not_now(allocation, decision.wall, self._hosts.boot_id(slot))
+        if reason:  # such as a backoff after a failure, or a run that is not due
+            decision.notes[instance] = reason
             return False
-        choice = self.find_host(instance, place) if decision.may_assign else None
-        if choice is not None and place.unfenced:
-            decision.notes[instance] = decision.fencing.wait(name, place)
+        choice = self.find_host(instance, allocation) if decision.may_assign else None
+        if choice is not None and allocation.unfenced:
+            decision.notes[instance] = decision.fencing.wait(name, allocation)
             choice = None
         if choice is not None:
-            self._start(instance, place, choice, end_signals)
+            self._start(instance, allocation, choice, end_signals)
             return True
         for constraint in self._constraints[name]:
-            constraint.on_unassigned(instance, place)
+            constraint.on_unassigned(instance, allocation)
         decision.notes.setdefault(instance, say(Code.NEW_LEADER))
-        kind.on_unassigned(decision, instance, place)
+        kind.on_unassigned(decision, instance, allocation)
         return False
 
     def _why_on_hold(self) -> Reason:
@@ -262,79 +270,83 @@ class Plan:
     def _start(
         self,
         instance: InstanceKey,
-        place: Place,
+        allocation: Allocation,
         choice: Choice,
         end_signals: tuple[ClusterSignal, ...],
     ) -> None:
-        """Write the place with which an instance starts on the chosen host."""
+        """Write the allocation with which an instance starts on the chosen host."""
         decision = self._decision
         name, slot = instance
         kind = self._kinds[name]
         session = self._hosts.session(choice.node)
-        after = kind.assigned(place, session, choice.node, decision.wall, self._hosts.boot_id(slot))
+        after = kind.assigned(
+            allocation, session, choice.node, decision.wall, self._hosts.boot_id(slot)
+        )
         if decision.cluster_version >= OWN_GRANTS_SINCE:
             after = replace(after, may=kind.program.task.may)
         after = decision.fencing.marked(kind.program, after, session)
         for constraint in self._constraints[name]:
-            after = constraint.assigned(place, after)
+            after = constraint.assigned(allocation, after)
         self._hosts.add(name, choice.node)
-        has_moved = place.node not in ("", choice.node) and not kind.has_planned_starts
+        has_moved = allocation.node not in ("", choice.node) and not kind.has_planned_starts
         fields = {
-            "previous": self._hosts.name(place.node) if has_moved else "",
+            "previous": self._hosts.name(allocation.node) if has_moved else "",
             "is_planned": kind.has_planned_starts,
             **self._hosts.loss(after),
         }
         for constraint in self._constraints[name]:
-            fields |= constraint.start_fields(place, choice.node)
+            fields |= constraint.start_fields(allocation, choice.node)
         event = "cluster.agent.moved" if has_moved else "cluster.agent.started"
         signals = [*end_signals, decision.signal(event, instance, after, **fields)]
-        signals += kind.on_assigned(decision, instance, place, after)
+        signals += kind.on_assigned(decision, instance, allocation, after)
         decision.write(instance, after, *signals)
         decision.delete_move(instance)
 
     # --- `HostSearch` -----------------------------------------------------------------------
 
-    def find_host(self, instance: InstanceKey, place: Place) -> Choice | None:
+    def find_host(self, instance: InstanceKey, allocation: Allocation) -> Choice | None:
         """The host for this instance. None if there is none yet; a note then has the reason."""
-        choice = self._search(instance, place)
+        choice = self._search(instance, allocation)
         if instance in self._gpus.instances:
-            self._gpus.reserve(instance, [choice] if choice else self.choices(instance, place))
+            self._gpus.reserve(instance, [choice] if choice else self.choices(instance, allocation))
         return choice
 
-    def _search(self, instance: InstanceKey, place: Place) -> Choice | None:
+    def _search(self, instance: InstanceKey, allocation: Allocation) -> Choice | None:
         decision = self._decision
         name = instance[0]
         kind = self._kinds[name]
         program = kind.program
         waited_s = decision.now - decision.check(name)
-        if note := kind.cached_wait(place):
+        if note := kind.cached_wait(allocation):
             decision.notes[instance] = note
             return None
         may_wait = waited_s < kind.check_timeout_s
         for constraint in self._constraints[name]:
             may_wait |= constraint.needs_all_answers
-        if self._favours_no_host(instance, place):  # the usual case: the first that fits is best
+        if self._favours_no_host(
+            instance, allocation
+        ):  # the usual case: the first that fits is best
             best = self._hosts.best(name, program)
             if best is not None:
                 return best
             if may_wait and self._hosts.must_check(name, program):
                 decision.notes[instance] = say(Code.CHECKING)
                 return None
-        choices = self.choices(instance, place)
+        choices = self.choices(instance, allocation)
         fitting = [choice for choice in choices if not choice.why_not]
         is_refused = all(is_refusal(choice.why_not) for choice in choices)
         if not (fitting or is_refused):
             kind.on_no_verdict(decision, name)
         awaited = {choice.name for choice in choices if is_awaited(choice.why_not)}
         may_wait |= waited_s < PREFERRED_TIMEOUT_S and not awaited.isdisjoint(program.prefer)
-        may_wait |= _awaits_build(program.prefer, place, choices)
+        may_wait |= _awaits_build(program.prefer, allocation, choices)
         if may_wait and awaited:
-            note = placement.progress(program, place, choices) or say(Code.CHECKING)
+            note = placement.progress(program, allocation, choices) or say(Code.CHECKING)
             decision.notes[instance] = note
-            kind.cache_wait(place, note)
+            kind.cache_wait(allocation, note)
             return None
         if not fitting:
-            decision.notes[instance] = self._wait(instance, place, choices)
+            decision.notes[instance] = self._wait(instance, allocation, choices)
             if is_refused:
                 decision.refused[instance] = None
             return None
@@ -342,38 +354,38 @@ class Plan:
         for choice in fitting:
             if move is not None and choice.name == move.record:
                 return choice
-        return kind.pick_host(decision, instance, place, fitting)
+        return kind.pick_host(decision, instance, allocation, fitting)
 
-    def _wait(self, instance: InstanceKey, place: Place, choices: list[Choice]) -> Reason:
+    def _wait(self, instance: InstanceKey, allocation: Allocation, choices: list[Choice]) -> Reason:
         """Let an instance wait that none of these hosts takes now. Returns its note."""
         name = instance[0]
         program = self._kinds[name].program
         if any(is_busy(choice.why_not) for choice in choices):
             queued = self._gpus.enqueue(instance, choices)
-            return placement.under_way(program, place, choices) or queued
+            return placement.under_way(program, allocation, choices) or queued
         for_volume = self._decision.replicas.waits.get(name)
-        return for_volume or placement.why_none(program, place, choices)
+        return for_volume or placement.why_none(program, allocation, choices)
 
-    def _favours_no_host(self, instance: InstanceKey, place: Place) -> bool:
+    def _favours_no_host(self, instance: InstanceKey, allocation: Allocation) -> bool:
         """Whether the score alone decides among the hosts that can run this instance."""
         kind = self._kinds[instance[0]]
         if kind.program.prefer or kind.spreads_evenly or instance in self._gpus.instances:
             return False
-        if instance in self._stored.moves or place.node in self._hosts:
+        if instance in self._stored.moves or allocation.node in self._hosts:
             return False
         return not any(each.restricts_hosts for each in self._constraints[instance[0]])
 
-    def choices(self, instance: InstanceKey, place: Place) -> list[Choice]:
+    def choices(self, instance: InstanceKey, allocation: Allocation) -> list[Choice]:
         """All hosts for this instance, the best first. A running instance would leave its host, so
         it is not counted there."""
         name = instance[0]
         program = self._kinds[name].program
-        instead = place.node if place.session else ""
+        instead = allocation.node if allocation.session else ""
         choices = self._hosts.evaluate(
-            name, program, avoid=instances.avoided(place), instead=instead
+            name, program, avoid=instances.avoided(allocation), instead=instead
         )
         for constraint in self._constraints[name]:
-            choices = constraint.restrict(instance, place, choices)
+            choices = constraint.restrict(instance, allocation, choices)
         if instance in self._gpus.instances:
             choices = self._gpus.restrict(instance, choices)
         return choices

@@ -103,7 +103,7 @@ def problems_of_programs(
     for node, instances in unfenced(overview).items():
         last = overview.fences.get(node)
         name = names.get(node, node[:8])
-        if last is not None and last.why and last.session == instances[0].place.unfenced:
+        if last is not None and last.why and last.session == instances[0].allocation.unfenced:
             by_subject |= {instance.name: [] for instance in instances}  # all wait for the same
             by_subject[f"fence:{node}"] = [_of_fence(instances, name, last)]
     found = (problems or lost_changes.get(subject) for subject, problems in by_subject.items())
@@ -123,7 +123,8 @@ def _of_fence(instances: list[InstanceView], name: str, last: Fence) -> Problem:
     text = f"{name} may still run {programs}, and could not be fenced: {last.why}"
     next_step = f"switch {name} off, then: muster fence --confirmed {name}"
     since = min(
-        instance.place.ended.wall if instance.place.ended else last.wall for instance in instances
+        instance.allocation.ended.wall if instance.allocation.ended else last.wall
+        for instance in instances
     )
     return Problem(f"fence:{name}", "", Severity.ERROR, text, next_step, since)
 
@@ -148,7 +149,7 @@ def _of_rollout(overview: Overview, instance: InstanceView) -> Iterator[Problem]
         return
     # One that is restarted again and again runs for moments.
     serves = any(
-        _works(each, MIN_HEALTHY_S if each.place.failures else 0.0)
+        _works(each, MIN_HEALTHY_S if each.allocation.failures else 0.0)
         for each in overview.instances
         if each.name == name
     )
@@ -162,27 +163,27 @@ def _of_rollout(overview: Overview, instance: InstanceView) -> Iterator[Problem]
 
 def _of_failures(program: Program, instance: InstanceView, wall: float) -> Iterator[Problem]:
     name = instance.name
-    place = instance.place
-    since = place.ended.wall if place.ended is not None else wall
+    allocation = instance.allocation
+    since = allocation.ended.wall if allocation.ended is not None else wall
     failing = f"a shard of {name}" if program.keyed else name
-    text = f"{failing} has failed {place.failures} times in a row"
+    text = f"{failing} has failed {allocation.failures} times in a row"
     next_step = "muster logs"
-    if place.has_given_up:
+    if allocation.has_given_up:
         next_step = f"muster logs {name}; then: muster restart"
         yield _problem(
             instance, Severity.ERROR, f"{text}, and is not started again", next_step, since
         )
-    elif place.failures >= FAILURES and (program.task.once or not _works(instance, STABLE_S)):
-        is_severe = program.has_schedule or place.failures >= FAILURES_MAX
+    elif allocation.failures >= FAILURES and (program.task.once or not _works(instance, STABLE_S)):
+        is_severe = program.has_schedule or allocation.failures >= FAILURES_MAX
         yield _problem(
             instance, Severity.ERROR if is_severe else Severity.WARNING, text, next_step, since
         )
-    elif program.task.health and place.failures and place.ended and not _works(instance):
+    elif program.task.health and allocation.failures and allocation.ended and not _works(instance):
         # Its third failure may take minutes, and the first that lasts should be reported.
-        how = place.ended.why or "it ended by itself"
+        how = allocation.ended.why or "it ended by itself"
         text = f"{name} does not work after a restart: {how}"
         yield _problem(instance, Severity.WARNING, text, next_step, since)
-    elif program.task.once and has_failed(program, place):
+    elif program.task.once and has_failed(program, allocation):
         text = f"the last run of {name} has failed"
         if not program.has_schedule:
             text = f"the job {name} has failed"
@@ -203,10 +204,12 @@ def _of_runs(
 ) -> Iterator[Problem]:
     """An instance that should run and does not, or that still runs when its next run is due."""
     name = instance.name
-    place = instance.place
-    run = run_due(program, place, wall) if program.cron else None
+    allocation = instance.allocation
+    run = run_due(program, allocation, wall) if program.cron else None
     if instance.epoch and run is not None:
-        text = f"{name} has been running since {_time(place.due_wall, program)}, so its run of "
+        text = (
+            f"{name} has been running since {_time(allocation.due_wall, program)}, so its run of "
+        )
         text += f"{_time(run.planned, program)} {'waits' if program.waits else 'was left out'}"
         if run.missed and not program.waits:
             text += f", and {run.missed} before"
@@ -219,10 +222,10 @@ def _of_runs(
         code = code_of(instance.reason)
         if program.task.once and code is Code.GPU_QUEUED and not (run and run.missed):
             return
-        ended = place.ended.wall if place.ended is not None else 0.0
+        ended = allocation.ended.wall if allocation.ended is not None else 0.0
         since = max(program.declared_wall, ended)
         if run is not None:  # its first run that has not started
-            last = max(program.declared_wall, place.due_wall)
+            last = max(program.declared_wall, allocation.due_wall)
             first = next_run(program.cron, program.zone, after=last, delay_s=program.delay_s)
             since = min(run.planned, first)
         text = f"{name}: {reworded(instance.reason) or 'it waits for a host'}"
@@ -241,7 +244,7 @@ def _should_run(program: Program, instance: InstanceView, wall: float) -> bool:
     shows that."""
     if program.at_boot:
         return instance.is_refused
-    return not kind_of(program).why_not_now(instance.place, wall)
+    return not kind_of(program).why_not_now(instance.allocation, wall)
 
 
 def _of_report(program: Program, instance: InstanceView, wall: float) -> Iterator[Problem]:
@@ -272,11 +275,11 @@ def _of_notes(program: Program, instance: InstanceView, wall: float) -> Iterator
 def _of_obstacles(program: Program, instance: InstanceView, view: DataView) -> Iterator[Problem]:
     """What the host of a running program knows to stand in the way of its replicas."""
     name = instance.name
-    report = view.hosts.get(NodeId(instance.place.node))
+    report = view.hosts.get(NodeId(instance.allocation.node))
     if not instance.epoch or instance.state is None or report is None:
         return
     is_wanted = program.data is not None and program.data.copies > 0
-    for why, severity, text in (
+    for reason, severity, text in (
         (
             report.problem if is_wanted else "",
             Severity.ERROR,
@@ -285,10 +288,10 @@ def _of_obstacles(program: Program, instance: InstanceView, view: DataView) -> I
         (report.outside, Severity.ERROR, f"a part of the data of {name} is not replicated"),
         (report.warning, Severity.WARNING, f"the volume of {name}"),
     ):
-        if why and instance.state.phase is not Phase.STOPPING:
+        if reason and instance.state.phase is not Phase.STOPPING:
             since = max((each.wall for each in report.replicas), default=0.0) or report.wall
             yield Problem(
-                f"data:{name}", "", severity, f"{text}: {why}", f"muster data {name}", since
+                f"data:{name}", "", severity, f"{text}: {reason}", f"muster data {name}", since
             )
 
 
@@ -302,22 +305,22 @@ def _of_replicas(
     """A program whose newest data are on its own host only."""
     name = instance.name
     rules = program.data or DataRules()
-    home = NodeId(instance.place.node)
+    home = NodeId(instance.allocation.node)
     if not instance.epoch or instance.state is None or not rules.copies:
         return
     report = view.hosts.get(home, HostData(name))
     walls = [each.wall for each in report.replicas if each.mark.term == instance.epoch]
     since = max(walls, default=wall - instance.state.age_s)
-    why = report.problem or view.why_not
+    reason = report.problem or view.why_not
     has_older = any(data.mark.term for node, data in view.hosts.items() if node != home)
-    tolerated_s = rules.max_loss_s if has_older or not why else 0.0
+    tolerated_s = rules.max_loss_s if has_older or not reason else 0.0
     if wall - since > max(tolerated_s, 3 * rules.every_s):
         text = f"the newest data of {name} are on {names.get(home, home[:8])} only"
         if walls:
             text = f"the newest replica of {name} is {rounded_duration(wall - since)} old"
         is_syncing = any(each.missing_bytes and not each.why_not for each in report.replicas)
         severity = Severity.INFO if is_syncing else Severity.WARNING
-        text += f": {why}" if why else ""
+        text += f": {reason}" if reason else ""
         yield Problem(f"data:{name}", "", severity, text, f"muster data {name}", since)
 
 
@@ -326,12 +329,12 @@ def _of_lost_changes(
 ) -> Iterator[Problem]:
     """Changes that only one host has. They stay in their place until a replica replaces them."""
     name = instance.name
-    origin = instance.place.origin or Origin()
+    origin = instance.allocation.origin or Origin()
     stranded = list[tuple[float, NodeId, str]]()
     for node, data in overview.data[name].hosts.items():
         stranded += [(each.wall, node, each.path) for each in data.aside if each.wall]
         has_edits = (
-            data.edits and data.is_original and instance.epoch and node != instance.place.node
+            data.edits and data.is_original and instance.epoch and node != instance.allocation.node
         )
         if is_lost(data.mark, origin.lost) or has_edits:
             stranded.append((data.wall, node, program.task.data))

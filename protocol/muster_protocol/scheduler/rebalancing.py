@@ -27,7 +27,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Final
 
 from muster_protocol.programs.exchange import HostLoad
-from muster_protocol.programs.records import Place, Program, StoredRecord
+from muster_protocol.programs.records import Allocation, Program, StoredRecord
 from muster_protocol.scheduler.balance import Levels, LoadForecast, Movable, Move, mixed
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.instances import may_move
@@ -63,7 +63,7 @@ class Rebalancing:
         self._sampled = -math.inf
         self._planned = now
         self._overloaded: Mapping[NodeId, None] = {}
-        self._has_news = False
+        self._has_changes = False
         self._begun: dict[tuple[str, str, NodeId], float] = {}
         """The newest moves, and those that were cancelled, by program, slot and new host."""
 
@@ -86,22 +86,22 @@ class Rebalancing:
         }
         is_worse = not overloaded.keys() <= self._overloaded.keys()
         self._overloaded = overloaded
-        self._has_news = self._has_news or has_joined or is_worse
+        self._has_changes = self._has_changes or has_joined or is_worse
 
     def is_due(self, *, now: float) -> bool:
         """Whether it is time for a plan."""
-        return now - self._planned >= (PLAN_GAP_S if self._has_news else PLAN_INTERVAL_S)
+        return now - self._planned >= (PLAN_GAP_S if self._has_changes else PLAN_INTERVAL_S)
 
     def begin(
         self, stored: StoredPrograms, hosts: Hosts, *, now: float, wall: float
     ) -> tuple[Move, ...]:
         """The moves to begin now. Call this when a plan `is_due`."""
         self._planned = now
-        self._has_news = False
+        self._has_changes = False
         self._begun = {
             (name, slot, to): at
             for (name, slot, to), at in self._begun.items()
-            if now - at < RETRY_HOST_S and _was_cancelled(stored.places.get((name, slot)), to)
+            if now - at < RETRY_HOST_S and _was_cancelled(stored.allocations.get((name, slot)), to)
         }
         moves = self.plan(stored, hosts, wall=wall, rest_s=COOLDOWN_S, but=self._begun)
         self._begun.update({(move.name, move.slot, move.to): now for move in moves})
@@ -126,23 +126,23 @@ class Rebalancing:
         levels = Levels(scores, {node: hosts.instance_count(node) for node in scores})
         nodes = levels.extremes()
         movable = []
-        for (name, slot), entry in stored.places.items():
+        for (name, slot), entry in stored.allocations.items():
             program = stored.programs.get(name)
-            place = entry.record
-            if program is None or (name, slot) in stored.moves or place.node not in nodes:
+            allocation = entry.record
+            if program is None or (name, slot) in stored.moves or allocation.node not in nodes:
                 continue
-            ended = place.ended
+            ended = allocation.ended
             is_cooling_down = ended is not None and 0 <= wall - ended.wall < rest_s
-            if not is_cooling_down and _may_rebalance(program.record, place):
+            if not is_cooling_down and _may_rebalance(program.record, allocation):
                 others = [
                     node
                     for node in nodes
-                    if node != place.node
+                    if node != allocation.node
                     and (name, slot, node) not in but
                     and hosts.may_get(node, name, program.record)
-                    and (not place.gpus or hosts.free_gpus(node) >= place.gpus)
+                    and (not allocation.gpus or hosts.free_gpus(node) >= allocation.gpus)
                 ]
-                movable.append(Movable(name, slot, NodeId(place.node), tuple(others)))
+                movable.append(Movable(name, slot, NodeId(allocation.node), tuple(others)))
         moves = levels.plan(movable, {node: hosts.name(node) for node in nodes}, hosts.memory)
         return tuple(_within_free_gpus(moves, stored, hosts))
 
@@ -153,21 +153,23 @@ def _within_free_gpus(
     """Leave out the moves for which earlier ones have taken the free GPUs."""
     taken: Counter[str] = Counter()
     for move in moves:
-        needed = stored.places[move.name, move.slot].record.gpus
+        needed = stored.allocations[move.name, move.slot].record.gpus
         if not needed or taken[move.to] + needed <= hosts.free_gpus(move.to):
             taken[move.to] += needed
             yield move
 
 
-def _was_cancelled(entry: StoredRecord[Place] | None, to: NodeId) -> bool:
+def _was_cancelled(entry: StoredRecord[Allocation] | None, to: NodeId) -> bool:
     """Whether this instance has not arrived on the host `to`, although the next plan is due."""
     return entry is not None and entry.record.node != to
 
 
-def _may_rebalance(program: Program, place: Place) -> bool:
+def _may_rebalance(program: Program, allocation: Allocation) -> bool:
     """Whether this instance may move for the sake of the load."""
     is_allowed = program.balance or program.task.agent is not None
-    is_steady = bool(place.session) and place.version == program.version and program.is_wanted
+    is_steady = (
+        bool(allocation.session) and allocation.version == program.version and program.is_wanted
+    )
     is_bound = program.task.once or bool(program.prefer) or not may_move(program)
     is_bound |= program.keyed
     return is_allowed and is_steady and not is_bound

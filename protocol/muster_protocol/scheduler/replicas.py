@@ -23,8 +23,8 @@ from muster_protocol.programs.records import (
     DATA,
     LIVE,
     NO_MARK,
+    Allocation,
     NewestReplica,
-    Place,
     Program,
     StoredRecord,
     record_bytes,
@@ -125,7 +125,7 @@ class Receivers(msgspec.Struct):
         if self.is_urgent and not any(node in others for node in self.to):
             expired = list(self.to)
         retained = [node for node in self.to if node not in expired]
-        new = [node for node, why_not in others.items() if not why_not and node not in self.to]
+        new = [node for node, reason in others.items() if not reason and node not in self.to]
         self.to = (*retained, *new, *expired)[:wanted]
 
 
@@ -184,15 +184,15 @@ class Replicas:
         self.orders = {}
         self._previous_hand_overs = self.hand_overs
         self.hand_overs = {}
-        for instance, entry in self._stored.places.items():
+        for instance, entry in self._stored.allocations.items():
             program = self._stored.programs.get(instance[0])
-            place = entry.record
-            if program is None or program.record.data is None or place.origin is None:
+            allocation = entry.record
+            if program is None or program.record.data is None or allocation.origin is None:
                 continue
-            if place.session not in self._sessions.workers:
+            if allocation.session not in self._sessions.workers:
                 continue  # it does not run, or its host has not reported to this leader yet
-            report = self._report(place, instance[0])
-            changes += self._store_newest(instance[0], entry.revision, place, report)
+            report = self._report(allocation, instance[0])
+            changes += self._store_newest(instance[0], entry.revision, allocation, report)
             self._note_failure(instance[0], entry, report)
             is_trial = self._stored.is_gated(instance)
             to = tuple[NodeId, ...]()
@@ -202,8 +202,8 @@ class Replicas:
                 to=to,
                 every_s=program.record.data.every_s,
                 asked=self._sync_requests.get(instance[0], report.asked),
-                lost=place.origin.lost,
-                base=place.origin.base,
+                lost=allocation.origin.lost,
+                base=allocation.origin.base,
                 verify=self._verify.get((instance[0], entry.revision), 0),
                 is_trial=is_trial,
             )
@@ -220,7 +220,7 @@ class Replicas:
                 key = (name, worker.node)
                 if repair is None or self._repairs.get(key) == repair.wall:
                     continue
-                is_news = key in self._repairs or self._known.wall - repair.wall < REPAIR_REPLAY_S
+                is_new = key in self._repairs or self._known.wall - repair.wall < REPAIR_REPLAY_S
                 self._repairs[key] = repair.wall
                 fields = {
                     "name": name,
@@ -229,36 +229,38 @@ class Replicas:
                     "why": repair.what,
                 }
                 signal = ClusterSignal("cluster.agent.repaired", fields)
-                if is_news:
+                if is_new:
                     changes.append(PlannedChange(NOTHING, (signal,)))
         return changes
 
-    def _note_failure(self, name: str, entry: StoredRecord[Place], report: HostData) -> None:
+    def _note_failure(self, name: str, entry: StoredRecord[Allocation], report: HostData) -> None:
         """Remember why a final snapshot has failed. The next run replaces this report."""
         state = self._sessions.workers[entry.record.session].states.get(entry.revision)
         if state is not None and state.phase is Phase.ENDED:
             failed = [each for each in report.replicas if each.why_not]
             self._failures[name] = {self._hosts.name(each.node): each.why_not for each in failed}
 
-    def order(self, entry: StoredRecord[Place], *, is_trial: bool) -> DataOrder | None:
+    def order(self, entry: StoredRecord[Allocation], *, is_trial: bool) -> DataOrder | None:
         """The order for a program. One that has not started yet must know its data. None: its host
         goes on as a former leader has said."""
-        place = entry.record
+        allocation = entry.record
         epoch = entry.revision
-        worker = self._sessions.workers.get(place.session)
-        if epoch in self.orders or place.origin is None or (worker and epoch in worker.states):
+        worker = self._sessions.workers.get(allocation.session)
+        if epoch in self.orders or allocation.origin is None or (worker and epoch in worker.states):
             return self.orders.get(epoch)
-        return DataOrder(lost=place.origin.lost, base=place.origin.base, is_trial=is_trial)
+        return DataOrder(
+            lost=allocation.origin.lost, base=allocation.origin.base, is_trial=is_trial
+        )
 
-    def _report(self, place: Place, name: str) -> HostData:
+    def _report(self, allocation: Allocation, name: str) -> HostData:
         """What the host of a running program says of its volume. A session that is about to be
         closed counts, too: the last renewal of a worker reports who has the last snapshot."""
-        worker = self._sessions.workers.get(place.session)
+        worker = self._sessions.workers.get(allocation.session)
         nothing = HostData(name)
         return worker.data.get(name, nothing) if worker is not None else nothing
 
     def _store_newest(
-        self, name: str, epoch: int, place: Place, report: HostData
+        self, name: str, epoch: int, allocation: Allocation, report: HostData
     ) -> list[PlannedChange]:
         """The change that stores the newest replica of a running program. None is due if there is
         no newer one, and the store has heard of the program lately."""
@@ -267,10 +269,10 @@ class Replicas:
         before = stored_newest.record if stored_newest is not None else NewestReplica()
         after = before
         is_new = before.term != epoch
-        if is_new and place.origin is not None:
-            base = place.origin.base
-            wall = place.origin.wall
-            after = NewestReplica(mark=base, wall=wall, nodes=(place.node,))
+        if is_new and allocation.origin is not None:
+            base = allocation.origin.base
+            wall = allocation.origin.wall
+            after = NewestReplica(mark=base, wall=wall, nodes=(allocation.node,))
         replicas = [each for each in report.replicas if each.mark.term == epoch]
         best = max(replicas, key=lambda each: each.mark, default=SentReplica(NodeId("")))
         if best.mark >= after.mark:
@@ -290,7 +292,7 @@ class Replicas:
     ) -> tuple[NodeId, ...]:
         """The hosts that get replicas, and the one to which an operator moves the program."""
         name = instance[0]
-        entry = self._stored.places[instance]
+        entry = self._stored.allocations[instance]
         hosts = self._hosts
         node = entry.record.node
         sent = {each.node: each.why_not for each in report.replicas}
@@ -330,10 +332,12 @@ class Replicas:
 
     # --- programs that should start, or move ------------------------------------------------
 
-    def _volumes(self, name: str, program: Program, place: Place) -> dict[NodeId, HostData | None]:
+    def _volumes(
+        self, name: str, program: Program, allocation: Allocation
+    ) -> dict[NodeId, HostData | None]:
         """The volume of a free program on each host that has checked it."""
         volumes = self._hosts.data(name, program)
-        epoch = place.ended.epoch if place.ended else 0
+        epoch = allocation.ended.epoch if allocation.ended else 0
         # The last host knows first which replicas are complete, and it may have left since. But a
         # host that has no volume any more, or a changed one, knows that best.
         reports = [each.data[name] for each in self._sessions.workers.values() if name in each.data]
@@ -351,11 +355,11 @@ class Replicas:
                 )
         return volumes
 
-    def choose(self, name: str, program: Program, place: Place) -> DataChoice:
+    def choose(self, name: str, program: Program, allocation: Allocation) -> DataChoice:
         """Where a free program may start, and with which data."""
         hosts = self._hosts
         stored_newest = self._stored.data.get(name)
-        found = self._volumes(name, program, place)
+        found = self._volumes(name, program, allocation)
         running = hosts.strays(name, program)
         home = next((node for node in found if [hosts.name(node)] == running), None)
         if home is not None and found[home] is None:
@@ -363,17 +367,17 @@ class Replicas:
         known = replace(
             self._known,
             found=found,
-            newest=stored_newest.record if stored_newest and place.origin else NewestReplica(),
-            home=home or place.node,
-            is_gated=is_gated(self._stored.rollout(name), place, self._stored.cluster),
+            newest=stored_newest.record if stored_newest and allocation.origin else NewestReplica(),
+            home=home or allocation.node,
+            is_gated=is_gated(self._stored.rollout(name), allocation, self._stored.cluster),
         )
         assert program.data is not None
         has_files = any(each is not None and each.wall for each in found.values())
-        if program.task.units and not (has_files or place.origin or program.data.use):
+        if program.task.units and not (has_files or allocation.origin or program.data.use):
             # The service would go on, and its real data would be safe nowhere.
             return DataChoice(why_not=self._why_no_files(name, program, found))
-        choice = choose(program.data, place, known)
-        is_open = program.data.use_wall > (place.origin.use_wall if place.origin else 0.0)
+        choice = choose(program.data, allocation, known)
+        is_open = program.data.use_wall > (allocation.origin.use_wall if allocation.origin else 0.0)
         if is_open and (chosen := self._refusing(name, program, found, program.data.use)):
             return DataChoice(why_not=summary(f"{reasons(chosen)}; {choice.why_not}", chosen))
         return choice
@@ -393,29 +397,29 @@ class Replicas:
         where = " or ".join(program.task.volume)
         refusing = self._refusing(name, program, checked)
         if not refusing:
-            why_not = f"no host has files in {where}: correct this, or choose a host"
-            return f"{why_not}: muster data use {name} HOST"
+            reason = f"no host has files in {where}: correct this, or choose a host"
+            return f"{reason}: muster data use {name} HOST"
         others = f"; no other host has files in {where}" if checked else ""
         return summary(reasons(refusing) + others, refusing)
 
     def start_fields(
-        self, name: str, program: Program, place: Place, node: NodeId
+        self, name: str, program: Program, allocation: Allocation, node: NodeId
     ) -> dict[str, str]:
         """The data of the signal about a free program that starts on this host."""
-        data = self._volumes(name, program, place).get(node)
-        if not data or data.mark.number != LIVE or not place.ended:
+        data = self._volumes(name, program, allocation).get(node)
+        if not data or data.mark.number != LIVE or not allocation.ended:
             return {}
-        if data.edits or place.ended.node == node:
+        if data.edits or allocation.ended.node == node:
             return {"note": EDITED} if data.edits else {}
         senders = [
-            each for each in self._sessions.workers.values() if each.node == place.ended.node
+            each for each in self._sessions.workers.values() if each.node == allocation.ended.node
         ]
         warning = "".join(each.data[name].warning for each in senders if name in each.data)
         note = warning if data.verified else UNVERIFIED
         return {"note": note} if note else {}
 
     def hand_over(
-        self, instance: InstanceKey, program: Program, place: Place
+        self, instance: InstanceKey, program: Program, allocation: Allocation
     ) -> tuple[NodeId | None, Reason]:
         """Bring the volume of a free program to the host that an operator has chosen, or else to
         one that can run it. Returns that host once it has the data, or else a note; "" if there is
@@ -424,10 +428,10 @@ class Replicas:
         hosts = self._hosts
         move = self._stored.moves.get(instance)
         choices = hosts.evaluate(name, program)
-        volumes = self._volumes(name, program, place)
+        volumes = self._volumes(name, program, allocation)
         if any(code_of(each.why_not) is Code.UNCHECKED for each in choices):
             return None, say(Code.CHECKING) if move else ""
-        data = self.choose(name, program, place)
+        data = self.choose(name, program, allocation)
         former = self._previous_hand_overs.get(name)
         target = (
             best_target(choices, volumes, former) if program.data and program.data.copies else None
@@ -438,32 +442,32 @@ class Replicas:
         if target is None:
             return None, ""
         order = hand_over(data, volumes, target.node)
-        why_not = target.why_not or data.why_not
-        if order is None and not why_not:
+        reason = target.why_not or data.why_not
+        if order is None and not reason:
             if target.node in data.nodes:
                 return target.node, ""
-            why_not = "no host has all that it wrote: start it first"
-        if order is not None and not why_not and hosts.is_older(order.node):
-            why_not = f"{hosts.name(order.node)} has its data, and {OLDER}"
-        if why_not or order is None or hosts.is_older(target.node):
-            note = summary(f"it cannot move to {target.name}: {why_not or OLDER}", [target])
+            reason = "no host has all that it wrote: start it first"
+        if order is not None and not reason and hosts.is_older(order.node):
+            reason = f"{hosts.name(order.node)} has its data, and {OLDER}"
+        if reason or order is None or hosts.is_older(target.node):
+            note = summary(f"it cannot move to {target.name}: {reason or OLDER}", [target])
             return None, note if move else ""
         self.hand_overs[name] = order
         return None, progress(volumes.get(order.node), target)
 
-    def add_keeper(self, name: str, program: Program, place: Place) -> Reason:
+    def add_keeper(self, name: str, program: Program, allocation: Allocation) -> Reason:
         """Copy the data of a free program to one more host, if fewer than `KEEPERS` would keep them
         during its trial. Returns a note while that goes on; "" if no copy is needed or possible."""
         hosts = self._hosts
-        data = self.choose(name, program, place)
+        data = self.choose(name, program, allocation)
         if not 0 < len(data.nodes) <= KEEPERS or data.origin.is_told or data.origin.base == NO_MARK:
             return ""
-        down_since = max(program.declared_wall, place.ended.wall if place.ended else 0.0)
+        down_since = max(program.declared_wall, allocation.ended.wall if allocation.ended else 0.0)
         if len(data.nodes) > 1 and self._known.wall - down_since > SECOND_KEEPER_TIMEOUT_S:
             return ""
-        volumes = self._volumes(name, program, place)
+        volumes = self._volumes(name, program, allocation)
         former = self._previous_hand_overs.get(name)
-        failed = self._failed_targets(name, place, [volumes.get(node) for node in data.nodes])
+        failed = self._failed_targets(name, allocation, [volumes.get(node) for node in data.nodes])
         choices = [
             each
             for each in hosts.evaluate(name, program)
@@ -481,15 +485,15 @@ class Replicas:
         return "" if target.node in failed else progress(volumes.get(order.node), target)
 
     def _failed_targets(
-        self, name: str, place: Place, reports: Sequence[HostData | None]
+        self, name: str, allocation: Allocation, reports: Sequence[HostData | None]
     ) -> list[NodeId]:
         """The hosts that have refused a copy since the program ended. A sender reports only its
         newest attempt, so two such hosts would otherwise take turns for ever."""
-        epoch = place.ended.epoch if place.ended else 0
+        epoch = allocation.ended.epoch if allocation.ended else 0
         since, earlier = self._failed_keepers.get(name, (epoch, []))
         latest = {each.node: each.why_not for data in reports if data for each in data.replicas}
         failed = [node for node in earlier if since == epoch and node not in latest]
-        failed += [node for node, why_not in latest.items() if why_not]
+        failed += [node for node, reason in latest.items() if reason]
         self._failed_keepers[name] = epoch, failed
         return failed
 
@@ -499,55 +503,63 @@ class Replicas:
         return receivers is not None and receivers.trial_version == program.version
 
     def restrict(
-        self, instance: InstanceKey, program: Program, place: Place, choices: Sequence[Choice]
+        self,
+        instance: InstanceKey,
+        program: Program,
+        allocation: Allocation,
+        choices: Sequence[Choice],
     ) -> list[Choice]:
         """These choices, with the reason of each host that may not get the program because of its
         data."""
-        if place.session:
-            lacks = self._lacks(instance, place)
-        elif place.origin and self._hosts.is_checking(place.node, instance[0], program):
+        if allocation.session:
+            lacks = self._lacks(instance, allocation)
+        elif allocation.origin and self._hosts.is_checking(allocation.node, instance[0], program):
             # Its last host may have edits. Nothing else waits for a host that is drained.
             lacks = dict.fromkeys((each.node for each in choices), say(Code.UNCHECKED))
         else:
-            choice = self.choose(instance[0], program, place)
+            choice = self.choose(instance[0], program, allocation)
             self.waits[instance[0]] = choice.why_not
-            why_not = choice.why_not or "another host has newer data, or somebody has chosen others"
-            if code_of(why_not) in (Code.UNCHECKED, Code.PULLING, Code.LOAD_BLOCKED):
-                why_not = str(why_not)  # it quotes another host, and these do not get ready
-            lacks = {each.node: why_not for each in choices if each.node not in choice.nodes}
+            reason = choice.why_not or "another host has newer data, or somebody has chosen others"
+            if code_of(reason) in (Code.UNCHECKED, Code.PULLING, Code.LOAD_BLOCKED):
+                reason = str(reason)  # it quotes another host, and these do not get ready
+            lacks = {each.node: reason for each in choices if each.node not in choice.nodes}
         return [replace(each, why_not=each.why_not or lacks.get(each.node, "")) for each in choices]
 
-    def request_replica(self, instance: InstanceKey, place: Place) -> dict[NodeId, Reason]:
+    def request_replica(
+        self, instance: InstanceKey, allocation: Allocation
+    ) -> dict[NodeId, Reason]:
         """Why each other host that is there has no replica of a running program; "" if it has one.
         From now on, `KEEPERS` hosts get one. Those that are away are replaced at once."""
         self._wanted_replicas[instance] = None
-        lacks = self._lacks(instance, place)
+        lacks = self._lacks(instance, allocation)
         return {
-            node: why for node, why in lacks.items() if node != place.node and node in self._hosts
+            node: reason
+            for node, reason in lacks.items()
+            if node != allocation.node and node in self._hosts
         }
 
-    def _lacks(self, instance: InstanceKey, place: Place) -> dict[NodeId, Reason]:
+    def _lacks(self, instance: InstanceKey, allocation: Allocation) -> dict[NodeId, Reason]:
         """Why a running program cannot leave its host for each other one. It only leaves for a host
         that has a replica of this run, so that the last snapshot is small."""
         if self._stored.is_gated(instance):
-            return {**dict.fromkeys(self._known.members, ON_TRIAL), NodeId(place.node): ""}
-        epoch = self._stored.places[instance].revision
+            return {**dict.fromkeys(self._known.members, ON_TRIAL), NodeId(allocation.node): ""}
+        epoch = self._stored.allocations[instance].revision
         to = self.orders.get(epoch, DataOrder()).to
         lacks: dict[NodeId, Reason] = dict.fromkeys(self._known.members, say(Code.NO_REPLICA))
         lacks |= {node: copying(self._hosts.name(node)) for node in to}
-        for each in self._report(place, instance[0]).replicas:
+        for each in self._report(allocation, instance[0]).replicas:
             if each.why_not or each.mark.term == epoch:
                 lacks[each.node] = each.why_not
             elif each.missing_bytes:
                 lacks[each.node] = copying(self._hosts.name(each.node), each.missing_bytes)
-        return lacks | {NodeId(place.node): ""}
+        return lacks | {NodeId(allocation.node): ""}
 
     def views(self, sync: str, *, verify: bool = False) -> dict[str, DataView]:
         """All that users may see. `sync`: somebody wants a snapshot of this program at once.
         `verify`: after a scrub."""
         stored = self._stored
         workers = self._sessions.workers.values()
-        entry = stored.places.get((sync, "0"))
+        entry = stored.allocations.get((sync, "0"))
         if entry is not None and entry.record.session in self._sessions.workers:
             # Above all that its host has answered, also to a former leader.
             asked = self._report(entry.record, sync).asked

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from muster_protocol.programs.exchange import InstanceState, Phase
-from muster_protocol.programs.records import Place, Program
+from muster_protocol.programs.records import Allocation, Program
 from muster_protocol.scheduler.decision import Decision, HostSearch
 from muster_protocol.scheduler.gpus import is_busy
 from muster_protocol.scheduler.instances import STABLE_S
@@ -19,7 +19,11 @@ KEEPS_EARLIER: Final = "it keeps the earlier version until {} works"
 
 
 def is_updated_in_place(
-    decision: Decision, search: HostSearch, instance: InstanceKey, program: Program, place: Place
+    decision: Decision,
+    search: HostSearch,
+    instance: InstanceKey,
+    program: Program,
+    allocation: Allocation,
 ) -> bool:
     """Whether an instance needs no restart: it has the newest version, or only lacks its health
     check. Its host tries that check first, and the instance does not move for it."""
@@ -27,13 +31,13 @@ def is_updated_in_place(
         return False
     state = decision.state(instance)
     if state is None:
-        return place.version >= program.alike_since  # its host has not reported it yet
+        return allocation.version >= program.alike_since  # its host has not reported it yet
     if state.version < program.alike_since:
         return False
     if state.version < program.version:
         decision.check(instance[0])
-        for choice in search.choices(instance, place):
-            if choice.node == place.node and is_refusal(choice.why_not):
+        for choice in search.choices(instance, allocation):
+            if choice.node == allocation.node and is_refusal(choice.why_not):
                 decision.refused[instance] = None
                 decision.notes[instance] = f"it keeps its earlier health check: {choice.why_not}"
     return True
@@ -105,35 +109,35 @@ def _surplus(decision: Decision, name: str, program: Program) -> InstanceKey | N
         return None
     wanted = [(name, slot) for slot in decision.slots(name, program)]
     lacks_host = any(each in decision.refused or each in decision.awaiting_gpus for each in wanted)
-    answers = decision.hosts.answers(name, program) if lacks_host else {}
-    needed = [node for node, why_not in answers.items() if not why_not]
+    replies = decision.hosts.answers(name, program) if lacks_host else {}
+    needed = [node for node, reason in replies.items() if not reason]
 
     def may_stay(instance: InstanceKey) -> bool:
         state = decision.state(instance)  # None until its host has reported to a new leader
         serves = state is None or state.phase is Phase.RUNNING
-        place = decision.place(instance)
-        return serves and place.version < program.version and place.node not in needed
+        allocation = decision.allocation(instance)
+        return serves and allocation.version < program.version and allocation.node not in needed
 
     surplus = [each for each in decision.leaving if each[0] == name and each not in wanted]
     surplus = sorted(each for each in surplus if each not in decision.previous_leaving)
-    surplus.sort(key=lambda each: decision.place(each).version not in rollout.good_versions)
+    surplus.sort(key=lambda each: decision.allocation(each).version not in rollout.good_versions)
     return next(filter(may_stay, surplus), None)
 
 
 def _is_available(decision: Decision, instance: InstanceKey, program: Program) -> bool:
     if instance in decision.leaving or instance in decision.previous_leaving:
         return False
-    return _is_healthy(program, decision.place(instance), decision.state(instance))
+    return _is_healthy(program, decision.allocation(instance), decision.state(instance))
 
 
-def _is_healthy(program: Program, place: Place, state: InstanceState | None) -> bool:
+def _is_healthy(program: Program, allocation: Allocation, state: InstanceState | None) -> bool:
     """Whether an instance runs. One of the new version may still crash: it has to run for a while,
     and for longer if it has failed before."""
     if state is None or state.phase is not Phase.RUNNING:
         return False
-    if place.version != program.version:
+    if allocation.version != program.version:
         return True
-    return not state.problem and proven_s(program, state) >= min_healthy_s(program, place)
+    return not state.problem and proven_s(program, state) >= min_healthy_s(program, allocation)
 
 
 def proven_s(program: Program, state: InstanceState) -> float:
@@ -146,25 +150,25 @@ def proven_s(program: Program, state: InstanceState) -> float:
     return state.age_s if is_checked else state.age_s - state.start_s
 
 
-def min_healthy_s(program: Program, place: Place) -> float:
+def min_healthy_s(program: Program, allocation: Allocation) -> float:
     """How long an instance of the newest version has to run until it counts as healthy."""
-    if place.failures:
+    if allocation.failures:
         return STABLE_S
     return 0.0 if program.task.health or program.task.agent else MIN_HEALTHY_S
 
 
-def has_failures(program: Program, place: Place) -> bool:
+def has_failures(program: Program, allocation: Allocation) -> bool:
     """Whether an instance has failed with the newest version."""
-    return place.version == program.version and place.failures > 0
+    return allocation.version == program.version and allocation.failures > 0
 
 
 def _has_no_host(
     decision: Decision, search: HostSearch, instance: InstanceKey, program: Program
 ) -> bool:
-    place = decision.place(instance)
-    if place.session or instance in decision.written:
+    allocation = decision.allocation(instance)
+    if allocation.session or instance in decision.written:
         return False  # it has one, and is only starting or stopping
     # A version that has failed, and has lost its GPUs since, must not replace further instances.
-    is_untried = not has_failures(program, place)
-    whys = (choice.why_not for choice in search.choices(instance, place))
-    return all(is_refusal(why) or (is_untried and is_busy(why)) for why in whys)
+    is_untried = not has_failures(program, allocation)
+    reasons = (choice.why_not for choice in search.choices(instance, allocation))
+    return all(is_refusal(reason) or (is_untried and is_busy(reason)) for reason in reasons)

@@ -13,7 +13,7 @@ from muster_protocol.programs.records import Program, StoredRecord
 from muster_protocol.scheduler.worker_sessions import ReportedWorker
 
 STANDBY_S: Final = 3.0
-"""Hosts go on checking an agent for so long after the leader has its answer. `muster run` asks
+"""Hosts go on checking an agent for so long after the leader has its reply. `muster run` asks
 about all hosts next, which would import the agent a second time."""
 
 

@@ -23,22 +23,22 @@ from msgspec.structs import replace
 
 from muster_protocol.errors import Refused, RemoteError
 from muster_protocol.programs.records import (
+    ALLOCATIONS,
     CLUSTER,
     DATA,
     DECODERS,
     DRAINS,
     FENCES,
     MOVES,
-    PLACES,
     PROGRAMS,
     RESUME,
     ROLLOUTS,
     SESSIONS,
     UNDO,
+    Allocation,
     Drain,
     Fence,
     NewestReplica,
-    Place,
     Program,
     StoredRecord,
     WorkerSession,
@@ -63,7 +63,7 @@ class StoredPrograms(msgspec.Struct, frozen=True):
     may_resume: bool = False
     """An operator lets the programs run in this cluster."""
     programs: Mapping[str, StoredRecord[Program]] = {}
-    places: Mapping[InstanceKey, StoredRecord[Place]] = {}
+    allocations: Mapping[InstanceKey, StoredRecord[Allocation]] = {}
     sessions: Mapping[str, StoredRecord[WorkerSession]] = {}
     drains: Mapping[str, StoredRecord[Drain]] = {}
     moves: Mapping[InstanceKey, StoredRecord[str]] = {}
@@ -89,7 +89,7 @@ class StoredPrograms(msgspec.Struct, frozen=True):
 
     def is_gated(self, instance: InstanceKey) -> bool:
         """Whether the newest start of an instance is provisional (`programs.rollouts`)."""
-        entry = self.places.get(instance)
+        entry = self.allocations.get(instance)
         return entry is not None and is_gated(self.rollout(instance[0]), entry.record, self.cluster)
 
 
@@ -120,14 +120,16 @@ class StoredReader:
             for prefix, before in self._listings.items()
         }
         self._listings = listings
-        self.damaged = {key: why for each in listings.values() for key, why in each.damaged.items()}
+        self.damaged = {
+            key: reason for each in listings.values() for key, reason in each.damaged.items()
+        }
         self._stored = StoredPrograms(
             revision=revision,
             cluster=cluster,
             home=home,
             may_resume=_text(read(Get(RESUME)))[1] == cluster,
             programs=listings[PROGRAMS].entries,
-            places=listings[PLACES].entries,
+            allocations=listings[ALLOCATIONS].entries,
             sessions=listings[SESSIONS].entries,
             drains=listings[DRAINS].entries,
             moves=listings[MOVES].entries,
@@ -147,7 +149,7 @@ def _listed(prefix: str, current: list[KeyValue], before: _Listing) -> _Listing:
     damaged = {}
     for item in current:
         rest = item.key.removeprefix(prefix)
-        key = _instance_key(rest) if prefix in (PLACES, MOVES) else rest
+        key = _instance_key(rest) if prefix in (ALLOCATIONS, MOVES) else rest
         entry = before.entries.get(key)
         if entry is None or entry.revision != item.revision:
             try:
@@ -210,18 +212,20 @@ class PendingPrograms:
         names = dict.fromkeys(reported, None) | self._names
         names.update(dict.fromkeys(_changed(before.programs, stored.programs)))
         names.update(dict.fromkeys(_changed(before.rollouts, stored.rollouts)))
-        for old, new in ((before.places, stored.places), (before.moves, stored.moves)):
+        for old, new in ((before.allocations, stored.allocations), (before.moves, stored.moves)):
             names.update((instance[0], None) for instance in _changed(old, new))
         # Another program may have the same address. Replicas of volumes change all the time.
         tasks = ((name, each.record.task) for name, each in stored.programs.items())
         names.update((name, None) for name, task in tasks if task.address or task.data)
         if not names:
-            return replace(stored, programs={}, places={}, moves={})
+            return replace(stored, programs={}, allocations={}, moves={})
         return replace(
             stored,
             programs={name: each for name, each in stored.programs.items() if name in names},
-            places={
-                instance: each for instance, each in stored.places.items() if instance[0] in names
+            allocations={
+                instance: each
+                for instance, each in stored.allocations.items()
+                if instance[0] in names
             },
             moves={
                 instance: each for instance, each in stored.moves.items() if instance[0] in names

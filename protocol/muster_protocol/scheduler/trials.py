@@ -149,10 +149,10 @@ class Trials:
         good = rollout.good
         did_not_load = trial.program.task.agent and code_of(failure.reason) in FAILED_LOADS
         if rollout.is_change and (trial.program.on_failure == "rollback" or did_not_load):
-            why_not = trial.why_no_rollback() or self._why_agent_stays(trial)
-            if good is not None and not why_not:
+            reason = trial.why_no_rollback() or self._why_agent_stays(trial)
+            if good is not None and not reason:
                 return trial.roll_back(good, failure)
-            failure = replace(failure, note=f"there is no rollback: {why_not}")
+            failure = replace(failure, note=f"there is no rollback: {reason}")
         failed = replace(rollout, state="failed", failure=failure)
         failed = rollouts.with_verdict(failed, Verdict(state="failed", why=failure.why))
         return trial.verdict(failed, signals=(trial.signal(failure),) if rollout.is_change else ())
@@ -173,11 +173,13 @@ class Trials:
 
 def rollouts_of(stored: StoredPrograms) -> dict[str, Rollout]:
     """The rollouts of these programs, also those that are not stored yet."""
-    places = collections.defaultdict(list)
-    for (name, _), entry in stored.places.items():
-        places[name].append(entry.record)
+    allocations = collections.defaultdict(list)
+    for (name, _), entry in stored.allocations.items():
+        allocations[name].append(entry.record)
     found = {
-        name: rollouts.current(stored.rollout(name), entry.record, places[name], stored.cluster)
+        name: rollouts.current(
+            stored.rollout(name), entry.record, allocations[name], stored.cluster
+        )
         for name, entry in stored.programs.items()
     }
     return {name: rollout for name, rollout in found.items() if rollout is not None}
@@ -211,15 +213,17 @@ class _Trial:
 
     def _has_no_host(self, instance: InstanceKey) -> bool:
         decision = self.decision
-        place = decision.place(instance)
-        is_queued = instance in decision.awaiting_gpus and not has_failures(self.program, place)
-        return not place.session and (is_queued or instance in decision.refused)
+        allocation = decision.allocation(instance)
+        is_queued = instance in decision.awaiting_gpus and not has_failures(
+            self.program, allocation
+        )
+        return not allocation.session and (is_queued or instance in decision.refused)
 
     def passed(self) -> Rollout:
         """The rollout of a version that has become the good one."""
         version = self.program.version
-        held = [self.decision.place(instance) for instance in self.instances]
-        versions = {version, *(place.version for place in held if place.session)}
+        held = [self.decision.allocation(instance) for instance in self.instances]
+        versions = {version, *(allocation.version for allocation in held if allocation.session)}
         versions |= {
             self.decision.version(instance) for instance in self.instances if self.is_up(instance)
         }
@@ -253,7 +257,7 @@ class _Trial:
     def _is_misplaced(self, instance: InstanceKey) -> bool:
         """Whether the declaration excludes the host on which an instance runs, or ran last."""
         hosts = self.decision.hosts
-        node = self.decision.place(instance).node
+        node = self.decision.allocation(instance).node
         facts = hosts.facts(node)
         return facts is not None and bool(mismatch(self.program, hosts.name(node), facts.labels))
 
@@ -262,10 +266,10 @@ class _Trial:
         return bool(state.problem) and self.program.task.agent is None
 
     def _min_age_s(self, instance: InstanceKey) -> float:
-        place = self.decision.place(instance)
+        allocation = self.decision.allocation(instance)
         task = self.program.task
-        age_s = min_healthy_s(self.program, place)
-        if place.failures or task.agent is not None or self.decision.stored.is_gated(instance):
+        age_s = min_healthy_s(self.program, allocation)
+        if allocation.failures or task.agent is not None or self.decision.stored.is_gated(instance):
             return age_s  # clients wait for the verdict on a gated start
         return max(age_s, UP_S) if self.rollout.is_new else UP_S
 
@@ -275,14 +279,22 @@ class _Trial:
         """What stands against this version, each with how long it has to last."""
         decision = self.decision
         for instance in self.instances:
-            place = decision.place(instance)
-            has_failed = has_failures(self.program, place)
-            if has_failed and place.ended and self._is_on_trial(place.ended.epoch):
-                yield self._failure(instance, _how_it_ended(place.ended), place.ended.epoch), 0.0
-            elif why := self._why_late(instance):
-                yield self._failure(instance, why, decision.stored.places[instance].revision), 0.0
-            elif why := self._why_refused(instance):
-                yield self._failure(instance, why), REFUSAL_TIMEOUT_S
+            allocation = decision.allocation(instance)
+            has_failed = has_failures(self.program, allocation)
+            if has_failed and allocation.ended and self._is_on_trial(allocation.ended.epoch):
+                yield (
+                    self._failure(
+                        instance, _how_it_ended(allocation.ended), allocation.ended.epoch
+                    ),
+                    0.0,
+                )
+            elif reason := self._why_late(instance):
+                yield (
+                    self._failure(instance, reason, decision.stored.allocations[instance].revision),
+                    0.0,
+                )
+            elif reason := self._why_refused(instance):
+                yield self._failure(instance, reason), REFUSAL_TIMEOUT_S
             elif instance in decision.without_keeper:
                 yield self._failure(instance, decision.notes[instance]), NO_KEEPER_TIMEOUT_S
         yield from self._placement_failures()
@@ -304,9 +316,11 @@ class _Trial:
         if not stuck or any(name == self.name for name, _ in decision.leaving):
             return
         if all(map(is_refusal, decision.hosts.answers(self.name, self.program).values())):
-            why = explained("no host can run it", decision.hosts.evaluate(self.name, self.program))
-            yield self._failure(stuck[0], why), REFUSAL_TIMEOUT_S
-        elif running := [each for each in stuck if decision.place(each).session]:
+            reason = explained(
+                "no host can run it", decision.hosts.evaluate(self.name, self.program)
+            )
+            yield self._failure(stuck[0], reason), REFUSAL_TIMEOUT_S
+        elif running := [each for each in stuck if decision.allocation(each).session]:
             yield self._failure(running[0], decision.notes[running[0]]), MISPLACED_TIMEOUT_S
 
     def _why_late(self, instance: InstanceKey) -> Reason:
@@ -317,48 +331,48 @@ class _Trial:
         if is_looping and self.rollout.good is not None and not self.program.healthy_within_s:
             # It may wait for a slow member. With a good version, none has to create its data first.
             deadline_s = START_GRACE_S
-        is_started = self.decision.place(instance).version == self.program.version
+        is_started = self.decision.allocation(instance).version == self.program.version
         if state is None or not is_started or state.age_s <= deadline_s:
             return ""
         if not self._is_on_trial(state.epoch):
             return ""
         if state.phase is not Phase.STARTING and not (self.is_up(instance) and self._is_ill(state)):
             return ""
-        why = f"it was not healthy within {deadline_s:g} s"
+        reason = f"it was not healthy within {deadline_s:g} s"
         if state.problem and self.program.task.health is not None:
-            return prefixed(why, say(Code.UNHEALTHY, detail=state.problem))
+            return prefixed(reason, say(Code.UNHEALTHY, detail=state.problem))
         if code_of(state.problem_reason) in LOADS:
-            return Tagged(Cause(Code.LOAD_FAILED.value), f"{why}: {state.problem}")
-        return prefixed(why, state.problem_reason) if state.problem else why
+            return Tagged(Cause(Code.LOAD_FAILED.value), f"{reason}: {state.problem}")
+        return prefixed(reason, state.problem_reason) if state.problem else reason
 
     def _why_refused(self, instance: InstanceKey) -> Reason:
         """Why the version itself is refused: by the host that runs the instance, or by all. Hosts
         that are excluded, or too slow to answer, say nothing about it."""
-        place = self.decision.place(instance)
-        if place.version == self.program.version or instance not in self.decision.refused:
+        allocation = self.decision.allocation(instance)
+        if allocation.version == self.program.version or instance not in self.decision.refused:
             return ""
         hosts = self.decision.hosts
-        answers = hosts.answers(self.name, self.program)
+        replies = hosts.answers(self.name, self.program)
         refusing = {
-            node: Choice(node, hosts.name(node), why_not, 0.0)
-            for node, why_not in answers.items()
-            if is_refusal(why_not) and code_of(why_not) is not Code.LOAD_TOO_SLOW
+            node: Choice(node, hosts.name(node), reason, 0.0)
+            for node, reason in replies.items()
+            if is_refusal(reason) and code_of(reason) is not Code.LOAD_TOO_SLOW
         }
-        if refusing and len(refusing) == len(answers):
+        if refusing and len(refusing) == len(replies):
             return explained("no host can run it", list(refusing.values()))
-        own = refusing.get(NodeId(place.node)) if place.session else None
+        own = refusing.get(NodeId(allocation.node)) if allocation.session else None
         return f"{own.name} cannot run it: {own.why_not}" if own is not None else ""
 
-    def _failure(self, instance: InstanceKey, why: Reason, epoch: int = 0) -> Failure:
-        place = self.decision.place(instance)
-        has_ended = place.ended is not None and place.ended.epoch == epoch
+    def _failure(self, instance: InstanceKey, reason: Reason, epoch: int = 0) -> Failure:
+        allocation = self.decision.allocation(instance)
+        has_ended = allocation.ended is not None and allocation.ended.epoch == epoch
         return Failure(
             number=self.program.number,
-            why=str(why),
-            cause=self.decision.stored_cause(why),
+            why=str(reason),
+            cause=self.decision.stored_cause(reason),
             wall=self.decision.wall,
             slot=instance[1],
-            node=place.ended.node if place.ended and has_ended else place.node,
+            node=allocation.ended.node if allocation.ended and has_ended else allocation.node,
             epoch=epoch,
         )
 
@@ -367,10 +381,12 @@ class _Trial:
     def why_no_rollback(self) -> str:
         """Why the good version cannot come back by itself; "" if it can."""
         good = self.rollout.good
-        place = self.decision.place((self.name, "0"))
+        allocation = self.decision.allocation((self.name, "0"))
         if good is None:
             return "no version that was healthy can come back"
-        has_good_data = rollouts.has_good_data(self.rollout, place, self.decision.stored.cluster)
+        has_good_data = rollouts.has_good_data(
+            self.rollout, allocation, self.decision.stored.cluster
+        )
         if good.task.volume != self.program.task.volume or not has_good_data:
             return "the new version may have migrated the data, and no earlier snapshot is kept"
         return ""
@@ -381,9 +397,13 @@ class _Trial:
         failure = replace(failure, note=self._note_on_data())
         verdict = Verdict(state="rolled-back", why=failure.why)
         program = rollouts.returned(self.program, good, wall=decision.wall)
-        places = [decision.place(each) for each in decision.stored.places if each[0] == self.name]
+        allocations = [
+            decision.allocation(each)
+            for each in decision.stored.allocations
+            if each[0] == self.name
+        ]
         before = rollouts.with_verdict(self.rollout, verdict)
-        rollout = rollouts.current(before, program, places, decision.stored.cluster)
+        rollout = rollouts.current(before, program, allocations, decision.stored.cluster)
         assert rollout is not None
         signal = self.signal(failure, returns_to=good.number)
         return self.verdict(replace(rollout, failure=failure), program, signals=(signal,))
@@ -393,7 +413,7 @@ class _Trial:
         instance = self.name, "0"
         if not self.decision.stored.is_gated(instance):
             return ""
-        node = self.decision.place(instance).node
+        node = self.decision.allocation(instance).node
         host = self.decision.hosts.name(node)
         directory = self.program.task.data
         above, last = posixpath.split(directory)

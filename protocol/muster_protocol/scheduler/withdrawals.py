@@ -14,7 +14,7 @@ from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.stored import InstanceKey
 
 WITHDRAWAL_S: Final = 2.5
-"""A node caches the leader's answer for 0.5 s, and a client the node's for the TTL of 1 s. Requests
+"""A node caches the leader's reply for 0.5 s, and a client the node's for the TTL of 1 s. Requests
 that are under way then get another second."""
 
 
@@ -38,7 +38,7 @@ class Withdrawals:
         self._since = {}
         self.stopping = {}
         for instance in decision.leaving:
-            epoch = decision.stored.places[instance].revision
+            epoch = decision.stored.allocations[instance].revision
             waited_s = 0.0
             must_wait = instance not in were_stopping and _has_sibling(decision, instance)
             if must_wait or epoch in before:

@@ -32,14 +32,14 @@ take another 10 s until it reads them (`COMMIT_TIMEOUT_S` of `scheduler.leader`)
 
 
 class HostFits:
-    """A host's answers to the leader's checks: which programs it can run."""
+    """A host's replies to the leader's checks: which programs it can run."""
 
     def __init__(self, fits: tuple[Fit, ...] = ()) -> None:
         self.fits = fits
         self.of = {(fit.name, fit.version): fit for fit in fits if not fit.only_build}
         """By name and version."""
         self.builds = {(fit.name, fit.version): fit for fit in fits if fit.only_build}
-        """The same for the answers that are only about an environment."""
+        """The same for the replies that are only about an environment."""
         self.runnable = frozenset(
             key for key, fit in self.of.items() if not (fit.why_not or fit.runs_unit)
         )
@@ -95,7 +95,7 @@ class WorkerSessions:
         self.left: dict[str, None] = {}
         """Those that ended gracefully, in the last `LATE_RENEWAL_S`."""
         self._expiry = LeaseExpiry(now=now)
-        self._answers = HostFits()
+        self._replies = HostFits()
         self._closed: dict[str, float] = {}
         """The sessions that were closed in the last `LATE_RENEWAL_S`, and when."""
 
@@ -108,11 +108,11 @@ class WorkerSessions:
             self._expiry.heard(renew.session, now)
         elif renew.number <= worker.renew.number or node != worker.node:
             return False
-        if renew.fits != self._answers.fits:
-            self._answers = HostFits(renew.fits)
+        if renew.fits != self._replies.fits:
+            self._replies = HostFits(renew.fits)
         # Most hosts give the same answers. They share one object, which saves memory and time.
-        worker.answers = self._answers
-        renew = msgspec.structs.replace(renew, fits=self._answers.fits)
+        worker.answers = self._replies
+        renew = msgspec.structs.replace(renew, fits=self._replies.fits)
         self.changed.update(dict.fromkeys(worker.update(renew)))
         return True
 
@@ -121,11 +121,11 @@ class WorkerSessions:
         return self._expiry.may_answer(session)
 
     def answered(self, session: str, now: float) -> None:
-        """An answer leaves now, and extends the session."""
+        """A reply leaves now, and extends the session."""
         self._expiry.answered(session, now)
 
     def to_close(self, stored: Mapping[str, StoredRecord[WorkerSession]], now: float) -> list[str]:
-        """The stored sessions to close. From now on, none of them gets an answer."""
+        """The stored sessions to close. From now on, none of them gets a reply."""
         self._expiry.end_expired(stored, now)
         for session, worker in self.workers.items():
             if worker.has_left:

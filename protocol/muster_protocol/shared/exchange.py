@@ -13,9 +13,9 @@ If the member itself lacks something, it asks in turn. A host has one question i
 so after a partition it takes the missing changes from one member, and finds at the others that it
 has them.
 
-**An answer counts only while the asker still knows what it knew when it asked.** So a question
+**A reply counts only while the asker still knows what it knew when it asked.** So a question
 names the asker's replica id, which is new after each start. A host that crashed, and forgot changes
-that were not on its disk yet, would otherwise take an answer that leaves them out.
+that were not on its disk yet, would otherwise take a reply that leaves them out.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ ROUND_INTERVAL_S: Final = 30.0
 of a large cluster after a few rounds. A question has 40 bytes."""
 
 REPLY_TIMEOUT_S: Final = 30.0
-"""After this time without an answer, or without its next piece, ask another member. A link with 0.6
+"""After this time without a reply, or without its next piece, ask another member. A link with 0.6
 Mbit/s carries the longest answer in this time. If a member is isolated, its stream ends earlier."""
 
 ACTIVE_WINDOW_S: Final = 600.0
@@ -358,34 +358,34 @@ class Exchange:
         if lacks:
             self._due[node] = None
         self._record_ack(node, version_vector.get(self.replica_id, 0), now)
-        answer = Answer(
+        reply = Answer(
             question.replica_id, question.number, mine.get(question.replica_id, 0), lacks
         )
         changes = self.replica.changes_since(version_vector)
         if changes is not None:
             self._peer(node).is_in_sync = not changes
-            return [Send((node,), msgspec.structs.replace(answer, changes=tuple(changes)))]
+            return [Send((node,), msgspec.structs.replace(reply, changes=tuple(changes)))]
         pieces = self.replica.repair(version_vector)
-        return [Send((node,), msgspec.structs.replace(answer, piece=piece)) for piece in pieces]
+        return [Send((node,), msgspec.structs.replace(reply, piece=piece)) for piece in pieces]
 
-    def _on_answer(self, node: NodeId, answer: Answer, now: float) -> list[Effect]:
-        if (node, self.replica_id, self._number) != (self._asked, answer.replica_id, answer.number):
+    def _on_answer(self, node: NodeId, reply: Answer, now: float) -> list[Effect]:
+        if (node, self.replica_id, self._number) != (self._asked, reply.replica_id, reply.number):
             return []  # it came too late
-        if answer.wants_all:
+        if reply.wants_all:
             return self._send_question(dict(self.replica.version_vector), None, now)
-        if answer.piece is not None:
-            self._pieces.append(answer.piece)
-            if answer.piece.version_vector is None:
+        if reply.piece is not None:
+            self._pieces.append(reply.piece)
+            if reply.piece.version_vector is None:
                 self._reply_deadline = now + REPLY_TIMEOUT_S
                 return []  # more pieces follow
         self._end_question()
-        self._record_ack(node, answer.acked, now)
-        self._peer(node).is_in_sync = not answer.lacks
+        self._record_ack(node, reply.acked, now)
+        self._peer(node).is_in_sync = not reply.lacks
         if self._pieces:
             self.replica.merge(self._pieces)
             self._pieces = []
             persist = Persist(None)
-        elif new := self._apply(answer.changes, now):
+        elif new := self._apply(reply.changes, now):
             persist = Persist(new)
         else:
             return []

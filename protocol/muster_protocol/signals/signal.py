@@ -1,6 +1,6 @@
 """Signals: facts in the form of CloudEvents, and the patterns that route them.
 
-Components and agents publish facts as signals; a command that needs an answer is a typed call
+Components and agents publish facts as signals; a command that needs a reply is a typed call
 instead. So a signal's type is a dotted name that ends in the past tense (`cluster.node.failed`).
 Any number of receivers may hear a fact, and none must answer. We are strict in what we emit
 (`check_type`) and tolerant in what we accept: a signal from a newer member needs only a well-formed

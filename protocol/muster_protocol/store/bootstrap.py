@@ -49,7 +49,7 @@ from muster_protocol.effects import DeadlineReached, Effect, Notify, Persist, ea
 from muster_protocol.errors import RemoteError, StorageCorrupt
 from muster_protocol.types import ClusterId, HexId, NodeId, OptionalHexId, Severity
 
-ANSWERS_MAX: Final = 64
+REPLIES_MAX: Final = 64
 """Answers to a decision that wait for the disk. The oldest are dropped: the proposer asks again
 soon, or no longer waits for them."""
 
@@ -128,7 +128,7 @@ class PeerAsked(msgspec.Struct, frozen=True):
 
 
 class PeerAnswered(msgspec.Struct, frozen=True):
-    """A peer's answer to our question."""
+    """A peer's reply to our question."""
 
     peer: NodeId
     message: BootstrapMessage
@@ -197,7 +197,7 @@ class Bootstrap:
         """When the view may have become stable."""
         self._promised: dict[str, str] = {me: record.generation} if record.proposer == me else {}
         self._informed: set[str] = {me}
-        self._waiting_answers: list[tuple[int, str]] = []
+        self._waiting_replies: list[tuple[int, str]] = []
         self._started_at = now
         is_waiting = bool(record.proposal) and (not founded or record.proposer == me)
         self._retry_at: float | None = now if is_waiting else None
@@ -382,15 +382,15 @@ class Bootstrap:
     def _on_founding_done(self, _event: FoundingDone, now: float) -> Effects:
         self.is_founded = True
         self.is_member = True
-        answers = [
-            AnswerPeer(token, Founded(proposal)) for token, proposal in self._waiting_answers
+        replies = [
+            AnswerPeer(token, Founded(proposal)) for token, proposal in self._waiting_replies
         ]
-        self._waiting_answers = []
+        self._waiting_replies = []
         if not self._is_proposer:
             self._retry_at = None
-            return tuple(answers)
+            return tuple(replies)
         self._retry_at = now + RETRY_INTERVAL_S
-        return (*answers, *self._ask_missing())
+        return (*replies, *self._ask_missing())
 
     # --- questions --------------------------------------------------------------------------
 
@@ -446,8 +446,8 @@ class Bootstrap:
             return (AnswerPeer(event.token, UnknownProposal(message.proposal)),)
         if self.is_founded:
             return (AnswerPeer(event.token, Founded(message.proposal)),)
-        self._waiting_answers.append((event.token, message.proposal))
-        del self._waiting_answers[:-ANSWERS_MAX]
+        self._waiting_replies.append((event.token, message.proposal))
+        del self._waiting_replies[:-REPLIES_MAX]
         return self._accept(message)
 
     def _has_our_promise(self, decision: Decide) -> bool:

@@ -374,7 +374,7 @@ def checked_command(command: Command) -> tuple[Command, bytes]:
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Asks the leader to propose this command. After `timeout_s`, nobody waits for the answer."""
+    """Asks the leader to propose this command. After `timeout_s`, nobody waits for the reply."""
 
     number: UInt
     timeout_s: float
@@ -424,7 +424,7 @@ class ConfigurationIs(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 
 class ChangeSeats(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """Asks to change the seats. The answer may also be `NotLeader`, `Declined` or
+    """Asks to change the seats. The reply may also be `NotLeader`, `Declined` or
     `NotConfirmed`."""
 
     number: UInt

@@ -154,13 +154,13 @@ class LockQueues:
 #
 # A holder renews its lease at the leader. It counts the lease from the moment in which it *sent*
 # the renewal, and gives up by itself after `LEASE_S`. The leader ends a lease, by a change of the
-# store, after `EXPIRY_TIMEOUT_S` without an answer of its own. So nobody else gets what a living
+# store, after `EXPIRY_TIMEOUT_S` without a reply of its own. So nobody else gets what a living
 # holder still has.
 #
 # Three rules make that hold:
 #
 # * The caller answers only when a majority has confirmed this leader in a round that began after
-#   the renewal arrived. So no answer of a deposed leader extends a lease that its successor does
+#   the renewal arrived. So no reply of a deposed leader extends a lease that its successor does
 #   not know.
 # * A new leader counts the timeout from its own election at the earliest, because its predecessor
 #   may have answered just before.
@@ -175,7 +175,7 @@ LEASE_S: Final = 8.0
 suspension."""
 
 EXPIRY_TIMEOUT_S: Final = 10.0
-"""The leader ends a lease to which it has given no answer for so long. The quarter more than
+"""The leader ends a lease to which it has given no reply for so long. The quarter more than
 `LEASE_S` is for clocks: chrony may make two of them differ by a factor of 1.22."""
 
 ASK_TO_STOP_S: Final = 6.5
@@ -190,7 +190,7 @@ class LeaseExpiry:
         self._since = now
         """When this leader was elected."""
         self._answered_at: dict[str, float] = {}
-        """When the leader last answered each lease. Without an answer yet: when it first knew of
+        """When the leader last answered each lease. Without a reply yet: when it first knew of
         the lease."""
         self.ending: dict[str, None] = {}
         """The leases that it has decided to end."""
@@ -204,16 +204,16 @@ class LeaseExpiry:
         return lease not in self.ending
 
     def answered(self, lease: str, now: float) -> None:
-        """An answer leaves now, and extends the lease."""
+        """A reply leaves now, and extends the lease."""
         assert self.may_answer(lease)
         self._answered_at[lease] = now
 
     def end(self, leases: Iterable[str]) -> None:
-        """End these leases. From now on, none of them gets an answer."""
+        """End these leases. From now on, none of them gets a reply."""
         self.ending.update(dict.fromkeys(leases))
 
     def end_expired(self, stored: Iterable[str], now: float) -> None:
-        """End the stored leases that have had no answer for `EXPIRY_TIMEOUT_S`."""
+        """End the stored leases that have had no reply for `EXPIRY_TIMEOUT_S`."""
         self.end(
             lease
             for lease in stored

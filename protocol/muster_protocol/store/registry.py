@@ -374,8 +374,8 @@ class Registry:
         )
 
     def _full(self) -> commands.Rejected:
-        why = f"the store is full (limit {self.store_bytes_max} bytes): delete some keys first"
-        return commands.Rejected(self.revision, why, is_full=True)
+        reason = f"the store is full (limit {self.store_bytes_max} bytes): delete some keys first"
+        return commands.Rejected(self.revision, reason, is_full=True)
 
     def _write(
         self, operation: commands.Put, existing: commands.KeyValue | None, wall: float, growth: int

@@ -52,7 +52,7 @@ class ArchiveWanted(msgspec.Struct, frozen=True, array_like=True, tag="archive")
 
 
 class StoreWanted(msgspec.Struct, frozen=True, array_like=True, tag="store"):
-    """The first message to a voter. Each `Piece` of the answer is an item of `store.backup`."""
+    """The first message to a voter. Each `Piece` of the reply is an item of `store.backup`."""
 
 
 class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):

@@ -51,11 +51,11 @@ from muster_protocol.programs.reasons import Code, Reason, code_of
 from muster_protocol.programs.records import (
     LIVE,
     NO_MARK,
+    Allocation,
     DataRules,
     InstanceEnd,
     NewestReplica,
     Origin,
-    Place,
     VolumeVersion,
 )
 from muster_protocol.programs.wording import say
@@ -90,7 +90,7 @@ class DataChoice(msgspec.Struct, frozen=True):
 class KnownData(msgspec.Struct, frozen=True):
     """All that decides about the data of one program.
 
-    `found`: the answers of the hosts that are there; None for one without such a volume.
+    `found`: the replies of the hosts that are there; None for one without such a volume.
     `members`: all nodes of the cluster. `quorate_since`: when this side last got the quorum.
     `boot_s`: how long a host may take to boot. `cluster`: the id of this cluster. `revision`: of
     the store, so no mark has a later term. `home`: the node where the program ran, or its unit
@@ -124,15 +124,20 @@ class KnownData(msgspec.Struct, frozen=True):
         return f"the former {self.name(node)}" if node in self.members else FORMER
 
 
-def choose(rules: DataRules, place: Place, known: KnownData) -> DataChoice:
-    """Find the hosts that may start a program with the newest data. `place`: of its free
+def choose(rules: DataRules, allocation: Allocation, known: KnownData) -> DataChoice:
+    """Find the hosts that may start a program with the newest data. `allocation`: of its free
     instance."""
-    ended = _ended(place, known)
+    ended = _ended(allocation, known)
     found = known.found
     if rules.use_wall > ended.use_wall:
         return _as_chosen(rules, ended, known)
-    if known.is_gated and place.origin and place.ended and not _has_gone_on(place.ended, known):
-        return _as_kept(place.origin, place.ended.epoch, known)
+    if (
+        known.is_gated
+        and allocation.origin
+        and allocation.ended
+        and not _has_gone_on(allocation.ended, known)
+    ):
+        return _as_kept(allocation.origin, allocation.ended.epoch, known)
     marks = {
         node: data.mark
         for node, data in found.items()
@@ -144,17 +149,17 @@ def choose(rules: DataRules, place: Place, known: KnownData) -> DataChoice:
     if best == ended.before == NO_MARK:  # its first start. Packages may have made the directory.
         nodes = (NodeId(known.home),) if known.home in nodes else nodes
         if len(nodes) > 1:
-            why_not = f"its volume exists on {known.names(nodes)}: muster data use NAME HOST"
-            return DataChoice(why_not=why_not)
+            reason = f"its volume exists on {known.names(nodes)}: muster data use NAME HOST"
+            return DataChoice(why_not=reason)
         nodes = nodes or tuple(found)
-    if _is_restored(best, ended, known) and (why_not := _why_unreported(known)):
-        return DataChoice(why_not=why_not)
+    if _is_restored(best, ended, known) and (reason := _why_unreported(known)):
+        return DataChoice(why_not=reason)
     origin = _begin(best, nodes, ended, known)
-    why_not = _why_wait(rules, origin, known, nodes) if best < origin.before else ""
-    if best < origin.before and not why_not and _was_stopped(place, origin):
+    reason = _why_wait(rules, origin, known, nodes) if best < origin.before else ""
+    if best < origin.before and not reason and _was_stopped(allocation, origin):
         where = known.label(origin.node)
-        why_not = f"it was stopped gracefully, but its final snapshot has not left {where}"
-    return DataChoice(why_not=why_not) if why_not else DataChoice(nodes, origin)
+        reason = f"it was stopped gracefully, but its final snapshot has not left {where}"
+    return DataChoice(why_not=reason) if reason else DataChoice(nodes, origin)
 
 
 def _why_unreported(known: KnownData) -> str:
@@ -169,9 +174,9 @@ def _why_unreported(known: KnownData) -> str:
     )
 
 
-def _was_stopped(place: Place, origin: Origin) -> bool:
+def _was_stopped(allocation: Allocation, origin: Origin) -> bool:
     """Whether the run that has everything was stopped gracefully, as for a shutdown."""
-    ended = place.ended
+    ended = allocation.ended
     if ended is None or ended.epoch != origin.before.term or ended.code is None:
         return False
     has_lost_lease = code_of(ended.reason) in (Code.LEASE_EXPIRED, Code.SESSION_CLOSED)
@@ -198,8 +203,8 @@ def _has_gone_on(gated: InstanceEnd, known: KnownData) -> bool:
 def _as_kept(gated: Origin, epoch: int, known: KnownData) -> DataChoice:
     """The data with which a gated start began. `epoch`: of that start. If these were no final
     snapshot, a later one of the same run may have replaced them since."""
-    if gated.cluster != known.cluster and (why_not := _why_unreported(known)):
-        return DataChoice(why_not=why_not)
+    if gated.cluster != known.cluster and (reason := _why_unreported(known)):
+        return DataChoice(why_not=reason)
     final = VolumeVersion(gated.base.term, LIVE)
     ranks = {
         node: data.rank
@@ -283,11 +288,11 @@ def _why_wait(rules: DataRules, origin: Origin, known: KnownData, nodes: Collect
     return ""
 
 
-def _ended(place: Place, known: KnownData) -> Origin:
+def _ended(allocation: Allocation, known: KnownData) -> Origin:
     """The state after the newest start that took place. `before`: the mark that has everything.
     `node`, `until`: where the program ended with it, and when."""
-    ended = place.ended
-    origin = place.origin
+    ended = allocation.ended
+    origin = allocation.origin
     if ended is None or origin is None:
         return Origin()
     newest = known.newest

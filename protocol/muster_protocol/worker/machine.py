@@ -13,13 +13,13 @@ The leader assigns the instances to other hosts after 10 s. A session that is ov
 the worker opens another one, and starts only the instances that the leader gives to that one.
 
 **Epochs.** The worker starts each epoch once. It remembers how an instance ended until the leader's
-orders no longer name it. An order to stop an instance that never ran here counts as its end. An
-answer that shows an older state of the store than the last one is ignored, because it may name such
+orders no longer name it. An order to stop an instance that never ran here counts as its end. A
+reply that shows an older state of the store than the last one is ignored, because it may name such
 an instance again.
 
 **Renewals come first.** After the death of a host, hundreds of instances may be due, on hosts that
 are busy already. Each of them has news for the leader, and each renewal describes all instances. So
-only `UNANSWERED_MAX` renewals a second leave without an answer, and the next one takes all news
+only `UNANSWERED_MAX` renewals a second leave without a reply, and the next one takes all news
 along. The worker starts or checks `BATCH_MAX` instances, and goes on after the next answer: by then
 its lease is longer, and daemon and leader have kept up.
 
@@ -70,7 +70,7 @@ from muster_protocol.programs.exchange import (
     Order,
     Phase,
     Poke,
-    RenewalAnswer,
+    RenewalReply,
     RunInstance,
     SendRenewal,
     SendVolumes,
@@ -81,7 +81,7 @@ from muster_protocol.programs.exchange import (
     WorkerReloaded,
     WorkerRenewal,
 )
-from muster_protocol.programs.images import ImageAnswers, ImageLookup, is_unresolved
+from muster_protocol.programs.images import ImageLookup, ImageReplies, is_unresolved
 from muster_protocol.programs.reasons import LOADS, Code, Reason, code_of
 from muster_protocol.programs.records import Task
 from muster_protocol.programs.wording import say
@@ -100,7 +100,7 @@ PENDING_FIT_INTERVAL_S: Final = 0.05
 """The delay before the next check of an agent that is loading. The check itself waits a second."""
 
 UNANSWERED_MAX: Final = 3
-"""How many renewals of the last `RENEW_INTERVAL_S` may wait for an answer. News then wait, too."""
+"""How many renewals of the last `RENEW_INTERVAL_S` may wait for a reply. Notice then wait, too."""
 
 BATCH_MAX: Final = 20
 """How many instances the worker starts or checks until the leader has answered again."""
@@ -130,7 +130,7 @@ class WorkerMachine:
         self._data: tuple[HostData, ...] = ()
         self._sends: tuple[CheckProgram, ...] = ()
         self._lookups: tuple[ImageLookup, ...] = ()
-        self._images: ImageAnswers = ()
+        self._images: ImageReplies = ()
         self._agents = WantedAgents()
         self._agent_versions: dict[str, int] = {}
         self._number = 0
@@ -144,7 +144,7 @@ class WorkerMachine:
     def _open_session(self, now: float) -> None:
         self.session = self._fresh_id()
         self._is_new = True
-        self._has_news = True
+        self._has_changes = True
         self._is_over = False
         self._leased_from: float | None = None
         """When the newest answered renewal was sent. None before the first answer."""
@@ -189,7 +189,7 @@ class WorkerMachine:
         return earliest(self._renew_at, self._lease_deadline, *kills, *limits, *alone, *fits)
 
     def _dispatch(self, event: Any, now: float) -> None:
-        if isinstance(event, RenewalAnswer):
+        if isinstance(event, RenewalReply):
             self._answered(event, now)
         elif isinstance(event, Exited):
             self._exited(event, now)
@@ -203,19 +203,19 @@ class WorkerMachine:
             self._measured = event
         elif isinstance(event, DataKnown):
             self._data = event.data
-            self._has_news = True
+            self._has_changes = True
         elif isinstance(event, ImagesKnown):
             self._images = event.images
-            self._has_news = True
+            self._has_changes = True
         elif isinstance(event, WorkerReloaded):
             self._facts = replace(self._facts, labels=event.labels, gpus=event.gpus)
             self._fit_at = dict.fromkeys(self._fit_at, now)
-            self._has_news = True
+            self._has_changes = True
         elif isinstance(event, Poke):
-            self._has_news = True
+            self._has_changes = True
         elif isinstance(event, StopRequested):
             self._is_stopping = True
-            self._has_news = True
+            self._has_changes = True
         else:
             assert isinstance(event, DeadlineReached), event
 
@@ -234,7 +234,7 @@ class WorkerMachine:
         # The last renewal of a worker, or the first ones of a session, wait for no other.
         is_urgent = self._leased_from is None or (self._is_stopping and not self._running())
         unanswered = sum(now < at + RENEW_INTERVAL_S for at in self._sent.values())
-        return self._has_news and (is_urgent or unanswered < UNANSWERED_MAX)
+        return self._has_changes and (is_urgent or unanswered < UNANSWERED_MAX)
 
     @property
     def _lease_deadline(self) -> float | None:
@@ -251,7 +251,7 @@ class WorkerMachine:
         self._number += 1
         self._sent[self._number] = now
         self._last_sent = now
-        self._has_news = False
+        self._has_changes = False
         usage = self._measured.usage
         named = {order.name for order in self._orders}
         renew = WorkerRenewal(
@@ -276,26 +276,28 @@ class WorkerMachine:
         if self._is_stopping and not self._running():
             self._effects.append(Finished())
 
-    def _answered(self, answer: RenewalAnswer, now: float) -> None:
-        sent_at = self._sent.get(answer.number)
-        is_old = answer.revision < self._revision
-        if answer.session != self.session or self._is_over or sent_at is None or is_old:
+    def _answered(self, reply: RenewalReply, now: float) -> None:
+        sent_at = self._sent.get(reply.number)
+        is_old = reply.revision < self._revision
+        if reply.session != self.session or self._is_over or sent_at is None or is_old:
             return  # another answer has overtaken it, or its session is over
-        self._revision = answer.revision
-        self._sent = {n: at for n, at in self._sent.items() if n > answer.number}
-        if answer.is_closed:
+        self._revision = reply.revision
+        self._sent = {n: at for n, at in self._sent.items() if n > reply.number}
+        if reply.is_closed:
             self._end_session(now)
             return
-        self._has_news |= self._is_new  # the leader gives instances only to a session that renews
+        self._has_changes |= (
+            self._is_new
+        )  # the leader gives instances only to a session that renews
         self._is_new = False
         self._replaces = ()
         self._leased_from = sent_at
         self._batch = BATCH_MAX
-        if answer.orders is not None:
-            self._orders_digest = answer.digest
-            self._orders = answer.orders
+        if reply.orders is not None:
+            self._orders_digest = reply.digest
+            self._orders = reply.orders
             self._apply_orders(now)
-            self._look_up(answer.lookups)
+            self._look_up(reply.lookups)
         self._set_watchdog()
 
     def _check_lease(self, now: float) -> None:
@@ -415,7 +417,7 @@ class WorkerMachine:
             instance = self.instances.pop(epoch)
             instance.run = order
             self.instances[order.epoch] = instance
-            self._has_news = True
+            self._has_changes = True
 
     def _update_volume_order(self, order: RunInstance) -> None:
         """Other hosts than before may get the volume of an instance, or somebody wants a
@@ -433,7 +435,7 @@ class WorkerMachine:
                 run, order.epoch, now, Phase.ENDED, now, was_asked_to_stop=True
             )
             self.instances[order.epoch] = instance
-            self._has_news = True
+            self._has_changes = True
         self._stop(instance, now)
 
     def _start_and_kill(self, now: float) -> None:
@@ -474,7 +476,7 @@ class WorkerMachine:
                 continue
             self._batch -= 1
             if not self._batch:
-                self._has_news = True  # the answer to the next renewal allows another batch
+                self._has_changes = True  # the reply to the next renewal allows another batch
                 return
 
     # --- instances --------------------------------------------------------------------------
@@ -506,7 +508,7 @@ class WorkerMachine:
 
     def _launch(self, run: RunInstance, now: float) -> None:
         self.instances[run.epoch] = TrackedInstance(run, run.epoch, now)
-        self._has_news = True
+        self._has_changes = True
         self._set_watchdog()
         if run.task.units:  # from now on, the unit runs here for the cluster
             for key, fit in self._fits.items():
@@ -531,15 +533,15 @@ class WorkerMachine:
             self._effects.append(AskToStop(instance.key))
             instance.kill_at = by
             instance.phase = Phase.STOPPING
-            self._has_news = True
+            self._has_changes = True
         elif instance.kill_at is not None:  # it is stopping already, but may have less time now
             instance.kill_at = min(instance.kill_at, by)
         instance.was_asked_to_stop = True
         instance.why = instance.why or why
 
-    def _fail(self, instance: TrackedInstance, now: float, why: Reason) -> None:
+    def _fail(self, instance: TrackedInstance, now: float, reason: Reason) -> None:
         """Stop an instance that does not do what it should. That counts as a failure."""
-        self._stop(instance, now, why=why)
+        self._stop(instance, now, why=reason)
         instance.was_asked_to_stop = False
 
     def _exited(self, event: Exited, now: float) -> None:
@@ -551,7 +553,7 @@ class WorkerMachine:
         instance.code = event.code
         instance.why = instance.why or event.why
         instance.kill_at = None
-        self._has_news = True
+        self._has_changes = True
         instance.was_asked_to_stop = instance.was_asked_to_stop or event.was_interrupted
         self._set_watchdog()
         self._open_next(now)
@@ -562,7 +564,7 @@ class WorkerMachine:
                 instance.is_killed = True
                 instance.kill_at = None
                 instance.phase = Phase.STOPPING
-                self._has_news = True
+                self._has_changes = True
         self._set_watchdog()
 
     def _health_checked(self, event: HealthChecked, now: float) -> None:
@@ -576,7 +578,7 @@ class WorkerMachine:
         elif instance.phase is Phase.STARTING:
             instance.phase = Phase.RUNNING
             instance.start_s = max(0.0, now - instance.began)
-            self._has_news = True
+            self._has_changes = True
 
     def _fit_checked(self, fit: Fit, now: float) -> None:
         key = fit.name, fit.version
@@ -591,7 +593,7 @@ class WorkerMachine:
             self._fit_at[key] = now + PENDING_FIT_INTERVAL_S
         if self._fits.get(key) != fit:
             self._fits[key] = fit
-            self._has_news = True
+            self._has_changes = True
         for order in self._orders:
             if isinstance(order, CheckProgram) and (order.name, order.version) == key:
                 self._update_health_check(order, why_not=fit.why_not)
@@ -604,7 +606,7 @@ class WorkerMachine:
             if order.is_alike(instance.run) and not why_not:
                 task = replace(instance.run.task, health=order.task.health)
                 instance.run = replace(instance.run, version=order.version, task=task)
-                self._has_news = True
+                self._has_changes = True
                 self._effects.append(NewCheck(instance.key, order.version, task.health))
 
 

@@ -3,7 +3,7 @@
 The daemon connects. Its first frame names the purpose of the connection. Each purpose has
 connections of its own, so that a flood of log lines cannot hold up a lease.
 
-    renewals   the worker sends `WorkerRenewal`, the daemon passes back `RenewalAnswer` and `Poke`
+    renewals   the worker sends `WorkerRenewal`, the daemon passes back `RenewalReply` and `Poke`
     logs       the daemon sends `LogsWanted`, the worker sends `LogLines` until the end,
                or one with the `Output` of a job
     agents     the worker gives the connection to a process of agents (`agents.link`). If the

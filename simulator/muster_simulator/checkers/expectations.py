@@ -1,6 +1,6 @@
 """Check the expectations of a scenario, in addition to what must always hold.
 
-Whether an election or a minute without answers is wrong depends on the scenario's faults, so its
+Whether an election or a minute without replies is wrong depends on the scenario's faults, so its
 author decides. By default nothing is expected.
 """
 

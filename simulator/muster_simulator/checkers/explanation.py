@@ -140,10 +140,12 @@ def explain(
     budget = budget or Budget()
     shrinker = _Shrinker(model, report, budget)
     remaining = [shrinker.all[n] for n in shrinker.shrink()]
-    why = _simple_reason(model, shrinker.all, remaining, budget) or _no_order(
+    reason = _simple_reason(model, shrinker.all, remaining, budget) or _no_order(
         remaining, shrinker.report
     )
-    return Explanation(report.operations[0].input.key, tuple(remaining), why, shrinker.is_smallest)
+    return Explanation(
+        report.operations[0].input.key, tuple(remaining), reason, shrinker.is_smallest
+    )
 
 
 class _Shrinker:
@@ -239,9 +241,9 @@ def _simple_reason(
         if reader.output is not None and model.observes(reader):
             if budget.is_over():
                 return ""
-            why = _why_not(model, history, remaining, reader)
-            if why:
-                return f"{why}."
+            reason = _why_not(model, history, remaining, reader)
+            if reason:
+                return f"{reason}."
     return ""
 
 

@@ -144,7 +144,7 @@ class HistoryRequest(msgspec.Struct, frozen=True):
 
 
 class HistoryReply(msgspec.Struct, frozen=True):
-    """The answer to a request. `value`: the result of a get. Only muster's own histories have
+    """The reply to a request. `value`: the result of a get. Only muster's own histories have
     `revision`, the store's, and `entry`, that of the key's last change if the reply contains it."""
 
     outcome: ReplyOutcome = ReplyOutcome.DONE

@@ -7,7 +7,7 @@ updates.
 * **No resurrection**: if an observer saw a member failed, stopped or left at an incarnation, it
   may see it alive only at a higher one, which only the member itself can make.
 * **Input before timers**: a node must not accuse another of silence while it has unread input,
-  which may contain the answer. This is the driver's promise, and a late event loop breaks it
+  which may contain the reply. This is the driver's promise, and a late event loop breaks it
   first.
 * **Convergence**: after the faults have ended, all members see exactly the running ones as alive.
 

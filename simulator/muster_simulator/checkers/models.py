@@ -2,7 +2,7 @@
 
 Besides `Model.step`, each model tells the explanation how operations depend on each other
 (`Explainable`): whether one operation may have seen the effect of another. If this cannot be
-decided, the answer is yes. A false yes only makes an explanation longer, but a false no would
+decided, the reply is yes. A false yes only makes an explanation longer, but a false no would
 make it wrong.
 """
 

@@ -39,8 +39,8 @@ MODEL: Final = RegistryKey()
 class RevisionFault(Exception):
     """The fault, and the operations that show it."""
 
-    def __init__(self, why: str, *operations: Op | None) -> None:
-        super().__init__(why)
+    def __init__(self, reason: str, *operations: Op | None) -> None:
+        super().__init__(reason)
         self.operations = tuple(operation for operation in operations if operation is not None)
 
 
@@ -175,8 +175,8 @@ def check_revisions(operations: Iterable[Op]) -> RevisionReport:
         return RevisionReport(Verdict.NOT_LINEARIZABLE, str(fault), fault.operations)
     if not missing:
         return RevisionReport(Verdict.LINEARIZABLE)
-    why = "some revisions have no known maker"
-    return RevisionReport(Verdict.UNKNOWN, why, missing=tuple(missing))
+    reason = "some revisions have no known maker"
+    return RevisionReport(Verdict.UNKNOWN, reason, missing=tuple(missing))
 
 
 class _Replay:
@@ -209,8 +209,8 @@ class _Replay:
                 self._find(state, operation, reply.entry or ABSENT, reply.value)
             return
         if revision <= self._revision and not _are_together(self._last, operation):
-            why = f"revision {revision} was made twice, at last by {by_whom(operation)}"
-            raise RevisionFault(why, self._last, operation)
+            reason = f"revision {revision} was made twice, at last by {by_whom(operation)}"
+            raise RevisionFault(reason, self._last, operation)
         self._move_to(revision - 1)
         if isinstance(request.expected, int):
             self._find(state, operation, request.expected)

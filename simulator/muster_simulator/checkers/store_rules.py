@@ -14,11 +14,11 @@ page. Then a watcher gets each change once and in order, and all changes of one 
 It may go on from any page, on any node.
 
 **Local reads.** A node that answers from its local replica must have all that its client has seen
-before, also on other nodes and from others. The answer must be what the log made at its revision.
+before, also on other nodes and from others. The reply must be what the log made at its revision.
 
 **Locks.** Check that a lock has one holder at a time, according to what the clients believe.
 
-A client believes that it has the lock from the answer of its daemon until its lease is over on
+A client believes that it has the lock from the reply of its daemon until its lease is over on
 its own clock, or until it releases the lock. The lease begins when the client sends a renewal
 that succeeds.
 """
@@ -281,33 +281,35 @@ class WatchedKeys:
 
 
 class LocalReads:
-    """The answers to one client that reads from the nodes' local replicas."""
+    """The replies to one client that reads from the nodes' local replicas."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.seen = 0
-        self._answers: list[tuple[int, str, int]] = []
+        self._replies: list[tuple[int, str, int]] = []
 
     def received(self, key: str, revision: int, entry: int) -> None:
         """A node has answered from the store's `revision`. `entry`: that of the key; 0 if there is
         none. Errors: Violated."""
         if revision < self.seen:
-            why = f"{self.name} has seen {self.seen}, and then read {key!r} as of {revision}"
-            raise Violated("local reads", why)
+            reason = f"{self.name} has seen {self.seen}, and then read {key!r} as of {revision}"
+            raise Violated("local reads", reason)
         self.seen = revision
-        self._answers.append((revision, key, entry))
+        self._replies.append((revision, key, entry))
 
     def check(self, committed: Sequence[Changed]) -> None:
-        """Errors: Violated if the store never was as an answer said."""
+        """Errors: Violated if the store never was as a reply said."""
         left = collections.deque(committed)
         held = dict[str, int]()
-        for revision, key, entry in self._answers:  # their revisions only grow
+        for revision, key, entry in self._replies:  # their revisions only grow
             while left and left[0][0] <= revision:
                 changed, its_key, value = left.popleft()
                 held[its_key] = changed if value is not None else 0
             if held.get(key, 0) != entry:
-                why = f"{self.name} found {key!r} at {entry} in revision {revision}; the log has "
-                raise Violated("local reads", f"{why}{held.get(key, 0)}")
+                reason = (
+                    f"{self.name} found {key!r} at {entry} in revision {revision}; the log has "
+                )
+                raise Violated("local reads", f"{reason}{held.get(key, 0)}")
 
 
 class _ReceivedPage(msgspec.Struct, frozen=True):

@@ -97,7 +97,7 @@ def _of_makers(operations: tuple[Op, ...], missing: Sequence[int], makers: Maker
     unknown = [op for op in operations if op.output is None]
     if makers.stuck is None:
         _, stuck = next(first_replies([makers.missing], answered(operations)))
-        why = (
+        reason = (
             f"{by_whom(stuck)} saw revision {makers.missing}, which no answered change "
             f"made; no change of unknown outcome can have made it without another reply being "
             f"wrong."
@@ -105,11 +105,11 @@ def _of_makers(operations: tuple[Op, ...], missing: Sequence[int], makers: Maker
     else:
         stuck = makers.stuck
         unknown = [op for op in unknown if op.input.key == stuck.input.key]
-        why = (
+        reason = (
             f"{outcome_clause(stuck)} at revision {revision_of(stuck)}; the {len(missing)} "
             f"revisions that no answered change made cannot be given to changes of unknown outcome "
             f"so that all replies up to this one are right."
         )
     shown = [*(op for op in unknown if op.call <= stuck.ret), stuck]
     shown.sort(key=lambda op: op.call)
-    return Explanation(stuck.input.key, tuple(shown), why, is_smallest=False)
+    return Explanation(stuck.input.key, tuple(shown), reason, is_smallest=False)

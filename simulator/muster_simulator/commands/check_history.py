@@ -1,6 +1,6 @@
 """`muster check-history`: checks whether a store's history is linearizable. Asks no daemon.
 
-The answer is the exit code, so this command has codes of its own. 0, 1 and 2 are verdicts. Errors
+The reply is the exit code, so this command has codes of its own. 0, 1 and 2 are verdicts. Errors
 that prevent a verdict have codes from sysexits.h, like those of `musterd`. The command reads all
 files before it checks the first, so that no verdict is followed by "no such file".
 """
@@ -32,7 +32,7 @@ muster check-history run.jsonl --json | jq -r .verdict
 
 TIMEOUT_S = 15.0
 """The default of `--timeout`, for each file. Other commands have the same default for the daemon's
-answer."""
+reply."""
 
 HELP = """
 The first line of a file determines its format: muster.history/1 (JSON lines), Jepsen's log of an

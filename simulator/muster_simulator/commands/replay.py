@@ -124,8 +124,8 @@ def run(args: argparse.Namespace, context: Context) -> int:
 def _exit_for(tallies: Collection[Tally]) -> Exit:
     """Errors: UsageError if no decision could be compared."""
     if not any(tally.same + tally.differing for tally in tallies):
-        why = "no decision could be compared" if tallies else "the files hold no records"
-        raise UsageError(f"nothing was replayed: {why}")
+        reason = "no decision could be compared" if tallies else "the files hold no records"
+        raise UsageError(f"nothing was replayed: {reason}")
     return Exit.FAILED if any(tally.differing for tally in tallies) else Exit.OK
 
 

@@ -74,10 +74,10 @@ def _replay(
     if kind == "info":
         recorder.unknown(number, now)
     elif kind == "ok":
-        answer = _request(action, text)
-        if action != "read" and answer != request:
+        reply = _request(action, text)
+        if action != "read" and reply != request:
             raise UsageError(f"process {process} was answered for something else")
-        recorder.ok(number, HistoryReply(value=answer.value if action == "read" else None), now)
+        recorder.ok(number, HistoryReply(value=reply.value if action == "read" else None), now)
     elif action == "cas" and _VALUES["cas"].fullmatch(text):
         recorder.ok(number, HistoryReply(ReplyOutcome.CONFLICT), now)
     else:

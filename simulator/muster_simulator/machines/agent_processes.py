@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from muster_simulator.machines.agents_checker import AgentChecker
     from muster_simulator.machines.voter import EventHeap
 
-ANSWERS_MAX: Final = 12
+REPLIES_MAX: Final = 12
 """How many answers a simulated agent keeps: so few that it forgets some during a run."""
 
 AWAKE_MAX: Final = 2
@@ -102,7 +102,7 @@ class AgentProcess:
         self.cluster = cluster
         self.machine = machine
         self.callers: list[Respond] = []
-        """Those whose answers have travelled with a save."""
+        """Those whose replies have travelled with a save."""
         self.streams = OpenStreams(_Clock(self), self._abandon)
         self.run = _Shard(self) if keyed else _Single(self)
         self._turn_at = math.inf
@@ -302,7 +302,7 @@ class _Single(_Run):
 
     def _make_gate(self, saved: SavedState, opened: link.AgentOpened) -> Gate:
         entries = self._agent.own_entries.encoded
-        return Gate(saved, revision=opened.revision, entries=entries, answers_max=ANSWERS_MAX)
+        return Gate(saved, revision=opened.revision, entries=entries, answers_max=REPLIES_MAX)
 
     def receive(self, message: link.ToAgent) -> None:
         try:

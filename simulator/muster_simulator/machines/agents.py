@@ -39,7 +39,7 @@ from muster_protocol.effects import Effect
 from muster_protocol.limits import STORE_BYTES_MAX
 from muster_protocol.programs.agent_names import held_name, holder_of, instance_of, key_of
 from muster_protocol.programs.exchange import AskToStop, Launch
-from muster_protocol.programs.records import STATES, entries_of, place_key
+from muster_protocol.programs.records import STATES, allocation_key, entries_of
 from muster_protocol.store.commands import (
     Command,
     Done,
@@ -339,10 +339,15 @@ class AgentCluster(ProgramCluster):
         """Only the holder of a shard may save. Its new holder does not save all agents at once, so
         the states alone would not show a late save of the last one."""
         entry = self._entry(agent)
-        place = self.registry.read(Get(place_key(*instance_of(agent))))
-        if key_of(agent) and entry is not None and isinstance(place, Done) and place.entry:
+        allocation = self.registry.read(Get(allocation_key(*instance_of(agent))))
+        if (
+            key_of(agent)
+            and entry is not None
+            and isinstance(allocation, Done)
+            and allocation.entry
+        ):
             epoch = SAVED_STATES.decode(entry.value).epoch
-            if epoch != place.entry.revision:
+            if epoch != allocation.entry.revision:
                 raise Violated("one holder", f"epoch {epoch} saves {agent} after its end")
 
     def _saved(self, daemon: Daemon, group: Group, command: Command, result: Any) -> None:
@@ -357,8 +362,8 @@ class AgentCluster(ProgramCluster):
                 daemon.newest.pop(saved.epoch, None)
             elif saved.epoch in daemon.newest:
                 daemon.newest[saved.epoch] = max(daemon.newest[saved.epoch], saved.revision)
-            for answer in write.answers if saved.revision else ():
-                process.callers[answer.number - 1](answer)
+            for reply in write.answers if saved.revision else ():
+                process.callers[reply.number - 1](reply)
             self._send_to_agent(daemon, process, saved)
 
     def check_superseded(self, process: AgentProcess) -> None:
@@ -445,7 +450,7 @@ def _once(reply: EndAttempt) -> EndAttempt:
 def _opened(
     message: link.OpenAgent, entry: KeyValue | None, entries: Done
 ) -> tuple[link.ToAgent, ...]:
-    """The answers to an agent that starts."""
+    """The replies to an agent that starts."""
     state = as_opened(message, entry)
     if not message.with_entries:
         return (state,)

@@ -1,8 +1,8 @@
 """A small agent for simulations, and the checker of its calls.
 
 The agent keeps a list of what its callers have added. The list only grows. So each saved list must
-continue the one before, and the answer to a caller, the length of the list, names the place where
-its item must stand. That shows calls that were lost, done twice, or done in another order.
+continue the one before, and the reply to a caller, the length of the list, names the allocation
+where its item must stand. That shows calls that were lost, done twice, or done in another order.
 
 Each item also has an entry. So a state with other entries than its own shows, too.
 """
@@ -98,7 +98,7 @@ mail = action(name="Mail", params=ItemParams)(_act_outside)
 
 @action(name="Rung", params=ItemParams)
 def rung(state: Items, params: ItemParams, context: ActionContext) -> Any:
-    """Note only what was planned. A caller of `Ring` has its answer."""
+    """Note only what was planned. A caller of `Ring` has its reply."""
     if context.request is None:
         _append(state, params.item, context)
     return state, ()
@@ -173,7 +173,7 @@ class Ledger:
     agent, and stands there once."""
 
     def __init__(self) -> None:
-        self.places: dict[str, tuple[str, int]] = {}
+        self.allocations: dict[str, tuple[str, int]] = {}
         """The agent that has added each item, and its number there, from 1 on."""
         self.refused: dict[str, None] = {}
         self.rung: dict[str, None] = {}
@@ -220,14 +220,14 @@ class AgentChecker:
             self.planned = {}
         if items[: len(self.items)] != self.items:
             raise Violated("lost", f"epoch {saved.epoch} forgets items after {self._epoch}")
-        for place, item in enumerate(items[len(self.items) :], start=len(self.items) + 1):
-            if item in self._ledger.places:
+        for allocation, item in enumerate(items[len(self.items) :], start=len(self.items) + 1):
+            if item in self._ledger.allocations:
                 raise Violated("twice", f"{item} was done again")
             if item in self._ledger.refused:
                 raise Violated("refused", f"{item} was done after it was refused")
             if item.endswith(NOT_DONE) and item.removesuffix(NOT_DONE) in self._ledger.effects:
                 raise Violated("unclear", f"{item} may have been done")
-            self._ledger.places[item.removesuffix(NOT_DONE)] = self._name, place
+            self._ledger.allocations[item.removesuffix(NOT_DONE)] = self._name, allocation
         self.items = items
         self._epoch = saved.epoch
         self.is_blank = not (saved.state or saved.timers)
@@ -236,7 +236,9 @@ class AgentChecker:
 
     def has_done(self, item: str) -> bool:
         """Whether a planned action has an end, or waits for an operator."""
-        return item in self.undecided or self._ledger.places.get(item, ("", 0))[0] == self._name
+        return (
+            item in self.undecided or self._ledger.allocations.get(item, ("", 0))[0] == self._name
+        )
 
     def rings(self, item: str) -> None:
         """An action begins that cannot be undone."""
@@ -262,18 +264,18 @@ class AgentChecker:
             raise Violated("one id", f"{item} is charged again, with another id")
 
     def answered(self, action: str, item: str, outcome: link.CallOutcome, began: Began) -> None:
-        """A caller has an answer of this agent. `began`: as when the call began."""
+        """A caller has a reply of this agent. `began`: as when the call began."""
         if outcome.refusal == "unknown-outcome":
             return
         has_failed = action in STEPS and outcome.refusal in ("declined", "failed")
         if outcome.refusal and not has_failed:
             self._ledger.refused[item] = None
-            if item in self._ledger.places or item in self._ledger.rung:
+            if item in self._ledger.allocations or item in self._ledger.rung:
                 raise Violated("refused", f"{item} is refused ({outcome.refusal}), but was done")
         elif began.resets != self.began.resets:
             return  # what it has done may be gone
         elif action == "Add":
-            if self._ledger.places.get(item) != (self._name, outcome.value):
+            if self._ledger.allocations.get(item) != (self._name, outcome.value):
                 raise Violated("lost", f"{item} is acknowledged as {outcome.value}, but not saved")
             self.began = self.began._replace(known=max(self.began.known, outcome.value))
         elif action == "Count" and not began.known <= outcome.value <= len(self.items):

@@ -1,7 +1,7 @@
 """One random run of a cluster with agents: their callers must never notice a fault.
 
 The faults are those of the runs with programs, and three more: a daemon restarts, perhaps between a
-save and its answer, and the store is full for a time.
+save and its reply, and the store is full for a time.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ STALE_ROUTE_FRACTION: Final = 0.1
 """The fraction of attempts that go to where the agent was before."""
 
 CONNECTION_TIMEOUT_S: Final = 1.0, 5.0
-"""A connection ends after such a time without an answer."""
+"""A connection ends after such a time without a reply."""
 
 CALL_TIMEOUTS_S: Final = 1.0, link.CALL_S, link.CALL_S
 """How long callers wait. The next call of a session may come while the last one is in flight."""
@@ -243,7 +243,7 @@ KEYED_SHARDS: Final = "0", "0", "0", "0", "1"
 """The shards of the agents with keys."""
 
 SERVED_TIMEOUT_S: Final = 60.0
-"""How long after the faults each caller must have an answer."""
+"""How long after the faults each caller must have a reply."""
 
 
 CALM_GAP_S: Final = 2.0

@@ -19,7 +19,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from muster_protocol.programs.exchange import HostLoad
-from muster_protocol.programs.records import DECODERS, MOVES, PLACES, Place, Program
+from muster_protocol.programs.records import ALLOCATIONS, DECODERS, MOVES, Allocation, Program
 from muster_protocol.scheduler.instances import avoided
 from muster_protocol.scheduler.rebalancing import COOLDOWN_S, PLAN_GAP_S
 from muster_protocol.scheduler.stored import InstanceKey
@@ -46,7 +46,7 @@ class MovesChecker:
         """The changes of hosts that followed a plan of a leader."""
         self.homeless: Sequence[InstanceKey] = ()
         """The instances that their hosts cannot keep, as the leader knew when it decided."""
-        self._places: dict[InstanceKey, Place] = {}
+        self._allocations: dict[InstanceKey, Allocation] = {}
         self._targets: dict[InstanceKey, tuple[str, bool]] = {}
         """The wanted moves: the new host, and whether the leader has planned it by itself."""
         self._rests_since: dict[InstanceKey, float] = {}
@@ -56,7 +56,7 @@ class MovesChecker:
         """`names`: of the nodes."""
         if not isinstance(operation, Put | Delete):
             return
-        name, _, slot = operation.key.removeprefix(MOVES).removeprefix(PLACES).partition("/")
+        name, _, slot = operation.key.removeprefix(MOVES).removeprefix(ALLOCATIONS).partition("/")
         instance = name, slot
         if operation.key.startswith(MOVES):
             if isinstance(operation, Delete):
@@ -66,16 +66,16 @@ class MovesChecker:
             if is_planned:
                 self._check_pause(instance, now)
             self._targets[instance] = DECODERS[MOVES].decode(operation.value), is_planned
-        elif operation.key.startswith(PLACES) and isinstance(operation, Put):
-            place: Place = DECODERS[PLACES].decode(operation.value)
-            before = self._places.get(instance, Place())
-            if place.session and before.node not in ("", place.node):
+        elif operation.key.startswith(ALLOCATIONS) and isinstance(operation, Put):
+            allocation: Allocation = DECODERS[ALLOCATIONS].decode(operation.value)
+            before = self._allocations.get(instance, Allocation())
+            if allocation.session and before.node not in ("", allocation.node):
                 self._check_move(
-                    instance, names[NodeId(before.node)], names[NodeId(place.node)], place
+                    instance, names[NodeId(before.node)], names[NodeId(allocation.node)], allocation
                 )
-            if place.ended != before.ended:
+            if allocation.ended != before.ended:
                 self._rests_since[instance] = now
-            self._places[instance] = place
+            self._allocations[instance] = allocation
 
     def _check_pause(self, instance: InstanceKey, now: float) -> None:
         """Check that a leader planned this move late enough after the last plan, and after the last
@@ -87,14 +87,16 @@ class MovesChecker:
             raise Violated("moves", f"{instance[0]} should move again after {rested_s:.0f} s")
         self._planned_at = now
 
-    def _check_move(self, instance: InstanceKey, here: str, there: str, place: Place) -> None:
+    def _check_move(
+        self, instance: InstanceKey, here: str, there: str, allocation: Allocation
+    ) -> None:
         target, is_planned = self._targets.get(instance, ("", False))
         if target == there:
             del self._targets[instance]
             self.planned += is_planned
-        elif instance not in self.homeless and not avoided(place):
-            why = f"instead of {target}" if target else "without a reason"
-            raise Violated("moves", f"{instance[0]} moves from {here} to {there} {why}")
+        elif instance not in self.homeless and not avoided(allocation):
+            reason = f"instead of {target}" if target else "without a reason"
+            raise Violated("moves", f"{instance[0]} moves from {here} to {there} {reason}")
 
 
 PARTITIONS: Final = tuple(kind.value for kind in PartitionKind if kind is not PartitionKind.NONE)
@@ -172,22 +174,22 @@ class BalanceCluster(AgentCluster):
         before = leader.pending
         super()._decide(leader)
         if leader is self.leader and leader.pending is not before:
-            places = leader.stored.places
+            allocations = leader.stored.allocations
             self.moves.homeless = [
-                instance for instance in places if self._must_go(instance, leader)
+                instance for instance in allocations if self._must_go(instance, leader)
             ]
 
     def _must_go(self, instance: InstanceKey, leader: Leader) -> bool:
         """Whether this instance's host cannot keep it, as this leader knows."""
         stored = leader.stored
         worker_sessions = leader.director.worker_sessions
-        place = stored.places[instance].record
+        allocation = stored.allocations[instance].record
         version = stored.programs[instance[0]].record.version
         for session, worker in worker_sessions.workers.items():
             is_open = session in stored.sessions and worker_sessions.may_answer(session)
-            if is_open and worker.node == place.node:
+            if is_open and worker.node == allocation.node:
                 is_drained = worker.renew.is_leaving or worker.node in stored.drains
-                has_ended = place.session not in stored.sessions
+                has_ended = allocation.session not in stored.sessions
                 return is_drained or (
                     has_ended
                     and (instance[0], version) not in worker.answers.of  # it may be isolated

@@ -5,7 +5,7 @@ from __future__ import annotations
 import collections
 from typing import Final
 
-from muster_protocol.programs.records import Place, Program
+from muster_protocol.programs.records import Allocation, Program
 from muster_protocol.scheduler import instances
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.types import NodeId
@@ -29,32 +29,32 @@ def unexpected(workers: WorkerHosts, stored: StoredPrograms) -> list[str]:
     for name, entry in stored.programs.items():
         for slot in instances.slots_of(entry.record, nodes):
             wanted[name, slot] = None
-            place_entry = stored.places.get((name, slot))
-            place = place_entry.record if place_entry is not None else Place()
-            why = _why_wrong(entry.record, place, (name, slot) in have, now)
+            allocation_entry = stored.allocations.get((name, slot))
+            allocation = allocation_entry.record if allocation_entry is not None else Allocation()
+            reason = _why_wrong(entry.record, allocation, (name, slot) in have, now)
             if entry.record.at_boot:
-                why = _why_not_since_boot(entry.record, place, nodes[NodeId(slot)])
-            if why:
-                faults.append(f"{name}/{slot} {why}")
+                reason = _why_not_since_boot(entry.record, allocation, nodes[NodeId(slot)])
+            if reason:
+                faults.append(f"{name}/{slot} {reason}")
     faults += [f"{instance} runs" for instance in have if instance not in wanted]
     return faults + [f"{instance} runs twice" for instance in wanted if have[instance] > 1]
 
 
-def _why_wrong(program: Program, place: Place, is_running: bool, now: float) -> str:
+def _why_wrong(program: Program, allocation: Allocation, is_running: bool, now: float) -> str:
     if program.cron:
-        last = max(place.due_wall, program.declared_wall)
+        last = max(allocation.due_wall, program.declared_wall)
         if last > now + instances.CLOCK_SKEW_S:
             return "waits for a time that lies too far ahead"
         late_s = START_S + LONG_RUN_S if program.waits else START_S
         return "missed a run" if now - last > MINUTE_S + late_s else ""
-    return "" if is_running or instances.is_over(program, place) else "does not run"
+    return "" if is_running or instances.is_over(program, allocation) else "does not run"
 
 
-def _why_not_since_boot(program: Program, place: Place, host: WorkerHost) -> str:
+def _why_not_since_boot(program: Program, allocation: Allocation, host: WorkerHost) -> str:
     """A job at boot has run since the last boot, unless that was before its declaration."""
-    if place.boot != str(host.boots):
+    if allocation.boot != str(host.boots):
         return f"has not followed boot {host.boots}"
-    ran_at = max(place.due_wall, place.ended.wall if place.ended else 0.0)
+    ran_at = max(allocation.due_wall, allocation.ended.wall if allocation.ended else 0.0)
     has_run = ran_at >= host.booted - WALL_ERROR_S
     is_older = host.booted <= program.declared_wall
     return "" if has_run or is_older else "has not run since its host has booted"

@@ -240,13 +240,15 @@ class ProgramCluster(WorkerHosts):
     def _fence(self, leader: Leader, silent: UnresponsiveHost) -> None:
         """A power switch fences an unresponsive host, unless it fails."""
         del self._switching[silent.node]
-        why = "no answer" if self._switch.random() < 0.2 else ""
-        if not why:
+        reason = "no answer" if self._switch.random() < 0.2 else ""
+        if not reason:
             (host,) = (each for each in self.hosts if each.node == silent.node)
             host.is_asleep = False
             self.reboot(host)
         if leader is self.leader:
-            fence = Fence(session=silent.session, wall=self.heap.now + self.clocks_ahead_s, why=why)
+            fence = Fence(
+                session=silent.session, wall=self.heap.now + self.clocks_ahead_s, why=reason
+            )
             self.change(Put(FENCES + silent.node, record_bytes(fence)))
 
     def commit_s(self) -> float:
@@ -271,21 +273,21 @@ class ProgramCluster(WorkerHosts):
             if signal.type == "cluster.agent.missed":
                 instance = str(signal.data["name"]), str(signal.data["slot"])
                 self._missed_reported[instance] = _due(before, instance)
-        for instance, entry in after.places.items():
+        for instance, entry in after.allocations.items():
             program = after.programs.get(instance[0])
-            place = entry.record
-            if program is None or before.places.get(instance) is entry or self.clocks_jump:
+            allocation = entry.record
+            if program is None or before.allocations.get(instance) is entry or self.clocks_jump:
                 continue
-            has_started = bool(place.session)
+            has_started = bool(allocation.session)
             last = _due(before, instance)
             declared = program.record.declared_wall
-            missed = place.due_wall - max(last, declared)
+            missed = allocation.due_wall - max(last, declared)
             if has_started:
                 missed -= MINUTE_S
-            if not program.record.cron or place.due_wall <= last:
+            if not program.record.cron or allocation.due_wall <= last:
                 continue
             if program.record.waits:
-                if not (has_started or place.due_wall % MINUTE_S):
+                if not (has_started or allocation.due_wall % MINUTE_S):
                     raise Violated("schedules", f"{instance[0]} left out a run that should wait")
             elif missed >= MINUTE_S and self._missed_reported.get(instance) != last:
                 raise Violated("schedules", f"nobody heard of the missed runs of {instance[0]}")
@@ -354,11 +356,11 @@ class ProgramCluster(WorkerHosts):
         if self.heap.now >= leader.ends_at:
             return
         now = self.heap.now * leader.rate
-        answer = leader.director.answer(renew, leader.stored, now=now)
-        if answer is not None and not answer.is_closed:
+        reply = leader.director.answer(renew, leader.stored, now=now)
+        if reply is not None and not reply.is_closed:
             self._check_open(leader, renew.session)
-        if answer is not None and self.reaches(leader.host, host):
-            self.later(host, self._deliver, host, machine, answer)
+        if reply is not None and self.reaches(leader.host, host):
+            self.later(host, self._deliver, host, machine, reply)
 
     def _check_open(self, leader: Leader, session: str) -> None:
         """A leader must not prolong a session that it closes. The worker's own rules hide this
@@ -435,7 +437,7 @@ class ProgramCluster(WorkerHosts):
 
 def _due(stored: StoredPrograms, instance: InstanceKey) -> float:
     """The planned time of the newest run of an instance."""
-    entry = stored.places.get(instance)
+    entry = stored.allocations.get(instance)
     return entry.record.due_wall if entry is not None else 0.0
 
 

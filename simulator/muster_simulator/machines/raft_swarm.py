@@ -431,7 +431,7 @@ class RaftRun:
 
     def _comeback(self, _: NodeId) -> None:
         """Hold a leader and its few followers off until the others have elected another leader.
-        Then transfer the leadership back to it. The answers of its few followers arrive only after
+        Then transfer the leadership back to it. The replies of its few followers arrive only after
         that."""
         for leader in self._leader_ids():
             off_s = self._rng.uniform(1.2, 2.5)

@@ -32,7 +32,7 @@ VALUES_BYTES: Final = (1, 1, 1, 1, 1, 50_000)
 """The sizes from which values are chosen. Large ones make a transaction fill a page of a watch."""
 
 RETRY_INTERVAL_S: Final = 2.0
-"""After this time without an answer, a client retries a request."""
+"""After this time without a reply, a client retries a request."""
 
 RENEW_INTERVAL_S: Final = 2.0
 HOLD_S: Final = 2.0

@@ -106,9 +106,9 @@ class KeyedTalker(Talker):
 
 def check_whole(items: Sequence[str]) -> None:
     """Errors: Violated if this list has a part of a turn, or something in the middle of one."""
-    for place, each in enumerate(items):
+    for allocation, each in enumerate(items):
         item, is_draft, _ = each.partition(TRY)
-        if is_draft and item not in items[place + 1 : place + 2]:
+        if is_draft and item not in items[allocation + 1 : allocation + 2]:
             raise Violated("mixed" if item in items else "half", f"{item} does not follow {each}")
         if each.endswith(AFTER) and each.removesuffix(AFTER) not in items:
             raise Violated("half", f"{each} was planned by a turn that is not saved")
@@ -139,7 +139,10 @@ class TurnChecker(AgentChecker):
         if words != [f"{draft} {number}" for number in range(len(words) if end.refusal else WORDS)]:
             raise Violated("stream", f"{item} has got the words {words}")
         if end.refusal in ("", streams.ITEMS_LOST):
-            if began.resets == self.began.resets and (draft or item) not in self._ledger.places:
+            if (
+                began.resets == self.began.resets
+                and (draft or item) not in self._ledger.allocations
+            ):
                 raise Violated("lost", f"the stream of {item} has ended, and its turn is not saved")
         elif end.refusal == "failed" or not words:  # a pull that fails says nothing of the turn
             self.answered("talk", item, end, began)

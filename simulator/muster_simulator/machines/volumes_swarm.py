@@ -101,11 +101,11 @@ class VolumesCluster(VolumeHosts, ProgramCluster):
 
     def commit(self, command: Command) -> StoreResult:
         result = super().commit(command)
-        places = self.stored().places.values()
-        self._origins |= {each.revision: each.record.origin or Origin() for each in places}
-        # A removed program may leave a place without an origin, until its unresponsive host is
-        # fenced.
-        self._began = self._began if any(each.record.origin for each in places) else None
+        allocations = self.stored().allocations.values()
+        self._origins |= {each.revision: each.record.origin or Origin() for each in allocations}
+        # A removed program may leave an allocation without an origin, until its unresponsive host
+        # is fenced.
+        self._began = self._began if any(each.record.origin for each in allocations) else None
         return result
 
     def _launch(self, host: WorkerHost, machine: WorkerMachine, effect: Launch) -> None:
@@ -117,8 +117,8 @@ class VolumesCluster(VolumeHosts, ProgramCluster):
             began, count = self._began
             written_since = (1 << len(times)) - (1 << count)
             missing = (began | written_since) & ~(volume.writes | self._forgotten)
-            if why := self._why_wrong(name, origin, volume, missing):
-                raise Violated("data", f"{name} {why} at {self.heap.now:.1f}: {origin}")
+            if reason := self._why_wrong(name, origin, volume, missing):
+                raise Violated("data", f"{name} {reason} at {self.heap.now:.1f}: {origin}")
         self._began = volume.writes, len(times)
         if (self._stored() | self.gone) + 1 != 1 << len(times):
             raise Violated("data", f"a write of {name} is on no disk at {self.heap.now:.1f}")

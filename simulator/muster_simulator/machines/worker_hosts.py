@@ -198,12 +198,12 @@ class WorkerHosts(abc.ABC):
             fit = check.reply(say(Code.PULLING) if is_unresolved(check.task) else "")
             self.heap.at(0.01, self._deliver, host, machine, fit)
         elif isinstance(effect, exchange.LookUpImages):
-            answers = ((lookup, self.look_up(host, lookup)) for lookup in effect.lookups)
-            known = tuple((lookup, image) for lookup, image in answers if image is not None)
+            replies = ((lookup, self.look_up(host, lookup)) for lookup in effect.lookups)
+            known = tuple((lookup, image) for lookup, image in replies if image is not None)
             self.heap.at(0.01, self._deliver, host, machine, exchange.ImagesKnown(known))
 
     def look_up(self, _host: WorkerHost, lookup: ImageLookup) -> HostImage | None:
-        """A host's answer about an image. The simulated registry never moves a tag."""
+        """A host's reply about an image. The simulated registry never moves a tag."""
         digest = hashlib.sha256(lookup.image.encode()).hexdigest()
         return HostImage(digest, f"sha256:{digest}") if lookup.source != "digest" else None
 

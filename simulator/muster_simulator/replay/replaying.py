@@ -229,23 +229,23 @@ class _MachineRun:
             init = self.kind.init.decode(begun.init)
             self.machine = self.kind.replayable.saver.revive(init, begun.memory)
         except Exception as error:  # noqa: BLE001 (a record may cause any)
-            why = f"what is recorded makes no machine of this version: {_as_text(error)}"
-            return self.lose(begun.now, why)
+            reason = f"what is recorded makes no machine of this version: {_as_text(error)}"
+            return self.lose(begun.now, reason)
         outcome = ReplayOutcome.BEGINS if begun.memory is None else ReplayOutcome.GOES_ON
         return ReplayedRecord(self.name, begun.now, outcome)
 
-    def lose(self, now: float, why: str) -> ReplayedRecord:
+    def lose(self, now: float, reason: str) -> ReplayedRecord:
         self.machine = None
-        self.why_none = why
-        return ReplayedRecord(self.name, now, ReplayOutcome.LOST, why=why)
+        self.why_none = reason
+        return ReplayedRecord(self.name, now, ReplayOutcome.LOST, why=reason)
 
     def handle(self, record: Handled) -> ReplayedRecord:
-        event, why = self._event_of(record)
+        event, reason = self._event_of(record)
         if self.machine is None:
             return _step(record, ReplayOutcome.NOT_REPLAYED, _plain(record), why=self.why_none)
-        if why:
-            self.lose(record.now, why)
-            return _step(record, ReplayOutcome.NOT_REPLAYED, _plain(record), why=why)
+        if reason:
+            self.lose(record.now, reason)
+            return _step(record, ReplayOutcome.NOT_REPLAYED, _plain(record), why=reason)
         if (happened := self.kind.replayable.on_note.get(type(event))) is not None:
             return self._note_replayed(record, event, happened)
         return self._compared(record, event)
@@ -291,17 +291,17 @@ class _MachineRun:
         self, record: Handled, event: Any, effects: tuple[Effect, ...], decided: int | str | None
     ) -> ReplayedRecord:
         if decided is None or record.decided is None:
-            why = "the record holds no checksum of the decision"
-            return _step(record, ReplayOutcome.NOT_COMPARED, event, effects, why=why)
+            reason = "the record holds no checksum of the decision"
+            return _step(record, ReplayOutcome.NOT_COMPARED, event, effects, why=reason)
         if decided == record.decided:
-            why = f"it raised {decided}, as then" if isinstance(decided, str) else ""
-            return _step(record, ReplayOutcome.SAME, event, effects, why=why)
+            reason = f"it raised {decided}, as then" if isinstance(decided, str) else ""
+            return _step(record, ReplayOutcome.SAME, event, effects, why=reason)
         if getattr(getattr(self.machine, "journal", None), "met_unknown", False):
-            why = "the record lacks the content of log entries that it needs"
-            return _step(record, ReplayOutcome.NOT_COMPARED, event, effects, why=why)
+            reason = "the record lacks the content of log entries that it needs"
+            return _step(record, ReplayOutcome.NOT_COMPARED, event, effects, why=reason)
         then = _recorded_decision(record)
-        why = f"{then}, now raises {decided}" if isinstance(decided, str) else then
-        return _step(record, ReplayOutcome.DIFFERS, event, effects, why=why)
+        reason = f"{then}, now raises {decided}" if isinstance(decided, str) else then
+        return _step(record, ReplayOutcome.DIFFERS, event, effects, why=reason)
 
 
 class Replay:
@@ -338,10 +338,10 @@ class Replay:
                     _plain(record),
                     why="it is a component, not a state machine",
                 )
-            why = (
+            reason = (
                 record.why if isinstance(record, Lost) else "this version has no such state machine"
             )
-            return ReplayedRecord(record.machine, record.now, ReplayOutcome.LOST, why=why)
+            return ReplayedRecord(record.machine, record.now, ReplayOutcome.LOST, why=reason)
         if isinstance(record, Handled):
             return run.handle(record)
         return run.begin(record) if isinstance(record, Begun) else run.lose(record.now, record.why)

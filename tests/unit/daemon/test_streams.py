@@ -14,7 +14,7 @@ import trio
 import muster
 from muster.testing import AgentHarness, Cluster
 from muster_protocol.agents import streams
-from muster_protocol.agents.link import OUTCOMES, CallAnswer, CallLost, CallOutcome
+from muster_protocol.agents.link import OUTCOMES, CallLost, CallOutcome, CallReply
 from muster_protocol.agents.planned import RESET
 from muster_protocol.base.wire.framing import encode
 
@@ -209,7 +209,7 @@ def test_a_reader_gets_a_prefix_and_all_items_if_saved_whatever_is_lost_or_late(
         buffer = streams.StreamBuffer("id", "a/0", now=0.0, items_max=3)
         reader = streams.StreamReader("a")
         buffer.begin_try()
-        ending = rng.choice([CallAnswer(0, encode(CallOutcome())), CallLost(0)])
+        ending = rng.choice([CallReply(0, encode(CallOutcome())), CallLost(0)])
         count = 0
         while not reader.is_saved:
             step = rng.choices(["put", "end", "leave", "lost", "pull"], [12, 1, 1, 3, 6])[0]
@@ -230,7 +230,7 @@ def test_a_reader_gets_a_prefix_and_all_items_if_saved_whatever_is_lost_or_late(
                     assert reader.count == reader.take(), seed
         else:
             saved += 1
-            assert (reader.count, type(ending)) == (count, CallAnswer), seed
+            assert (reader.count, type(ending)) == (count, CallReply), seed
     assert saved > 100
 
 

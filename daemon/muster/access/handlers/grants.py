@@ -136,8 +136,8 @@ class AccessHandlers(Handlers[StoreAccess]):
     async def _require_version(self) -> None:
         await until_cluster_version(self._node, ACCESS_SINCE)
         if 0 < (in_use := self._node.cluster_version()) < ACCESS_SINCE:
-            why = f"this needs cluster version {ACCESS_SINCE}, but the cluster uses {in_use}"
-            raise Refused("unsupported", f"{why}: see muster upgrade")
+            reason = f"this needs cluster version {ACCESS_SINCE}, but the cluster uses {in_use}"
+            raise Refused("unsupported", f"{reason}: see muster upgrade")
 
     async def _update(self, change: Callable[[AccessTable], AccessTable]) -> AccessTable:
         records = StoredRecords(self._node)
@@ -160,9 +160,9 @@ class AccessHandlers(Handlers[StoreAccess]):
         try:
             return Authority(unseal(self._node.keys(), AUTHORITY, entry.value))
         except LocalError as error:
-            why = f"the API's CA needs the cluster secret {sealed_with(entry.value)}: add that "
+            reason = f"the API's CA needs the cluster secret {sealed_with(entry.value)}: add that "
             raise Refused(
-                "conflict", why + "again, or begin anew with muster token reset"
+                "conflict", reason + "again, or begin anew with muster token reset"
             ) from error
 
 

@@ -61,7 +61,7 @@ def _call(args: argparse.Namespace, context: Context) -> int:
 def _call_agent(
     args: argparse.Namespace, context: Context, action: str, params: dict[str, Any], **options: bool
 ) -> int:
-    """Call the agent `args.name`, and print its answer, or those of all instances. `options`: more
+    """Call the agent `args.name`, and print its reply, or those of all instances. `options`: more
     parameters of the request."""
     from muster.client.agents import call_blocking, request
     from muster.client.errors import Unknown
@@ -156,12 +156,12 @@ def _readable(result: CallResult) -> CallResult:
 
     from muster_protocol.agents.arrays import readable
 
-    answers = [replace(reply, value=readable(reply.value)) for reply in result.answers]
-    return replace(result, value=readable(result.value), answers=answers)
+    replies = [replace(reply, value=readable(reply.value)) for reply in result.answers]
+    return replace(result, value=readable(result.value), answers=replies)
 
 
 def _answer(result: CallResult) -> list[Block]:
-    """The answer as text, or a line for each instance that has answered."""
+    """The reply as text, or a line for each instance that has answered."""
     if answered := [reply for reply in result.answers if not reply.refusal]:
         answered.sort(key=lambda reply: (reply.copy.isdecimal() and int(reply.copy), reply.copy))
         return render.aligned([(reply.copy, _text(reply.value)) for reply in answered])

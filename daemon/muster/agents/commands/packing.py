@@ -239,8 +239,8 @@ def _is_keyed(tree: ast.Module, module: str, kind: str) -> bool:
         return keyed.get(kind, False)
     if len(agents) > 1:
         one = f"--name {agents[-1].lower()} --module {module}:{agents[-1]}"
-        why = f"{module} has several agents ({', '.join(agents)})"
-        raise UsageError(f"{why}: choose one, such as {one}")
+        reason = f"{module} has several agents ({', '.join(agents)})"
+        raise UsageError(f"{reason}: choose one, such as {one}")
     return any(keyed[name] for name in agents or keyed)
 
 
@@ -250,8 +250,8 @@ def warnings(path: str) -> list[str]:
 
     tree = ProjectTree(path)
     found = [
-        f"the hosts do not get {name}, since {why}; list it in {IGNORE_FILE} to end this warning"
-        for name, why in sorted(tree.left_out.items())
+        f"the hosts do not get {name}, since {reason}; list it in {IGNORE_FILE} to end this warning"
+        for name, reason in sorted(tree.left_out.items())
     ]
     return [each for each in (_private_files(path, tree.files), *found) if each]
 

@@ -66,8 +66,8 @@ class ProjectTree:
             if sum(sizes[name] for name in self.files if name != "uv.lock") > VALUE_BYTES_MAX:
                 self._leave_out(link, below[link], "it is a link that makes the code too large")
 
-    def _leave_out(self, name: str, files: list[str], why: str) -> None:
-        self.left_out[name] = why
+    def _leave_out(self, name: str, files: list[str], reason: str) -> None:
+        self.left_out[name] = reason
         for file in files:
             self.files.pop(file, None)
 
@@ -77,14 +77,14 @@ class ProjectTree:
         is_wanted = self._ignored.keeps_by_name(folder)
         if not is_wanted and (OF_TOOLS.fullmatch(folder.name) or _is_build_output(folder)):
             return False
-        why = ""
+        reason = ""
         if folder.name.startswith(".") and not is_wanted:
-            why = f"it is hidden (the line !{folder.name} in {IGNORE_FILE} sends it)"
-        elif folder.is_symlink() and not (why := _why_not_followed(folder)):
+            reason = f"it is hidden (the line !{folder.name} in {IGNORE_FILE} sends it)"
+        elif folder.is_symlink() and not (reason := _why_not_followed(folder)):
             self._links.append(str(folder.relative_to(self._top)))
-        if why:
-            self.left_out[str(folder.relative_to(self._top))] = why
-        return not why
+        if reason:
+            self.left_out[str(folder.relative_to(self._top))] = reason
+        return not reason
 
 
 def _packed_size(name: str, path: str) -> int:

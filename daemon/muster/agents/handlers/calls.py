@@ -67,8 +67,8 @@ class AgentHandlers(Handlers[AgentHandlerContext]):
             deadline = now + params.within_s
             rights = ask.caller.rights
             if calling is None:
-                why = "the component `calling` is switched off on this node"
-                ask.answer(Refused("unsupported", why))
+                reason = "the component `calling` is switched off on this node"
+                ask.answer(Refused("unsupported", reason))
             elif params.action == FORGET:
                 ask.answer(functools.partial(self._forget, calling, call, rights, deadline))
             elif params.to_all:
@@ -76,8 +76,8 @@ class AgentHandlers(Handlers[AgentHandlerContext]):
                     functools.partial(_call_all, calling, self._clock, call, rights, deadline)
                 )
             else:
-                answer = functools.partial(_answer_call, ask, call)
-                ask.cancel = calling.begin(call, answer, deadline=deadline)
+                reply = functools.partial(_answer_call, ask, call)
+                ask.cancel = calling.begin(call, reply, deadline=deadline)
 
     async def _forget(
         self, calling: AgentCaller, call: link.AgentCall, rights: Rights, deadline: float
@@ -114,7 +114,7 @@ async def _call_all(
     """Have all instances of an agent do this, each once. A client cannot send the call again to
     only those that have deferred it, so that happens here."""
     instances = await calling.finder.instances(call.agent, deadline=deadline)
-    answers: dict[str, p.InstanceAnswer] = {}
+    replies: dict[str, p.InstanceAnswer] = {}
 
     async def ask(instance: str, agent: str) -> None:
         session = hashlib.blake2b(f"{call.session}/{agent}".encode(), digest_size=16).hexdigest()
@@ -133,7 +133,7 @@ async def _call_all(
             outcome = link.failure(error)
         outcome = link.for_caller(outcome, call, rights)
         value = None if outcome.refusal else outcome.value
-        answers[instance] = p.InstanceAnswer(
+        replies[instance] = p.InstanceAnswer(
             copy=instance,
             value=value,
             refusal=outcome.refusal,
@@ -145,8 +145,8 @@ async def _call_all(
     async with trio.open_nursery() as nursery:
         for instance, agent in instances.items():
             nursery.start_soon(ask, instance, agent)
-    ordered = [answers[instance] for instance in instances]
-    refused = next((answer for answer in ordered if answer.refusal), p.InstanceAnswer(copy=""))
+    ordered = [replies[instance] for instance in instances]
+    refused = next((reply for reply in ordered if reply.refusal), p.InstanceAnswer(copy=""))
     return p.CallResult(
         refusal=refused.refusal, why=refused.why, answers=ordered, trace_id=refused.trace_id
     )

@@ -11,11 +11,11 @@ from muster.store.access import StoreAccess
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.errors import Refused
 from muster_protocol.programs.records import (
+    ALLOCATIONS,
     DECODERS,
-    PLACES,
     PROGRAMS,
     Program,
-    place_key,
+    allocation_key,
     record_bytes,
 )
 from muster_protocol.scheduler.stored import no_program
@@ -46,8 +46,8 @@ async def while_stopped(
     stopped = replace(await agent_program(records, name), is_wanted=False)
     await records.write(PROGRAMS + name, record_bytes(stopped))
     while any(
-        DECODERS[PLACES].decode(place.value).session
-        for place in await records.list_prefix(place_key(name, ""))
+        DECODERS[ALLOCATIONS].decode(allocation.value).session
+        for allocation in await records.list_prefix(allocation_key(name, ""))
     ):
         await node.clock.sleep(STOPPED_POLL_INTERVAL_S)
     after = await change(stopped)

@@ -17,15 +17,15 @@ from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import Refused
 from muster_protocol.programs.agent_names import called_name
 from muster_protocol.programs.records import (
+    ALLOCATIONS,
     BEFORE,
     DECODERS,
-    PLACES,
     PROGRAMS,
     STATES,
     UNDO,
     WITHDRAWN,
     Program,
-    place_key,
+    allocation_key,
     record_bytes,
 )
 
@@ -39,9 +39,9 @@ async def retain(
     code = before.task.agent
     has_run = saved and code and SAVED_STATES.decode(saved.value).code == code.identity
     if before.has_many_agents:  # not each has a state, and some have that of earlier code
-        entries = await records.list_prefix(place_key(name, ""))
-        places = [DECODERS[PLACES].decode(entry.value) for entry in entries]
-        has_run = any(each.version == before.version and not each.failures for each in places)
+        entries = await records.list_prefix(allocation_key(name, ""))
+        allocations = [DECODERS[ALLOCATIONS].decode(entry.value) for entry in entries]
+        has_run = any(each.version == before.version and not each.failures for each in allocations)
     if has_run and is_withdrawn:
         await records.write(WITHDRAWN + name, encode(before.version))
     if has_run:
@@ -69,8 +69,8 @@ async def with_state(
     if undo is not None and undo.task.agent != code:  # the versions between have saved nothing
         return undo
     if await records.read(STATES + name) or program.has_many_agents:
-        why = f"there is no earlier version of {name} with its state"
-        raise Refused("not-found", f"{why}: --to {target.number} keeps the newest state")
+        reason = f"there is no earlier version of {name} with its state"
+        raise Refused("not-found", f"{reason}: --to {target.number} keeps the newest state")
     return None
 
 

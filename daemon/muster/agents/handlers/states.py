@@ -29,15 +29,15 @@ from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.agent_names import called_name, full_name, instance_of, key_of
 from muster_protocol.programs.records import (
+    ALLOCATIONS,
     APART,
     DECODERS,
     ENTRIES,
     ENTRIES_SINCE,
-    PLACES,
     STATES,
     Program,
+    allocation_key,
     entries_of,
-    place_key,
 )
 from muster_protocol.store.commands import Done, List
 
@@ -154,8 +154,10 @@ async def forget_while_stopped(
     records = StoredRecords(node, timeout_s=RESTART_TIMEOUT_S)
     program = await agent_program(records, call.agent)
     agent = _full_name(node, program, call.agent)
-    place = await records.read(place_key(*instance_of(agent)))
-    is_held = place is not None and bool(DECODERS[PLACES].decode(place.value).session)
+    allocation = await records.read(allocation_key(*instance_of(agent)))
+    is_held = allocation is not None and bool(
+        DECODERS[ALLOCATIONS].decode(allocation.value).session
+    )
     if is_held or (program.is_wanted and program.has_many_agents):  # the others go on
         return None
     ids: list[str] = link.PARAMS.decode(call.params)["ids"]
@@ -177,7 +179,7 @@ async def forget_while_stopped(
 
 
 def _is_blank(saved: SavedState) -> bool:
-    """An agent with a key is as new, and only remembers its answers for a while."""
+    """An agent with a key is as new, and only remembers its replies for a while."""
     return not (saved.state or saved.timers)
 
 

@@ -122,8 +122,8 @@ class Pool(ServiceAgent):
         except msgspec.ValidationError as error:
             return ChunkResult(refusal=f"{self._pool} cannot read this job: {error}")
         if chunk.digest != self._code.digest:
-            why = f"the code of {self._pool} on {self._host} was replaced"
-            return ChunkResult(refusal=f"{why}: open a new executor once the rollout has ended")
+            reason = f"the code of {self._pool} on {self._host} was replaced"
+            return ChunkResult(refusal=f"{reason}: open a new executor once the rollout has ended")
         result = None
         with trio.CancelScope() as scope:
             self._held[job.token] = job, scope
@@ -150,7 +150,7 @@ class Pool(ServiceAgent):
         while True:
             try:
                 client = AgentClient(self.send_call, "")
-                answer = await client.call(queue_name(self._pool), action, params)
+                reply = await client.call(queue_name(self._pool), action, params)
             except (Refused, OutcomeUnknown) as error:
                 if self._is_draining and isinstance(error, Refused) and error.reason == "not-found":
                     return []  # the pool was removed, with its queue
@@ -159,4 +159,4 @@ class Pool(ServiceAgent):
                 await self._clock.sleep(RETRY_INTERVAL_S)
             else:
                 self._problem = ""
-                return answer
+                return reply

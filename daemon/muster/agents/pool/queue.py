@@ -90,19 +90,19 @@ class PoolQueue(Queue):
         if not wait.id:
             return super()._answer(request, wait, at)
         alive = (count for count, heard_at in self._hosts.values() if at < heard_at + self.lease_s)
-        news = Collected(processes=sum(alive))
+        changes = Collected(processes=sum(alive))
         size = 0
         for id_ in itertools.islice(self._ended(wait.id), ENDED_MAX):
             row = self._jobs.row(id_, at, 0.0)
             assert row is not None
             if row.state == "done":
-                news.done[id_] = row.data
+                changes.done[id_] = row.data
             else:
-                news.failed[id_] = row.why
+                changes.failed[id_] = row.why
             size += len(self._entries[id_])
             if size >= SHOWN_BYTES_MAX:
                 break
-        return Reply(request, news, is_kept=False)
+        return Reply(request, changes, is_kept=False)
 
     def _serve(self, now: float) -> tuple[Effect, ...]:
         if now >= self._sweep_at and self._sweep(now + self._clock_offset):

@@ -6,7 +6,7 @@ The first rule that applies:
 2. It is a ping, or a question about a call that never came: it is answered at once.
 3. There is no capacity: it is deferred, and its caller tries again.
 4. It has started a step that is still planned: its caller waits for the end of that.
-5. The gate knows its answer, or that it may have been done: it gets that answer again.
+5. The gate knows its reply, or that it may have been done: it gets that answer again.
 6. It is new, and the agent runs it.
 
 A call of a `read_only` action is never recorded. Each attempt is new, also one that is a question.
@@ -22,17 +22,17 @@ from muster.agents.process.in_flight import InFlightActions
 from muster.agents.process.open_calls import OpenCalls, Respond
 from muster.runtime.agent import Agent
 from muster_protocol.agents.gate import CallId
-from muster_protocol.agents.link import NEW, PING, AgentCall, CallAnswer, CallOutcome
-from muster_protocol.agents.state import SavedAnswer
+from muster_protocol.agents.link import NEW, PING, AgentCall, CallOutcome, CallReply
+from muster_protocol.agents.state import SavedReply
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import UsageError
 
-Recorded = SavedAnswer | str | None
+Recorded = SavedReply | str | None
 """What the gate has recorded of a call, as from `Gate.look_up`. None: the call is new."""
 
 
 class Admitted(msgspec.Struct):
-    """A call has a new request, for which the mailbox has to produce the answer."""
+    """A call has a new request, for which the mailbox has to produce the reply."""
 
     request: int
     recorded: Recorded
@@ -64,7 +64,7 @@ class Admission:
         """For how long this caller's call has been in the process."""
 
     def admit(self, call: AgentCall, caller: Respond) -> Admitted | None:
-        """Apply the rules. None: the caller has its answer, or waits for earlier work."""
+        """Apply the rules. None: the caller has its reply, or waits for earlier work."""
         if self._calls.join(call, caller):
             return None
         if (call.since is not None or call.is_question) and self._is_read_only(call):
@@ -73,11 +73,11 @@ class Admission:
         recorded = self._look_up(id_)
         outcome = self._immediate_outcome(call, caller, is_new=recorded is None)
         if outcome is not None:
-            caller(CallAnswer(0, encode(outcome)))
+            caller(CallReply(0, encode(outcome)))
             return None
         request = self._calls.open(id_, caller, call)
         is_retry = call.since is not None
-        has_answer = isinstance(recorded, SavedAnswer) and recorded.result is not None
+        has_answer = isinstance(recorded, SavedReply) and recorded.result is not None
         if is_retry and not has_answer and self._join_step(call_id(call), call.action, request):
             return None
         return Admitted(request, recorded)
@@ -85,21 +85,23 @@ class Admission:
     def _immediate_outcome(
         self, call: AgentCall, caller: Respond, *, is_new: bool
     ) -> CallOutcome | None:
-        """The answer by rule 2 or 3. The value of a deferral is `CallOutcome.progress`."""
+        """The reply by rule 2 or 3. The value of a deferral is `CallOutcome.progress`."""
         if call.is_question and is_new and not self._may_take_over(call):
             return NEW
         if call.action == PING:
             return CallOutcome()
         is_late = is_new and 0 < call.defer_after_s < self.waited_s(caller)
         if len(self._calls) >= self._calls_max or (is_late and call.since is None):
-            why = "too many calls wait for this agent"
-            return CallOutcome(self._calls.opened, "overload", why, is_forgotten=True)
+            reason = "too many calls wait for this agent"
+            return CallOutcome(self._calls.opened, "overload", reason, is_forgotten=True)
         lacks_slot = is_new and self._in_flight.lacks_slot(call.action)
         if lacks_slot and call_id(call) not in self._planned_ids:
-            why = f"agent {self._agent.name} already runs {self._agent.async_actions_max} actions"
+            reason = (
+                f"agent {self._agent.name} already runs {self._agent.async_actions_max} actions"
+            )
             if self._in_flight.kept_slots():
-                why += ", including a cancelled one whose thread has not ended"
-            return CallOutcome(self._in_flight.ended, "busy", why, is_forgotten=True)
+                reason += ", including a cancelled one whose thread has not ended"
+            return CallOutcome(self._in_flight.ended, "busy", reason, is_forgotten=True)
         return None
 
     def _is_read_only(self, call: AgentCall) -> bool:

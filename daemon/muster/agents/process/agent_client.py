@@ -76,7 +76,7 @@ CIRCLES_MAX: Final = 4
 knows it already, need one round."""
 
 SendCall = Callable[[AgentCall], Awaitable[Ending]]
-"""Sends a call, and waits for its answer."""
+"""Sends a call, and waits for its reply."""
 
 
 class AgentClient(OtherAgents):
@@ -228,7 +228,7 @@ class _Other(AsyncCalls):
 
 MERGE: Final = "Merge"
 RESEND_INTERVAL_S: Final = 2.0
-"""After this time without an answer, the state is sent again: the daemon may have restarted."""
+"""After this time without a reply, the state is sent again: the daemon may have restarted."""
 
 
 class StateHandover:
@@ -263,15 +263,15 @@ class StateHandover:
         saved = replace(newest, answers={})
         apart = Apart(node=node, since_wall=since_wall, until_wall=wall, saved=saved)
         await self._store(apart)
-        why_not = f"{self._start.agent} has not answered in time, and may still do it"
+        reason = f"{self._start.agent} has not answered in time, and may still do it"
         with self._clock.move_on_at(deadline):
-            why_not = await self._merge(newest, before)
-        await self._store(replace(apart, is_merged=not why_not, why_not=why_not))
-        done = f"kept, but not merged: {why_not}" if why_not else "merged"
+            reason = await self._merge(newest, before)
+        await self._store(replace(apart, is_merged=not reason, why_not=reason))
+        done = f"kept, but not merged: {reason}" if reason else "merged"
         return f"another host has taken it over, and what it did alone is {done}"
 
     def receive(self, written: StateSaved) -> None:
-        """Take the answer to a `SaveState` of this handover."""
+        """Take the reply to a `SaveState` of this handover."""
         self._is_stored = bool(written.revision or written.refusal)
         self._has_answer.set()
 

@@ -11,7 +11,7 @@ once, and nothing leaves the agent before the state that it may reveal is saved.
 
 Each part owns its state and keeps one invariant. It gets the parts that it uses, never the mailbox.
 
-* `OpenCalls`: a call that has no answer yet has one request, however often it is retried.
+* `OpenCalls`: a call that has no reply yet has one request, however often it is retried.
 * `TurnLock`: while a turn is open, no other event changes the agent.
 * `Admission`: a call reaches the agent only if it is neither open nor recorded in the gate.
 * `EventRunner`: a planned action stays until its outcome is known, and runs again only if that is
@@ -20,7 +20,7 @@ Each part owns its state and keeps one invariant. It gets the parts that it uses
 * `EncodedState`: it is the state after the last event that has succeeded.
 * `Plans`, with `Schedules` and a `TimerHeap`: all timers can be rebuilt from what is saved.
 * `InFlightActions`: an `async` action counts from the event that asks for it until its end.
-* `Gate`: an answer is saved with the change that its call has made, and an effect leaves only after
+* `Gate`: a reply is saved with the change that its call has made, and an effect leaves only after
   that save. `Linger` decides when the next save begins.
 
 `DurableMailbox` connects them, and does what concerns all. It passes the results of each event to
@@ -72,8 +72,8 @@ from muster_protocol.agents.gate import Gate, Output
 from muster_protocol.agents.linger import Linger, LingerEnds
 from muster_protocol.agents.link import (
     AgentCall,
-    CallAnswer,
     CallOutcome,
+    CallReply,
     NotHere,
     failure,
     trace_of,
@@ -81,7 +81,7 @@ from muster_protocol.agents.link import (
 from muster_protocol.agents.model_bytes import has_bytes
 from muster_protocol.agents.ownership import Alone, NotSaved, Saved
 from muster_protocol.agents.planned import FORGET, RESET, RETRY
-from muster_protocol.agents.state import STATE_BYTES_MAX, SavedAnswer, SavedTimer
+from muster_protocol.agents.state import STATE_BYTES_MAX, SavedReply, SavedTimer
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import DeadlineReached, Effect, Notify, earliest
 from muster_protocol.errors import OutcomeUnknown, Refused, RemoteError, UsageError
@@ -99,8 +99,8 @@ takes calls. Meanwhile, the failure is saved. After 60 s, an agent's earlier cra
 
 ALONE_NOTICE: Final = {"text": "no quorum: its answers leave before they are saved"}
 
-WHY_MAX: Final = 10_000
-"""Characters of an error in an answer. An error may quote all of a large value."""
+REASON_LENGTH_MAX: Final = 10_000
+"""Characters of an error in a reply. An error may quote all of a large value."""
 
 _Answer = Reply | Fail
 
@@ -228,7 +228,7 @@ class DurableMailbox:
 
     @property
     def is_idle(self) -> bool:
-        """The agent can go to sleep: all is saved, nobody waits for an answer, and no problem would
+        """The agent can go to sleep: all is saved, nobody waits for a reply, and no problem would
         be forgotten."""
         return self.gate.is_settled and not (
             self.calls or self.in_flight.has_planned or self._lasting_problem
@@ -276,7 +276,7 @@ class DurableMailbox:
         if len(self._backlog) < CALLS_MAX or isinstance(event, ActionEnded):
             self._backlog.append(event)
         elif isinstance(event, Called):
-            event.caller(CallAnswer(0, encode(OVERLOADED)))
+            event.caller(CallReply(0, encode(OVERLOADED)))
 
     def _dispatch(self, event: Any, now: float) -> tuple[Effect, ...]:
         if self.turn.blocks(event):
@@ -339,7 +339,7 @@ class DurableMailbox:
         if admitted.recorded is None:
             return self._run_call(call, admitted.request, now)
         # A repeated answer also waits in the gate: what it reveals may not be saved yet.
-        return self._gated((SendAnswer(admitted.request, _repeated_answer(admitted.recorded)),))
+        return self._gated((SendAnswer(admitted.request, _repeated_reply(admitted.recorded)),))
 
     def _run_call(self, call: AgentCall, request: int, now: float) -> tuple[Effect, ...]:
         if (cycle := self.turn.cycle(call)) is not None:
@@ -407,22 +407,20 @@ class DurableMailbox:
         state = b"" if is_blank else self._state.value
         return (*notices, *self.gate.handled(state, timers, outputs, wall=self._wall()))
 
-    def _answer_output(self, answer: _Answer) -> Output:
-        """An answer, with the call under which the gate records it."""
-        if isinstance(answer, Fail):
-            outcome = _failure(answer.error)
-            sent = with_tracebacks(outcome, self.agent.name, answer.error)
-            return Output(
-                SendAnswer(answer.request, sent), self.calls.id_of(answer.request), outcome
-            )
-        if is_large(answer.value):
-            agent, action = self.calls.target_of(answer.request)
-            outcome = encode(self._large.reply(agent, self.agent.action(action), answer.value))
+    def _answer_output(self, reply: _Answer) -> Output:
+        """A reply, with the call under which the gate records it."""
+        if isinstance(reply, Fail):
+            outcome = _failure(reply.error)
+            sent = with_tracebacks(outcome, self.agent.name, reply.error)
+            return Output(SendAnswer(reply.request, sent), self.calls.id_of(reply.request), outcome)
+        if is_large(reply.value):
+            agent, action = self.calls.target_of(reply.request)
+            outcome = encode(self._large.reply(agent, self.agent.action(action), reply.value))
         else:
-            outcome = encode(CallOutcome(answer.value))
-        send = SendAnswer(answer.request, outcome)
-        if answer.is_kept:
-            return Output(send, self.calls.id_of(answer.request), outcome)
+            outcome = encode(CallOutcome(reply.value))
+        send = SendAnswer(reply.request, outcome)
+        if reply.is_kept:
+            return Output(send, self.calls.id_of(reply.request), outcome)
         return Output(send)
 
     def _effect_output(self, effect: Effect, bare: Effect) -> Output:
@@ -445,8 +443,8 @@ class DurableMailbox:
         self.gate.is_paused = False
         return effects + self.gate.save(wall=self._wall())
 
-    def _roll_back(self, why: str, now: float) -> tuple[Effect, ...]:
-        """The store has refused a save: go back to the last saved state. `why`: the reason."""
+    def _roll_back(self, reason: str, now: float) -> tuple[Effect, ...]:
+        """The store has refused a save: go back to the last saved state. `reason`: the reason."""
         saved, outputs = self.gate.refused()
         dropped = [_bare(output.effect) for output in outputs]
         self._state.restore(saved.state or self._blank)
@@ -456,22 +454,22 @@ class DurableMailbox:
         self._backoff_until = now + REFUSED_SAVE_BACKOFF_S
         self.plans.rebuild(saved.timers, now)
         self._has_unsaved_plans = self.plans.saved() != saved.timers
-        effects: list[Effect] = [Notify("agent.not-saved", Severity.ERROR, {"reason": why})]
+        effects: list[Effect] = [Notify("agent.not-saved", Severity.ERROR, {"reason": reason})]
         for effect in dropped:
             if not isinstance(effect, SendAnswer | RunAction) or effect.request is None:
                 continue
             if effect.request in self.calls:
-                effects.append(SendAnswer(effect.request, self._unsaved(effect.request, why)))
+                effects.append(SendAnswer(effect.request, self._unsaved(effect.request, reason)))
         return tuple(effects)
 
-    def _unsaved(self, request: int, why: str) -> bytes:
-        """The answer to a call whose save was refused."""
+    def _unsaved(self, request: int, reason: str) -> bytes:
+        """The reply to a call whose save was refused."""
         recorded = self.gate.look_up(self.calls.id_of(request))
         if recorded is not None:
-            return _repeated_answer(recorded)
+            return _repeated_reply(recorded)
         if self.calls.is_done(request):
             return _failure(OutcomeUnknown("it was done, and its answer could not be saved"))
-        return encode(CallOutcome(refusal="not-saved", why=why, is_forgotten=True))
+        return encode(CallOutcome(refusal="not-saved", why=reason, is_forgotten=True))
 
 
 def _bare(effect: Effect) -> Effect:
@@ -479,8 +477,8 @@ def _bare(effect: Effect) -> Effect:
     return effect.effect if isinstance(effect, Caused) else effect
 
 
-def _repeated_answer(recorded: SavedAnswer | str) -> bytes:
-    """The answer to a repeated call. `recorded`: as from `Gate.look_up`."""
+def _repeated_reply(recorded: SavedReply | str) -> bytes:
+    """The reply to a repeated call. `recorded`: as from `Gate.look_up`."""
     if isinstance(recorded, str):
         return _failure(OutcomeUnknown(recorded))
     if recorded.result is None:
@@ -490,4 +488,4 @@ def _repeated_answer(recorded: SavedAnswer | str) -> bytes:
 
 def _failure(error: Exception) -> bytes:
     outcome = failure(error)
-    return encode(msgspec.structs.replace(outcome, why=outcome.why[:WHY_MAX]))
+    return encode(msgspec.structs.replace(outcome, why=outcome.why[:REASON_LENGTH_MAX]))

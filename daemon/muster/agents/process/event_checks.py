@@ -60,8 +60,8 @@ def encoded_reply(reply: Reply, calls: OpenCalls) -> Reply:
     value = values.encoded(reply.value, "the answer")
     bytes_max = calls.reply_bytes_max(reply.request)
     if len(value) > bytes_max:
-        why = f"the answer would have {len(value)} bytes, and {bytes_max} fit"
-        raise Refused("too-large", why)
+        reason = f"the answer would have {len(value)} bytes, and {bytes_max} fit"
+        raise Refused("too-large", reason)
     return Reply(reply.request, msgspec.Raw(value), reply.is_kept)
 
 
@@ -79,7 +79,7 @@ def traceback_notice(error: Exception) -> Notify:
 
 
 def after_error(error: Exception, number: int | None) -> tuple[Effect, ...]:
-    """The effects after an error: an answer to the caller, if there is one, and a line in the log.
+    """The effects after an error: a reply to the caller, if there is one, and a line in the log.
     A refusal is not logged. An error of muster's own checks has no traceback, which would show only
     muster's code."""
     is_refusal = isinstance(error, Refused | UsageError)
@@ -87,8 +87,8 @@ def after_error(error: Exception, number: int | None) -> tuple[Effect, ...]:
     notice = plain_notice if isinstance(error, Refused | LocalError) else traceback_notice(error)
     if number is None:
         return (notice,)
-    answer = Fail(number, error)
-    return (answer,) if is_refusal else (notice, answer)
+    reply = Fail(number, error)
+    return (reply,) if is_refusal else (notice, reply)
 
 
 def after_success(event: ActionSucceeded, error: Exception) -> tuple[Effect, ...]:
@@ -96,9 +96,9 @@ def after_success(event: ActionSucceeded, error: Exception) -> tuple[Effect, ...
     notices = after_error(error, None)
     if event.request is None:
         return notices
-    why = str(error) if isinstance(error, PureActionInvalid) else failure(error).why
-    why = f"{event.action} was done, and then: {why}"
-    return (*notices, Fail(event.request, OutcomeUnknown(why)))
+    reason = str(error) if isinstance(error, PureActionInvalid) else failure(error).why
+    reason = f"{event.action} was done, and then: {reason}"
+    return (*notices, Fail(event.request, OutcomeUnknown(reason)))
 
 
 def check_not_refused(effects: tuple[Effect, ...]) -> None:
@@ -117,5 +117,7 @@ def check_size(state: Any, state_bytes: int, planned_bytes: int) -> None:
     parts = {repr(name): len(encode(getattr(state, name))) for name in state.__struct_fields__}
     parts["what is planned"] = planned_bytes
     largest = max(parts, key=lambda name: parts[name])
-    why = f"the state would have {size} bytes, and {STATE_BYTES_MAX} fit: most of it is {largest}"
-    raise Refused("too-large", why)
+    reason = (
+        f"the state would have {size} bytes, and {STATE_BYTES_MAX} fit: most of it is {largest}"
+    )
+    raise Refused("too-large", reason)

@@ -299,7 +299,7 @@ class EventRunner:
         """The next try of a step, or after the last one, the action of `failures` in its place. So
         that is retried until it is done."""
         wall = self._wall()
-        why = failure(failed.error).why
+        reason = failure(failed.error).why
         if not failed.attempts:  # it has not begun: too many others are in flight
             return planned.again(wall + SLOT_RETRY_INTERVAL_S)
         is_final = failed.is_last or isinstance(failed.error, Refused | UsageError)
@@ -308,9 +308,9 @@ class EventRunner:
             follow_up = self._plans.draft(handler.action, handler.params, wall)
             return replace(follow_up, id=planned.id, next_wall=wall, follows=True)
         if isinstance(failed.error, Interrupted):
-            return planned.failed(why, wall=wall, backoff_s=0.0)
+            return planned.failed(reason, wall=wall, backoff_s=0.0)
         backoff_s = self._agent.action(failed.action).backoff.longest_s(planned.failures)
-        return planned.failed(why, wall=wall, backoff_s=backoff_s)
+        return planned.failed(reason, wall=wall, backoff_s=backoff_s)
 
     def _outcome_lost(self, planned: PlannedAction, error: Exception, now: float) -> None:
         """A planned `async` action has ended, and its outcome cannot be saved."""

@@ -121,7 +121,7 @@ class KeyedRun(AgentRun):
 
     def connected(self) -> None:
         """Read the saved state, also again: the store may have taken the last save, although no
-        answer came."""
+        reply came."""
         if self._ownership is None or self._ownership.is_saving:
             is_first = self._ownership is None
             self._send(OpenAgent(self.start.agent, self.start.epoch, with_entries=is_first))
@@ -186,7 +186,7 @@ class KeyedRun(AgentRun):
 
     @property
     def is_blank(self) -> bool:
-        """Only its answers are left in the store."""
+        """Only its replies are left in the store."""
         return self._mailbox is not None and self._mailbox.gate.is_blank
 
     @property
@@ -220,7 +220,7 @@ class KeyedRun(AgentRun):
         return mailbox.gate.is_settled
 
     def end(self) -> list[Delivery]:
-        """Forget everything. Callers without an answer retry their calls. Returns what the agent
+        """Forget everything. Callers without a reply retry their calls. Returns what the agent
         has never got."""
         if self._mailbox is not None:
             self._mailbox.end()

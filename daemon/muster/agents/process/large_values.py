@@ -14,7 +14,7 @@ from muster.runtime.agent import Agent
 from muster.runtime.timer import DeadlineTimer
 from muster_protocol.agents import chunks
 from muster_protocol.agents.chunk_store import RETENTION_S, ChunkStore, missing
-from muster_protocol.agents.link import PARAMS, AgentCall, CallAnswer, CallOutcome
+from muster_protocol.agents.link import PARAMS, AgentCall, CallOutcome, CallReply
 from muster_protocol.base.wire.framing import Decoder, check_depth, encode
 from muster_protocol.errors import RemoteError
 from muster_protocol.limits import CALL_BYTES_MAX
@@ -47,11 +47,11 @@ class LargeValues:
         self._awaited = {key: waits for key, waits in self._awaited.items() if waits()}
         return self.store.expire(now, self._awaited)
 
-    def serve(self, call: AgentCall) -> CallAnswer:
+    def serve(self, call: AgentCall) -> CallReply:
         """Answer a call of one of `chunks.ACTIONS`."""
         now = self._clock.now()
         self.expiry.at(now + RETENTION_S)
-        return CallAnswer(0, encode(self.store.serve(call, now=now)))
+        return CallReply(0, encode(self.store.serve(call, now=now)))
 
     def arguments(self, call: AgentCall, agent: Agent, now: float) -> dict[str, Any] | CallOutcome:
         """The arguments of a new call, or an outcome that the agent must not record. Errors:
@@ -80,9 +80,9 @@ class LargeValues:
             agent, declared.name, id_, memoryview(value), now=now, read_only=declared.read_only
         )
         self.expiry.at(now + RETENTION_S)
-        why = f"{declared.name} was done, and its answer of {len(value)} bytes comes in chunks"
+        reason = f"{declared.name} was done, and its answer of {len(value)} bytes comes in chunks"
         reply = chunks.LargeReply(ticket, agent, declared.read_only)
-        return CallOutcome(reply, "unknown-outcome", why)
+        return CallOutcome(reply, "unknown-outcome", reason)
 
     async def wait_until_fetched(self, holder: str) -> None:
         """Wait until no reply of this agent or shard waits for its download."""

@@ -36,7 +36,7 @@ WATCHDOG_INTERVAL_S: Final = 5.0
 """How often a process that works resets its watchdog."""
 
 PING_TIMEOUT_S: Final = 1.0
-"""After this time without an answer, the loop of asyncio is blocked."""
+"""After this time without a reply, the loop of asyncio is blocked."""
 
 TEXT_BYTES_MAX: Final = 64 * 1024
 

@@ -4,7 +4,7 @@
     stop ─▶ no more calls ─▶ running actions end ─▶ the last save is done ─▶ the end
 
 If the daemon restarts, the agent runs on. It then reads its saved state, because the store may have
-taken the last save although no answer came (`agents.ownership`).
+taken the last save although no reply came (`agents.ownership`).
 
 An agent that may overlap also runs on without a quorum.
 
@@ -47,7 +47,7 @@ from muster_protocol.agents.linger import LingerEnds
 from muster_protocol.agents.link import (
     AgentCall,
     AgentOpened,
-    CallAnswer,
+    CallReply,
     CancelCall,
     EntriesOpened,
     Message,
@@ -371,7 +371,7 @@ class AgentRun:
         if self._host is None or self._stopping.is_set() or call.agent != self.start.agent:
             caller(NotHere(0))
         elif not self._host.post(Called(call, caller)):
-            caller(CallAnswer(0, encode(OVERLOADED)))
+            caller(CallReply(0, encode(OVERLOADED)))
 
     def caller_left(self, cancel: CancelCall) -> bool:
         """The caller of this call waits no longer. Returns whether the agent has the call."""
@@ -429,7 +429,7 @@ class AgentRun:
         elif step is not None and self._host is not None:
             self._context.run(self._host.tell, step)
 
-    def _save(self, save: Save, answers: tuple[CallAnswer, ...] = ()) -> None:
+    def _save(self, save: Save, replies: tuple[CallReply, ...] = ()) -> None:
         self._send(
             SaveState(
                 self.start.agent,
@@ -438,15 +438,15 @@ class AgentRun:
                 save.value,
                 entries=save.entries,
                 wall=save.wall,
-                answers=answers,
+                answers=replies,
             )
         )
 
-    def _answers(self, mailbox: DurableMailbox, save: Save) -> tuple[CallAnswer, ...]:
-        """The answers that the daemon can send as soon as this save is committed."""
+    def _answers(self, mailbox: DurableMailbox, save: Save) -> tuple[CallReply, ...]:
+        """The replies that the daemon can send as soon as this save is committed."""
         number_of = self._ports.number_of
         return tuple(
-            CallAnswer(number, outcome)
+            CallReply(number, outcome)
             for caller, outcome in mailbox.calls.leading_answers(save.releases)
             if (number := number_of(caller))
         )
@@ -481,11 +481,11 @@ def restored(saved: SavedState, agent: Agent) -> Any:
     if not saved.state:
         return agent.state
     raw = msgspec.msgpack.decode(saved.state)
-    state, why_not = _converted(raw, agent)
-    if why_not:
-        state, why_not = _converted(call_plain(agent.migrate, raw), agent)
-    if why_not:
-        raise UsageError(f"{why_not}: convert the saved state in `migrate`")
+    state, reason = _converted(raw, agent)
+    if reason:
+        state, reason = _converted(call_plain(agent.migrate, raw), agent)
+    if reason:
+        raise UsageError(f"{reason}: convert the saved state in `migrate`")
     return state
 
 

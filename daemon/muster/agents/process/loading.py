@@ -72,8 +72,8 @@ def check_keyed(agent: Agent, code: AgentCode) -> None:
     if code.keyed and not agent.keyed:
         raise CannotLoad(f"{kind} has no `keyed = True`: run it without --keyed")
     if agent.keyed and agent.schedules:
-        why = "plan actions with muster.Schedule instead"
-        raise CannotLoad(f"{kind} has one agent for each key, and so no `schedules`: {why}")
+        reason = "plan actions with muster.Schedule instead"
+        raise CannotLoad(f"{kind} has one agent for each key, and so no `schedules`: {reason}")
 
 
 def _reason(error: BaseException) -> str:

@@ -1,4 +1,4 @@
-"""The calls to one agent that have no answer yet, and their callers.
+"""The calls to one agent that have no reply yet, and their callers.
 
 A call is known by the session and the request number of its caller. While it is open, it has one
 *request* here, whose number the agent sees. A retry of the call joins that request, and each of the
@@ -15,9 +15,9 @@ import msgspec
 from muster_protocol.agents.gate import CallId
 from muster_protocol.agents.link import (
     AgentCall,
-    CallAnswer,
     CallLost,
     CallOutcome,
+    CallReply,
     CancelCall,
     Ending,
 )
@@ -25,14 +25,14 @@ from muster_protocol.effects import Effect
 from muster_protocol.limits import CALL_BYTES_MAX, LARGE_CALL_BYTES_MAX
 
 CALLS_MAX: Final = 1_024
-"""Calls that wait for their answer. One more is deferred."""
+"""Calls that wait for their reply. One more is deferred."""
 
 OVERLOADED: Final = CallOutcome(
     refusal="overload", why="too many events wait for this agent", is_forgotten=True
 )
 
 WITH_SAVE_BYTES_MAX: Final = 256 * 1024
-"""The answers that travel with one save, which has to fit a frame. The others follow it."""
+"""The replies that travel with one save, which has to fit a frame. The others follow it."""
 
 Respond = Callable[[Ending], object]
 """Sends a caller the end of its attempt."""
@@ -46,7 +46,7 @@ class Called(msgspec.Struct, frozen=True, eq=False):
 
 
 class SendAnswer(Effect, msgspec.Struct, frozen=True):
-    """Send the answer to a request. The gate returns this effect when the state is saved."""
+    """Send the reply to a request. The gate returns this effect when the state is saved."""
 
     request: int
     outcome: bytes
@@ -83,11 +83,11 @@ class OpenCalls:
         return len(self._calls)
 
     def is_open(self, call: AgentCall) -> bool:
-        """Whether an earlier attempt of this call waits for its answer."""
+        """Whether an earlier attempt of this call waits for its reply."""
         return (call.session, call.request) in self._requests
 
     def join(self, call: AgentCall, caller: Respond) -> bool:
-        """If the same call is open, let this caller wait for its answer, and return True."""
+        """If the same call is open, let this caller wait for its reply, and return True."""
         request = self._requests.get((call.session, call.request))
         if request is None:
             return False
@@ -144,14 +144,14 @@ class OpenCalls:
         return request in self._calls and not self._calls[request].is_abandoned
 
     def answer(self, effect: SendAnswer) -> None:
-        """Close a request, and send its answer to all its callers."""
+        """Close a request, and send its reply to all its callers."""
         call = self._calls.pop(effect.request)
         del self._requests[call.id.session, call.id.request]
         for caller in call.callers:
-            caller(CallAnswer(0, effect.outcome))
+            caller(CallReply(0, effect.outcome))
 
     def leading_answers(self, effects: Iterable[Effect]) -> Iterator[tuple[Respond, bytes]]:
-        """The answers with which these effects begin, for each caller. An answer behind another
+        """The replies with which these effects begin, for each caller. A reply behind another
         effect, such as a signal, must not overtake that."""
         size = 0
         for effect in effects:

@@ -16,7 +16,7 @@ from muster.base.world import Clock, TrioClock
 from muster.runtime.generators import Outlet
 from muster.runtime.timer import DeadlineTimer
 from muster_protocol.agents import streams
-from muster_protocol.agents.link import AgentCall, CallAnswer, CallOutcome, CancelCall, Ending
+from muster_protocol.agents.link import AgentCall, CallOutcome, CallReply, CancelCall, Ending
 from muster_protocol.agents.streams import Pull, StreamBuffer
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.errors import RemoteError
@@ -121,14 +121,14 @@ class OpenStreams:
         try:
             pull = _PULLS.decode(call.params)
         except RemoteError as error:
-            caller(CallAnswer(0, encode(CallOutcome(refusal="usage", why=str(error)))))
+            caller(CallReply(0, encode(CallOutcome(refusal="usage", why=str(error)))))
             return
         stream = self._by_id.get(pull.id)
         if stream is None or stream.call.agent != call.agent:
             caller(streams.GONE)
         elif pull.leaves:
             self._leave(stream)
-            caller(CallAnswer(0, encode(CallOutcome())))
+            caller(CallReply(0, encode(CallOutcome())))
         else:
             stream.pull(call, pull.after, caller)
 

@@ -156,9 +156,9 @@ class Plans:
         """Set the timer of this event again. Nothing that is saved changes."""
         self._timers.requeue(Schedule(event, delay_s), cause, now)
 
-    def retry_later(self, planned: PlannedAction, why: str, now: float) -> None:
+    def retry_later(self, planned: PlannedAction, reason: str, now: float) -> None:
         """An action has failed: retry it after its backoff."""
-        retry = planned.failed(why, wall=self._wall())
+        retry = planned.failed(reason, wall=self._wall())
         self.put(retry)
         if len(self._state.value) + self.size <= STATE_BYTES_MAX:
             self.reschedule(retry, None, now)
@@ -248,9 +248,9 @@ class Plans:
             if planned.id in self._in_flight:
                 self.put(planned)
             elif planned.has_begun and is_step:  # `EventRunner` ends this try when it is due
-                why = planned.why if planned.is_unknown else INTERRUPTED
-                why = ENDED if planned.id == ended_in else why
-                self.reschedule(replace(planned, why=why), None, now)
+                reason = planned.why if planned.is_unknown else INTERRUPTED
+                reason = ENDED if planned.id == ended_in else reason
+                self.reschedule(replace(planned, why=reason), None, now)
             elif planned.has_begun and not may_repeat(self._agent, planned):
                 self.put(planned.unknown(planned.why or INTERRUPTED))
             elif planned.id == ended_in:

@@ -40,7 +40,7 @@ from muster_protocol.programs.reasons import Code, Reason, cause_of, reason_of
 from muster_protocol.programs.records import AgentCode
 from muster_protocol.programs.wording import say
 
-WHY_MAX: Final = 1_000
+REASON_LENGTH_MAX: Final = 1_000
 """Characters of an error in a message to the worker. Each renewal of the worker repeats it."""
 
 PROBLEM_POLL_INTERVAL_S: Final = 5.0
@@ -150,17 +150,19 @@ class Process:
 
     async def _check(self, message: control.CheckAgent) -> None:
         await self._has_loaded.wait()
-        why_not = self._load_error
-        if not why_not:
+        reason = self._load_error
+        if not reason:
             try:
                 await self._check_state(message)
             except LocalError as error:
-                why_not = str(error)
+                reason = str(error)
             except Exception as error:  # noqa: BLE001 (the user's constructor)
-                why_not = f"{type(error).__name__}: {error}"
+                reason = f"{type(error).__name__}: {error}"
         has_resources = bool(resources_of(self._make_agent))
         await self._send(
-            control.AgentChecked(message.agent, message.version, why_not[:WHY_MAX], has_resources)
+            control.AgentChecked(
+                message.agent, message.version, reason[:REASON_LENGTH_MAX], has_resources
+            )
         )
 
     async def _check_state(self, message: control.CheckAgent) -> None:
@@ -203,23 +205,25 @@ class Process:
     async def _run_agent(self, start: control.StartAgent) -> None:
         """Run one agent until its end. An error in it does not end the others."""
         await self._has_loaded.wait()
-        why: Reason = self._load_error and say(Code.LOAD_FAILED, error=self._load_error)
+        reason: Reason = self._load_error and say(Code.LOAD_FAILED, error=self._load_error)
         EPOCH.set(start.epoch)
         with warnings.catch_warnings():
             pass  # this forgets the warnings that came while the code loaded, which no log has
         try:
-            if not (why or self._starting[start.epoch].cancel_called):
+            if not (reason or self._starting[start.epoch].cancel_called):
                 await self._run_with_resources(start)
         except* LocalError as group:
-            why = reason_of(first_of(group))
+            reason = reason_of(first_of(group))
         except* (Exception, SystemExit) as group:  # noqa: BLE001 (the user's code)
             error = first_of(group)
             traceback.print_exception(error)
-            why = f"{type(error).__name__}: {error}"
+            reason = f"{type(error).__name__}: {error}"
         self._starting.pop(start.epoch, None)
         self._agents.send(link.CloseAgent(start.agent, start.epoch))
         await self._agents.flush()  # the worker kills this process after its last agent
-        await self._send(control.AgentEnded(start.epoch, str(why)[:WHY_MAX], cause_of(why)))
+        await self._send(
+            control.AgentEnded(start.epoch, str(reason)[:REASON_LENGTH_MAX], cause_of(reason))
+        )
 
     async def _run_with_resources(self, start: control.StartAgent) -> None:
         """The state is read after the load, so a version that cannot load never converts it."""

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from muster.base.endpoints import ByteStream
 
 REPLY_TIMEOUT_S: Final = 2.0
-"""After this time without an answer, the daemon is asked again: it may have restarted."""
+"""After this time without a reply, the daemon is asked again: it may have restarted."""
 
 LOAD_REPORT_INTERVAL_S: Final = 1.0
 """How often the process reports how busy it is, at most."""
@@ -44,7 +44,7 @@ FLUSH_TIMEOUT_S: Final = 0.5
 """How long an agent that has ended waits until the daemon has taken its last answers."""
 
 ABANDONED_MAX: Final = 16_384
-"""Abandoned calls that are remembered. Most had their answer just when their caller left."""
+"""Abandoned calls that are remembered. Most had their reply just when their caller left."""
 
 
 class _Caller(msgspec.Struct, frozen=True):
@@ -90,9 +90,9 @@ class RunningAgents:
         self._connection: Line | None = None
         """The connection to the daemon."""
         self._answered_calls: set[int] = set()
-        """The numbers of the calls on it whose answers the daemon has sent after their save."""
+        """The numbers of the calls on it whose replies the daemon has sent after their save."""
         self._has_daemon = trio.Event()
-        self._answers: dict[str, link.Fetched | link.AgentOpened] = {}
+        self._replies: dict[str, link.Fetched | link.AgentOpened] = {}
         self._has_answer = trio.Event()
         self._load_reported_at = 0.0
         """When `busy_percent` was last reported."""
@@ -158,7 +158,7 @@ class RunningAgents:
 
     async def flush(self) -> None:
         """Wait until all messages have left this process. If the daemon does not read them, callers
-        retry, and get the saved answers."""
+        retry, and get the saved replies."""
         if self._connection is not None:
             with trio.move_on_after(FLUSH_TIMEOUT_S):
                 await self._connection.sender.flush()
@@ -171,13 +171,13 @@ class RunningAgents:
 
     async def ask(self, request: link.Message, key: str) -> link.Fetched | link.AgentOpened:
         """Ask the daemon until it answers. `key`: a digest, or the name of an agent."""
-        while key not in self._answers:
+        while key not in self._replies:
             await self._has_daemon.wait()
             self.send(request)
             with trio.move_on_after(REPLY_TIMEOUT_S):
-                while key not in self._answers:
+                while key not in self._replies:
                     await self._has_answer.wait()
-        return self._answers.pop(key)
+        return self._replies.pop(key)
 
     async def serve(self, stream: ByteStream) -> None:
         """Use a connection to the daemon until it ends."""
@@ -242,7 +242,7 @@ class RunningAgents:
             declared = self._declared[run.start.epoch](name)
         except UsageError as unknown:
             if wants_stream:  # the prefix must not lead to a reserved action, such as a reset
-                caller(link.CallAnswer(0, encode(link.failure(unknown))))
+                caller(link.CallReply(0, encode(link.failure(unknown))))
             else:
                 run.receive_call(call, caller)
             return
@@ -285,7 +285,7 @@ class RunningAgents:
             self._answered_calls.remove(caller.number)
         now = self.ports.clock.now()
         interval_s = now - self._load_reported_at
-        if isinstance(ending, link.CallAnswer) and interval_s >= LOAD_REPORT_INTERVAL_S:
+        if isinstance(ending, link.CallReply) and interval_s >= LOAD_REPORT_INTERVAL_S:
             busy_s = self.turns.seconds.sum_s
             utilisation = min(1.0, (busy_s - self._reported_busy_s) / interval_s)
             self._load_reported_at = now
@@ -295,7 +295,7 @@ class RunningAgents:
             return
         caller.connection.sender.add(replace(ending, number=caller.number))
 
-    def _answered(self, key: str, answer: link.Fetched | link.AgentOpened) -> None:
-        self._answers[key] = answer
+    def _answered(self, key: str, reply: link.Fetched | link.AgentOpened) -> None:
+        self._replies[key] = reply
         self._has_answer.set()
         self._has_answer = trio.Event()

@@ -25,8 +25,8 @@ from muster.agents.process.open_calls import Respond
 from muster.runtime.agent import Agent
 from muster_protocol.agents.link import (
     AgentCall,
-    CallAnswer,
     CallOutcome,
+    CallReply,
     CancelCall,
     NotHere,
     OpenShard,
@@ -132,11 +132,13 @@ class ShardRun:
     def receive_call(self, call: AgentCall, caller: Respond) -> None:
         """Take a call."""
         key = key_of(call.agent)
-        why = self._incompatible.get(key)
+        reason = self._incompatible.get(key)
         if self._is_stopping or not key:
             caller(NotHere(0))
-        elif why and call.action != RESET:
-            caller(CallAnswer(0, encode(CallOutcome(refusal="failed", why=why, is_forgotten=True))))
+        elif reason and call.action != RESET:
+            caller(
+                CallReply(0, encode(CallOutcome(refusal="failed", why=reason, is_forgotten=True)))
+            )
         else:
             self._post(lambda: self._deliver(key, (call, caller)))
 
@@ -275,13 +277,13 @@ class ShardRun:
             self._timers.put(key, run.deadline)
 
     def _fail(self, key: str, error: BaseException) -> None:
-        why = str(error)
+        reason = str(error)
         if not isinstance(error, LocalError):
             traceback.print_exception(error)
-            why = f"{type(error).__name__}: {error}"
+            reason = f"{type(error).__name__}: {error}"
         has_begun = key in self._awake and self._awake[key].has_begun
         if not (has_begun or isinstance(error, TakenOver)):
-            self._incompatible[key] = why
+            self._incompatible[key] = reason
         self._end(key, self._clock.wall() + FAILED_RETRY_INTERVAL_S if has_begun else None)
 
     def _end(self, key: str, wakes_at: float | None) -> None:

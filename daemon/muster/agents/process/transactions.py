@@ -49,7 +49,7 @@ from muster_protocol.agents.planned import PlannedAction
 from muster_protocol.effects import Effect
 from muster_protocol.errors import Refused
 
-_WithAnswer = Asked | ActionSucceeded
+_WithReply = Asked | ActionSucceeded
 
 
 class Transactions:
@@ -134,10 +134,10 @@ class Transactions:
 
     def _check_entries(self) -> None:
         """Errors: Refused if the entries that the event has changed cannot be saved."""
-        if why := self._agent.own_entries.why_not:
-            raise Refused("unsupported", why)
-        if why := self._entries.why_too_large:
-            raise Refused("too-large", why)
+        if reason := self._agent.own_entries.why_not:
+            raise Refused("unsupported", reason)
+        if reason := self._entries.why_too_large:
+            raise Refused("too-large", reason)
 
     def _start(self, planned: PlannedAction) -> bool:
         """A planned action begins. Returns whether it stays planned until its end: an `async` one
@@ -185,5 +185,5 @@ def action_name(agent: Agent, event: Any) -> str:
 
 
 def _answered_request(event: Any) -> int | None:
-    """The request to which the end of this event is the answer."""
-    return event.request if isinstance(event, _WithAnswer) else None
+    """The request to which the end of this event is the reply."""
+    return event.request if isinstance(event, _WithReply) else None

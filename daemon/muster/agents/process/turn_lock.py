@@ -24,7 +24,7 @@ from muster.runtime.agent import Agent
 from muster.runtime.directives import ActionFailed, ActionSucceeded, RunAction
 from muster.runtime.exclusive import conflicts, may_write
 from muster_protocol.agents.gate import CallId
-from muster_protocol.agents.link import AgentCall, CallAnswer, NotHere
+from muster_protocol.agents.link import AgentCall, CallReply, NotHere
 from muster_protocol.agents.ownership import Alone, NotSaved, Saved
 from muster_protocol.agents.planned import RESET
 from muster_protocol.base.wire.framing import encode
@@ -99,7 +99,7 @@ class TurnLock:
             if self._is_closed:
                 event.caller(NotHere(0))
             elif is_full and place not in self._waiting:
-                event.caller(CallAnswer(0, encode(OVERLOADED)))
+                event.caller(CallReply(0, encode(OVERLOADED)))
             else:
                 call = replace(event.call, defer_after_s=DEFER_FACTOR * event.call.defer_after_s)
                 self._waiting.setdefault(place, []).append(Called(call, event.caller))

@@ -82,8 +82,8 @@ def _public(content: bytes, media_type: str) -> Callable[[Request], Awaitable[Re
 
 
 async def _no_route(request: Request, _error: Exception) -> Response:
-    why = f"there is no route {request.scope['path']}"
-    return error_response(ApiError("not-found", why, "/v1/openapi.json lists the routes"))
+    reason = f"there is no route {request.scope['path']}"
+    return error_response(ApiError("not-found", reason, "/v1/openapi.json lists the routes"))
 
 
 async def _wrong_method(

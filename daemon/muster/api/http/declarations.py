@@ -51,7 +51,7 @@ class Incoming(msgspec.Struct, Generic[P, B], frozen=True):
         what the request asks for. None without that header.
 
         Agents do not compare a repeated call with the first one. So if `content` were left out,
-        another call with the same key would be dropped, and get the first one's answer.
+        another call with the same key would be dropped, and get the first one's reply.
         """
         if (key := self.headers.get(IDEMPOTENCY_KEY)) is None:
             return None

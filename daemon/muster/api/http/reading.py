@@ -73,10 +73,10 @@ def params_of(request: Request, route: Route) -> Any:
     try:
         return msgspec.convert(fields, route.params, strict=False)
     except msgspec.ValidationError as error:
-        why, _, name = str(error).removesuffix("`").rpartition(" - at `$.")
-        if "regex" in why:
-            why = "it is empty, too long, or has characters that are not allowed there"
-        raise UsageError(f"the parameter {name} is not valid: {why}") from error
+        reason, _, name = str(error).removesuffix("`").rpartition(" - at `$.")
+        if "regex" in reason:
+            reason = "it is empty, too long, or has characters that are not allowed there"
+        raise UsageError(f"the parameter {name} is not valid: {reason}") from error
 
 
 def headers_of(request: Request, route: Route) -> dict[str, str]:

@@ -20,7 +20,7 @@ from muster_protocol.scheduler.stored import StoredReader
 if TYPE_CHECKING:
     from muster.backups.commands.manifest import Manifest
     from muster.control.cli.context import Context
-    from muster_protocol.programs.records import Place, Program
+    from muster_protocol.programs.records import Allocation, Program
     from muster_protocol.programs.rollouts import Rollout
     from muster_protocol.store.registry import Registry
 
@@ -49,17 +49,23 @@ def open_rollouts(state: Registry, manifest: Manifest) -> dict[str, OpenRollout]
     stored = StoredReader().read(state.read, manifest.cluster)
     found = {}
     for name, rollout in unfinished_rollouts(stored).items():
-        places = [entry.record for (each, _), entry in stored.places.items() if each == name]
-        why = _why_it_stays(name, stored.programs[name].record, rollout, places, manifest)
-        good = None if why else rollout.good
+        allocations = [
+            entry.record for (each, _), entry in stored.allocations.items() if each == name
+        ]
+        reason = _why_it_stays(name, stored.programs[name].record, rollout, allocations, manifest)
+        good = None if reason else rollout.good
         how = "had failed" if rollout.state == "failed" else "was on trial"
-        outcome = f"version {good.number} comes back" if good else f"it stays, because {why}"
+        outcome = f"version {good.number} comes back" if good else f"it stays, because {reason}"
         found[name] = OpenRollout(good, f"{name}: version {rollout.number} {how}; {outcome}")
     return found
 
 
 def _why_it_stays(
-    name: str, program: Program, rollout: Rollout, places: Sequence[Place], manifest: Manifest
+    name: str,
+    program: Program,
+    rollout: Rollout,
+    allocations: Sequence[Allocation],
+    manifest: Manifest,
 ) -> str:
     """Why the good version cannot come back; "" if it can."""
     good = rollout.good
@@ -70,20 +76,24 @@ def _why_it_stays(
     if program.task.agent is not None:
         return f"it may have saved a state: see muster rollback {name}"
     if program.task.volume:
-        has_good_data = all(_has_good_data(name, rollout, place, manifest) for place in places)
+        has_good_data = all(
+            _has_good_data(name, rollout, allocation, manifest) for allocation in allocations
+        )
         if has_good_data and good.task.volume == program.task.volume:
             return ""
         return "it may have migrated the volume in this backup, so it gets no automatic rollback"
-    if program.on_failure == "rollback" or any(p.version in rollout.good_versions for p in places):
+    if program.on_failure == "rollback" or any(
+        p.version in rollout.good_versions for p in allocations
+    ):
         return ""
     return f"it had replaced all instances: muster rollback {name} returns to version {good.number}"
 
 
-def _has_good_data(name: str, rollout: Rollout, place: Place, manifest: Manifest) -> bool:
+def _has_good_data(name: str, rollout: Rollout, allocation: Allocation, manifest: Manifest) -> bool:
     """Whether only the good version has written the saved volume. That is saved after the store, so
     the new version may have got it in between."""
     volume = manifest.volumes.get(name)
-    if volume is None or not rollouts.has_good_data(rollout, place, manifest.cluster):
+    if volume is None or not rollouts.has_good_data(rollout, allocation, manifest.cluster):
         return False
-    is_kept_snapshot = place.origin is not None and volume.wall <= place.origin.wall
+    is_kept_snapshot = allocation.origin is not None and volume.wall <= allocation.origin.wall
     return volume.predates_trial or is_kept_snapshot

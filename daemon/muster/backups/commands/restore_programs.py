@@ -140,8 +140,8 @@ def _plan(
             how = f"let it join, or name its successor by --rename {on[0]}=NEW"
             plan.problems.append(f"{name} may run on {', '.join(on)} only: {how}")
         elif is_due and name not in manifest.volumes:
-            why = manifest.missing[m.volume_file(name)]
-            plan.problems.append(f"the backup lacks the volume of {name}: {why}")
+            reason = manifest.missing[m.volume_file(name)]
+            plan.problems.append(f"the backup lacks the volume of {name}: {reason}")
         elif is_due:
             due[name] = program
         if absent:

@@ -58,8 +58,8 @@ def run(args: argparse.Namespace, context: Context) -> int:
     else:
         result = _create(args, context)
     context.show(result, _view)
-    for file, why in result.manifest.missing.items():
-        context.terminal.error(f"the backup lacks {file}: {why}")
+    for file, reason in result.manifest.missing.items():
+        context.terminal.error(f"the backup lacks {file}: {reason}")
     return Exit.OK if result.manifest.is_complete else Exit.FAILED
 
 
@@ -105,8 +105,8 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
         try:
             part = _save_volume(context, name, stage / file, timeout_s)
             if _has_other_code(context, name, programs[name]):
-                why = "a new version was deployed meanwhile, and may have migrated it"
-                missing[file] = f"{why}: repeat the backup"
+                reason = "a new version was deployed meanwhile, and may have migrated it"
+                missing[file] = f"{reason}: repeat the backup"
             else:
                 links += _links_outside(name, stage / file, part)
                 is_earlier = predates_trial(context, state, name)
@@ -138,8 +138,8 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
 def _names_with_volumes(state: Registry) -> list[str]:
     """The programs that have data: they have run, or somebody has chosen a volume for them."""
 
-    places = StoredReader().read(state.read, "").places
-    have_run = {name for (name, _), entry in places.items() if entry.record.origin is not None}
+    allocations = StoredReader().read(state.read, "").allocations
+    have_run = {name for (name, _), entry in allocations.items() if entry.record.origin is not None}
     return [
         name
         for name, program in programs_of(state).items()

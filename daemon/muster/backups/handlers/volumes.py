@@ -1,6 +1,6 @@
 """Control methods that export and import the volume of a program, on whichever host it is.
 
-The control protocol has no stream towards the daemon. So an import is a stream of answers that
+The control protocol has no stream towards the daemon. So an import is a stream of replies that
 keeps the transfer open, and requests that bring its pieces. If the client ends, so does the stream.
 """
 
@@ -17,7 +17,7 @@ from muster.control.requests import Caller, Handlers
 from muster.scheduler.handlers.leader import OVERVIEW_TIMEOUT_S
 from muster.scheduler.handlers.ports import ProgramHandlerContext
 from muster.scheduler.handlers.program_rows import worker_link_of
-from muster.scheduler.handlers.volume_status import place_of, refuse_new_version
+from muster.scheduler.handlers.volume_status import allocation_of, refuse_new_version
 from muster.scheduler.handlers.volumes import DataHandlers
 from muster_protocol.control import backups as b
 from muster_protocol.control.bases import DoneResult
@@ -100,18 +100,20 @@ class VolumeHandlers(Handlers[ProgramHandlerContext]):
         with self._clock.move_on_after(params.within_s):
             while True:
                 overview = await self._overview(name)
-                place = place_of(overview, name)
+                allocation = allocation_of(overview, name)
                 is_alone = False
-                if not place.session:  # the hosts inspect their volumes again
+                if not allocation.session:  # the hosts inspect their volumes again
                     await self._programs.programs_explain(ProgramParams(name=name), caller)
                 elif not params.stale:
                     is_alone = not await self._sync(overview, name, caller)
                 overview = await self._overview(name)
-                if place_of(overview, name) == place:  # else it has started or ended meanwhile
-                    holder = Sources((NodeId(place.node),))
+                if (
+                    allocation_of(overview, name) == allocation
+                ):  # else it has started or ended meanwhile
+                    holder = Sources((NodeId(allocation.node),))
                     return overview, holder if is_alone else self._sources(overview, params)
-        why = f"no replica has got a new snapshot of {name} within {params.within_s:g} s"
-        raise Refused("timed-out", f"{why}: muster data {name}")
+        reason = f"no replica has got a new snapshot of {name} within {params.within_s:g} s"
+        raise Refused("timed-out", f"{reason}: muster data {name}")
 
     async def _sync(self, overview: Overview, name: str, caller: Caller) -> bool:
         """Send a new snapshot of a running program to a replica. False if it has none in reach.
@@ -130,7 +132,7 @@ class VolumeHandlers(Handlers[ProgramHandlerContext]):
             if is_gated(overview, name):
                 return True
             hosts = overview.data.get(name, DataView()).hosts
-            here = hosts.get(NodeId(place_of(overview, name).node))
+            here = hosts.get(NodeId(allocation_of(overview, name).node))
             if here is None or here.problem:
                 raise
             return False  # their hosts are down, or none is fit for one
@@ -142,7 +144,7 @@ class VolumeHandlers(Handlers[ProgramHandlerContext]):
         return sources(
             name,
             overview.programs[name].data or DataRules(),
-            place_of(overview, name),
+            allocation_of(overview, name),
             overview.data.get(name, DataView()),
             name_of=lambda node: names.get(node, ""),
             stale=params.stale,
@@ -156,7 +158,7 @@ class VolumeHandlers(Handlers[ProgramHandlerContext]):
     ) -> AsyncGenerator[b.StreamItem]:
         name = params.name
         overview = await self._overview(params.name)
-        if place_of(overview, name).session and not overview.is_held:
+        if allocation_of(overview, name).session and not overview.is_held:
             raise Refused("conflict", f"{name} runs: muster stop {name}")
         if not overview.is_held:
             refuse_new_version(overview, name)
@@ -199,9 +201,9 @@ class VolumeHandlers(Handlers[ProgramHandlerContext]):
             row = b.VolumeHostRow(node=name, why_not="its answer makes no sense")
             try:
                 async with transfer(self._node, node, request) as host:
-                    answer = await host.receive()
-                if isinstance(answer, a.Capacity):
-                    row = b.VolumeHostRow(node=name, **msgspec.structs.asdict(answer))
+                    reply = await host.receive()
+                if isinstance(reply, a.Capacity):
+                    row = b.VolumeHostRow(node=name, **msgspec.structs.asdict(reply))
             except Refused as error:
                 row = b.VolumeHostRow(node=name, why_not=str(error).removeprefix(f"{name}: "))
             rows.append(row)

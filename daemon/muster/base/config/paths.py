@@ -121,7 +121,7 @@ def _is_none(path: str) -> bool:
 
 
 def may_exist(path: str) -> bool:
-    """Whether `path` may exist. If this user may not search its directory, the answer is yes, and
+    """Whether `path` may exist. If this user may not search its directory, the reply is yes, and
     reading `path` gives the error."""
     try:
         os.stat(path)

@@ -466,15 +466,15 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def join_addresses(self) -> tuple[Address, ...]:
         """The addresses in `cluster.join`, without its host names."""
-        return tuple(place for place in self._join_places if isinstance(place, Address))
+        return tuple(place for place in self._join_allocations if isinstance(place, Address))
 
     @property
     def join_names(self) -> tuple[HostName, ...]:
         """The host names in `cluster.join`."""
-        return tuple(place for place in self._join_places if isinstance(place, HostName))
+        return tuple(place for place in self._join_allocations if isinstance(place, HostName))
 
     @property
-    def _join_places(self) -> Iterator[Address | HostName]:
+    def _join_allocations(self) -> Iterator[Address | HostName]:
         port = self.node.port or NODE_PORT
         return (parse_endpoint(text, default_port=port) for text in self.cluster.join)
 

@@ -117,8 +117,8 @@ def encode_begun(machine: str, now: float, init: Any, memory: Memory | None) -> 
     return _framed([BEGUN, machine, now, init, memory])
 
 
-def encode_lost(machine: str, now: float, why: str) -> bytes:
-    return _framed([LOST, machine, now, why])
+def encode_lost(machine: str, now: float, reason: str) -> bytes:
+    return _framed([LOST, machine, now, reason])
 
 
 def _framed(record: list[Any]) -> bytes:

@@ -129,10 +129,10 @@ class FlightRecorder:
         if len(self._buffer) >= FLUSH_BYTES:
             self._filled.set()
 
-    def _open_gap(self, name: str, why: str, now: float) -> None:
+    def _open_gap(self, name: str, reason: str, now: float) -> None:
         """Begin a gap, because a record cannot be encoded or is too large."""
         self.records_dropped += 1
-        self._gaps.setdefault(name, why)
+        self._gaps.setdefault(name, reason)
         self._close_gap(name, now)
 
     def _close_gap(self, name: str, now: float) -> None:
@@ -189,15 +189,15 @@ class FlightRecorder:
         else:
             self._succeeded()
 
-    def _failed(self, why: str, records: int) -> None:
+    def _failed(self, reason: str, records: int) -> None:
         self.records_dropped += records
         self._generation = 0  # the next write reads the headers and takes the older, other file
         self._written_bytes = 0  # the other file is begun anew
         for name in self._machines:
-            self._gaps.setdefault(name, why)
+            self._gaps.setdefault(name, reason)
         if not self._is_failing:
             self._is_failing = True
-            fields = {"why": why, "records_dropped": self.records_dropped}
+            fields = {"why": reason, "records_dropped": self.records_dropped}
             self._notify(Notify("recorder.failed", Severity.WARNING, fields))
 
     def _succeeded(self) -> None:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from muster.base.world import Clock
 
 DIRECT_TIMEOUT_S: Final = 0.5
-"""How long `dial` waits for an answer on the direct route before it tries a detour. Its callers
+"""How long `dial` waits for a reply on the direct route before it tries a detour. Its callers
 wait for 1 s at least, and nearly all round trips on earth are shorter."""
 
 RELAY_TIMEOUT_S: Final = 1.0

@@ -7,7 +7,7 @@ message. So no state machine notices the test, and the receiver only keeps a can
 seconds.
 
 Each probe has a node id and a boot id of its own. A challenge is bound to the id, so a late one is
-not taken for the answer to a later probe. The same endpoint also challenges the probes of
+not taken for the reply to a later probe. The same endpoint also challenges the probes of
 others.
 """
 
@@ -104,7 +104,7 @@ class Echoes:
         try:
             opened = self._host.open(packet, source, now=self._clock.now(), nonce8=nonce)
         except RemoteError:
-            return  # not sealed with our secret and label, so its sender gets no answer
+            return  # not sealed with our secret and label, so its sender gets no reply
         for reply, to in opened.replies:
             self._endpoint.send_nowait(reply, to)
 

@@ -87,7 +87,7 @@ class _Failure(msgspec.Struct):
 
 
 class Response:
-    """A server's answer. `headers` has their names in lower case."""
+    """A server's reply. `headers` has their names in lower case."""
 
     def __init__(self, stream: trio.abc.Stream, connection: h11.Connection) -> None:
         self.status = 0
@@ -205,10 +205,10 @@ class HttpClient:
         request = h11.Request(method="CONNECT", target=server, headers=headers)
         await stream.send_all(connection.send(request) or b"")
         connection.send(h11.EndOfMessage())
-        answer = Response(stream, connection)
-        await answer.begin()
-        if answer.status >= 300:
-            await answer.read()  # raises the error
+        reply = Response(stream, connection)
+        await reply.begin()
+        if reply.status >= 300:
+            await reply.read()  # raises the error
 
     def _encoded(
         self,

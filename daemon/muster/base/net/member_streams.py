@@ -4,7 +4,7 @@ A channel is a part of the one stream that `mesh` keeps to that member. To its c
 stream of its own: while it is open, messages arrive in order and none is lost. If a component
 restarts or is overloaded, only its channels close. They open again at the next poll.
 
-Either side may send `OPEN`. A side that waits for the answer to its own `OPEN` takes no data, so no
+Either side may send `OPEN`. A side that waits for the reply to its own `OPEN` takes no data, so no
 message of an earlier channel reaches a later one, and two that open at once agree.
 """
 

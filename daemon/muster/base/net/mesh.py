@@ -85,7 +85,7 @@ class Stream(msgspec.Struct, eq=False):
     heard_at: float
     away_at: float = 0.0
     opening: dict[Purpose, None] = {}
-    """The channels whose `OPEN` has no answer yet."""
+    """The channels whose `OPEN` has no reply yet."""
     scope: trio.CancelScope = msgspec.field(default_factory=trio.CancelScope)
     queue: collections.deque[bytes] = msgspec.field(default_factory=collections.deque)
     wake: trio.Event = msgspec.field(default_factory=trio.Event)

@@ -78,7 +78,7 @@ class PacketChannel(Generic[M]):
         self._decode_message = decode_message
         self.refusals = Refusals("packets.refused", clock=clock, notify=notify)
         self.ancestors: tuple[ClusterId, ...] = ()
-        """Clusters from which ours was recovered. Their nodes get an answer, so that they learn of
+        """Clusters from which ours was recovered. Their nodes get a reply, so that they learn of
         ours."""
         self.foreign: Address | None = None
         """The source of the newest packet from another cluster."""

@@ -302,7 +302,7 @@ class PeerStreams:
     async def ask(
         self, peer: NodeId | None, to: Address | None, purpose: Purpose, question: bytes = b""
     ) -> bytes:
-        """Ask one question on a stream of its own. Returns the answer. Errors:
+        """Ask one question on a stream of its own. Returns the reply. Errors:
         `CONNECTION_ERRORS`."""
         if to is None:
             raise ConnectionError("its address is not known")
@@ -310,10 +310,10 @@ class PeerStreams:
         try:
             if question:
                 await connection.send(question)
-            answer = await connection.receive()
-            if not answer:
+            reply = await connection.receive()
+            if not reply:
                 raise trio.BrokenResourceError
-            return answer
+            return reply
         finally:
             await connection.aclose()
 
@@ -334,7 +334,7 @@ class PeerStreams:
                 except ConnectionRefusedError:
                     raise  # the host answers, so the route to it works: the node itself is down
                 except OSError:
-                    pass  # no answer: the route is broken, or the host is down
+                    pass  # no reply: the route is broken, or the host is down
             me = NodeId(self._hello(purpose).node_id)
             if (detour := await self._detours.find(me, peer)) is not None:
                 return detour, False

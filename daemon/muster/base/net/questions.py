@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from muster_protocol.types import Address, NodeId
 
 REPLY_TIMEOUT_S: Final = 4.0
-"""Time for the answers of all members. If a firewall drops a connection, that takes 3 s."""
+"""Time for the replies of all members. If a firewall drops a connection, that takes 3 s."""
 
 UNKNOWN: Final = "it does not know this question"
 """The member has refused the purpose: its release is older, or what answers is switched off."""
@@ -32,19 +32,19 @@ class Question(Generic[T]):
     def __init__(
         self,
         purpose: Purpose,
-        answers: type[T],
-        answer: Callable[[PeerConnection], Awaitable[T]],
+        replies: type[T],
+        reply: Callable[[PeerConnection], Awaitable[T]],
         *,
         streams: PeerStreams,
         clock: Clock,
         within_s: float = REPLY_TIMEOUT_S,
     ) -> None:
-        """`answers`: the type of an answer, a struct. `answer(asker)` gives this node's own, within
+        """`replies`: the type of a reply, a struct. `answer(asker)` gives this node's own, within
         this time. If the question has a payload, it reads that first."""
-        self._answer = answer
+        self._answer = reply
         self._timeout_s = within_s
         self._purpose = purpose
-        self._decoder = Decoder[T](answers)
+        self._decoder = Decoder[T](replies)
         self._streams = streams
         self._clock = clock
         streams.handlers[purpose] = self._serve
@@ -53,30 +53,30 @@ class Question(Generic[T]):
         """Errors: the end of the stream."""
         with self._clock.move_on_after(self._timeout_s):
             await connection.send(encode(await self._answer(connection)))
-            await connection.receive()  # the asker must close: if we did, it could lose the answer
+            await connection.receive()  # the asker must close: if we did, it could lose the reply
 
     async def ask(
         self, members: Mapping[NodeId, Address], *, within_s: float = REPLY_TIMEOUT_S
     ) -> dict[NodeId, T | str]:
-        """Ask other members at the same time. Returns the answer of each, or why it has none."""
-        answers: dict[NodeId, T | str] = dict.fromkeys(
+        """Ask other members at the same time. Returns the reply of each, or why it has none."""
+        replies: dict[NodeId, T | str] = dict.fromkeys(
             members, f"no answer within {within_s:.0f} s"
         )
 
         async def ask(node: NodeId, address: Address) -> None:
-            answers[node] = await self.ask_one(node, address)
+            replies[node] = await self.ask_one(node, address)
 
         with self._clock.move_on_after(within_s):
             async with trio.open_nursery() as nursery:
                 for node, address in members.items():
                     nursery.start_soon(ask, node, address)
-        return answers
+        return replies
 
     async def ask_one(self, node: NodeId, address: Address, payload: bytes = b"") -> T | str:
-        """Ask one member, without a time limit. Returns its answer, or why it has none."""
+        """Ask one member, without a time limit. Returns its reply, or why it has none."""
         try:
-            answer = await self._streams.ask(node, address, self._purpose, payload)
-            return self._decoder.decode(answer)
+            reply = await self._streams.ask(node, address, self._purpose, payload)
+            return self._decoder.decode(reply)
         except RemoteError as error:
             return UNKNOWN if error.cause == "purpose" else str(error)
         except OSError as error:

@@ -2,7 +2,7 @@
 
 Gossip cannot detect this: it uses UDP, and so a host whose firewall drops incoming TCP looks alive.
 So each failed connect to a member is recorded, and retried until it works or the member is gone.
-Only the kernel's answer counts here. A host that is too busy for its TLS handshakes is reachable.
+Only the kernel's reply counts here. A host that is too busy for its TLS handshakes is reachable.
 """
 
 from __future__ import annotations

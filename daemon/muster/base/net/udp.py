@@ -1,7 +1,7 @@
 """Packets over UDP, on a plain non-blocking socket that trio waits for.
 
 trio's own socket does not fit, because a driver must read packets that have already arrived without
-waiting (`receive_nowait`). Otherwise a late loop would fire a time-out although the answer is in
+waiting (`receive_nowait`). Otherwise a late loop would fire a time-out although the reply is in
 the kernel's buffer.
 
 `sendto` can fail because of an *earlier* packet: after X has refused one, sending to Y may raise

@@ -8,12 +8,12 @@ several signals. If one clock of three or more is wrong, the median over all oth
 large on that host, and small on the others. Two members cannot find out whose clock is wrong, so
 both report it.
 
-**Lost packets.** How many of this host's pings get no answer.
+**Lost packets.** How many of this host's pings get no reply.
 
 The failure detector pings all members in turn. If this host's cable is bad, pings to all members
 are lost; if another host's cable is bad, only the pings to that host. So the median over all other
 members counts. Two members cannot find out whose cable is bad, so both report it. While no ping at
-all gets an answer, the host is isolated, which says nothing of its cable later. An isolation begins
+all gets a reply, the host is isolated, which says nothing of its cable later. An isolation begins
 and ends between two readings, so the losses of the readings before and after it do not count.
 """
 

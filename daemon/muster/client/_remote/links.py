@@ -49,10 +49,10 @@ class Link:
     def has_quorum(self) -> bool:
         """Ask the daemon. An election does not count, since it is the same on all hosts. Errors:
         OSError."""
-        answer = self._exchange(to_bytes(calls.build_request("status", NoParams())))
-        if not isinstance(answer, Reply):
+        reply = self._exchange(to_bytes(calls.build_request("status", NoParams())))
+        if not isinstance(reply, Reply):
             return False
-        return answer.result["verdict"] not in NO_QUORUM or answer.result["standing"] == "electing"
+        return reply.result["verdict"] not in NO_QUORUM or reply.result["standing"] == "electing"
 
     def close(self) -> str:
         """As `Transport.close`."""

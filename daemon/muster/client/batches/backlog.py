@@ -110,8 +110,8 @@ class Backlog:
         ends = list[End]()
         for id_ in news.missing:
             self.waiting.extendleft(reversed(self.jobs.pop(id_, [])))
-        for id_, why in news.failed.items():
-            ends += self._failed(self.jobs.pop(id_, []), why)
+        for id_, reason in news.failed.items():
+            ends += self._failed(self.jobs.pop(id_, []), reason)
         for id_, result in news.done.items():
             if calls := self.jobs.pop(id_, []):
                 ends += self._done(calls, result)
@@ -158,19 +158,19 @@ class Backlog:
         if result.crash and rest:
             rest[0].crashes += 1
             if rest[0].crashes >= CRASHES_MAX:
-                why = f"its process has died {CRASHES_MAX} times, last {result.crash}"
-                yield _crashed(rest.pop(0), why)
+                reason = f"its process has died {CRASHES_MAX} times, last {result.crash}"
+                yield _crashed(rest.pop(0), reason)
         self.waiting.extendleft(reversed(rest))
 
-    def _failed(self, calls: list[Call], why: str) -> Iterator[End]:
+    def _failed(self, calls: list[Call], reason: str) -> Iterator[End]:
         """Whole consumers have died with this job. Any of its calls may be the cause."""
         if len(calls) == 1:
-            yield _crashed(calls[0], why)
+            yield _crashed(calls[0], reason)
             return
         for call in reversed(calls):
             call.function = msgspec.structs.replace(call.function, calls_max=1)
             self.waiting.appendleft(call)
 
 
-def _crashed(call: Call, why: str) -> End:
-    return call, CallRefused(f"{call.function.name} has failed: {why}", "crashed")
+def _crashed(call: Call, reason: str) -> End:
+    return call, CallRefused(f"{call.function.name} has failed: {reason}", "crashed")

@@ -180,16 +180,18 @@ class PoolExecutor(PicklingExecutor):
                     break
                 expected = [id_ for id_ in self._backlog.jobs if id_ not in self._unsent]
             ids = {"executor": self._id, "fetched": fetched, "expected": expected}
-            news = msgspec.convert(self._call("collect", within_s=self._poll_s, **ids), Collected)
+            changes = msgspec.convert(
+                self._call("collect", within_s=self._poll_s, **ids), Collected
+            )
             self._poll_s = POLL_TIMEOUT_S
-            fetched = [*news.done, *news.failed]
+            fetched = [*changes.done, *changes.failed]
             with self._changed:
-                ends = self._backlog.receive(news)
+                ends = self._backlog.receive(changes)
                 for id_ in fetched:
                     self._unsent.pop(id_, None)
                 self._changed.notify_all()
             resolve(ends)
-            if news.processes:
+            if changes.processes:
                 self._served_at = time.monotonic()
             self._warn_if_stalled("it runs on no host")
         with contextlib.suppress(MusterError):  # the queue drops them later by itself
@@ -215,20 +217,20 @@ class PoolExecutor(PicklingExecutor):
                 self._warn_if_stalled(str(error))
             time.sleep(RETRY_INTERVAL_S)  # a daemon that is down refuses at once
 
-    def _warn_if_stalled(self, why: str) -> None:
+    def _warn_if_stalled(self, reason: str) -> None:
         if time.monotonic() - self._served_at > WARN_AFTER_S:
             self._served_at = time.monotonic()
-            logging.getLogger("muster").warning("waiting for the pool %s: %s", self._name, why)
+            logging.getLogger("muster").warning("waiting for the pool %s: %s", self._name, reason)
 
     def _break(self, cause: BaseException) -> None:
         """Fail all open futures, and take no more calls."""
-        why = f"the executor of {self._name} has ended: {str(cause) or type(cause).__name__}"
+        reason = f"the executor of {self._name} has ended: {str(cause) or type(cause).__name__}"
         with self._changed:
-            self._why_broken = self._why_broken or why
+            self._why_broken = self._why_broken or reason
             calls = self._backlog.clear()
             self._unsent.clear()
             self._changed.notify_all()
-        ends = [(call, BrokenExecutor(why)) for call in calls]
+        ends = [(call, BrokenExecutor(reason)) for call in calls]
         for _, error in ends:
             error.__cause__ = cause
         resolve(ends)

@@ -213,13 +213,15 @@ def pickled_input(
 def _within_limit(pickler: _Pickler, what: str, beside: int) -> bytes:
     data = pickler.data
     if (size := len(data) + beside) > PICKLE_BYTES_MAX:
-        why = f"{what} has {size} bytes when pickled, and {PICKLE_BYTES_MAX} fit"
+        reason = f"{what} has {size} bytes when pickled, and {PICKLE_BYTES_MAX} fit"
         for function, name in _large_variables(pickler.functions):
             raise UsageError(
-                f"{why}: `{name}` travels with each call. Load it inside {function}, or move "
+                f"{reason}: `{name}` travels with each call. Load it inside {function}, or move "
                 "both to a module of the project and repeat muster run --pool with --replace"
             )
-        raise UsageError(f"{why}: let the function load and save large data, and pass only paths")
+        raise UsageError(
+            f"{reason}: let the function load and save large data, and pass only paths"
+        )
     return data
 
 
@@ -274,7 +276,7 @@ def run_chunk(chunk: Chunk, node: str) -> Iterator[Returned]:
             if os.getpid() != pid:
                 raise
             returned = _raised(error, node, chunk.python)
-        if os.getpid() != pid:  # a fork of the function: its answer would count for the next call
+        if os.getpid() != pid:  # a fork of the function: its reply would count for the next call
             sys.exit()
         yield returned
         size += len(encode(returned))

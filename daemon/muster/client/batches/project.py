@@ -57,13 +57,13 @@ class LocalProject:
             for file in self._files.values():
                 if file.is_current():
                     continue
-                why = f"{self._pool} has another version of {file.path}"
-                why += ": repeat muster run --pool with --replace"
+                reason = f"{self._pool} has another version of {file.path}"
+                reason += ": repeat muster run --pool with --replace"
                 if self._is_interactive or not file.runs_as_before():
-                    raise UsageError(why)
+                    raise UsageError(reason)
                 if not self._has_warned:
                     self._has_warned = True
-                    logging.getLogger("muster").warning("calls still run the old code. %s", why)
+                    logging.getLogger("muster").warning("calls still run the old code. %s", reason)
 
     def _find(self) -> Iterator[_File]:
         main = Path(self._script).resolve()

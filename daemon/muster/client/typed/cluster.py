@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from muster.client.variable_handle import VariableHandle
 
 VOTE_MARGIN_S: Final = 25.0
-"""How much longer than for its answers a vote may take: the store gets a question, and a result."""
+"""How much longer than for its replies a vote may take: the store gets a question, and a result."""
 
 
 class AsyncCluster:
@@ -131,7 +131,7 @@ class AsyncCluster:
 
         - `question`, `subject`: such as "restart" and "web2". Each host runs its command for the
           question.
-        - `within_s`: seconds to wait for answers.
+        - `within_s`: seconds to wait for replies.
         - `need`: how many must accept; None means more than half.
         - `by`: an agent whose instances vote instead of the hosts.
         - `hold`: keep an accepted question busy until `admin.end_vote`, even if this process dies.

@@ -308,11 +308,11 @@ class Context:
         return self.stdin.isatty()
 
     def is_confirmed(self, question: str) -> bool:
-        """Ask the user the question. Returns whether the answer is yes. Otherwise a note says that
+        """Ask the user the question. Returns whether the reply is yes. Otherwise a note says that
         nothing has changed. Errors: UsageError if the input is not a terminal."""
         if not self.may_prompt:
-            why = "There is no terminal to answer, so nothing changed"
-            raise UsageError(f"{question} {why}: confirm this with --yes")
+            reason = "There is no terminal to answer, so nothing changed"
+            raise UsageError(f"{question} {reason}: confirm this with --yes")
         self.terminal.ask(f"{question} [y/N] ")
         if self.stdin.readline(100).strip().lower() in (b"y", b"yes"):
             return True

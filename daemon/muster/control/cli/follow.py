@@ -45,7 +45,7 @@ def _daemon_ended() -> Unreachable:
 
 
 # --- watch ----------------------------------------------------------------------------------------
-# The option `--watch`: show the answer again every two seconds, until Ctrl-C.
+# The option `--watch`: show the reply again every two seconds, until Ctrl-C.
 
 POLL_INTERVAL_S = 2.0
 """Time between two requests: about as fast as a person reads, and no load for a daemon."""
@@ -58,7 +58,7 @@ def watch(
     *,
     pause: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Ask and show the answer, again and again; never returns. If the daemon stops answering, print
+    """Ask and show the reply, again and again; never returns. If the daemon stops answering, print
     the error and ask again. If it does not answer the first request, raise the error."""
     result = ask()
     while True:

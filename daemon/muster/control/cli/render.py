@@ -156,7 +156,7 @@ class Terminal:
         self._stderr.flush()
 
     def ask(self, question: str) -> None:
-        """Print a question. The caller reads the answer."""
+        """Print a question. The caller reads the reply."""
         self._stderr.write(clean(question))
         self._stderr.flush()
 
@@ -337,7 +337,7 @@ def short(identity: str) -> str:
 
 
 def stale(age_s: float | None) -> str:
-    """The label of an answer that did not go through the quorum."""
+    """The label of a reply that did not go through the quorum."""
     if age_s is None:
         what = "this node has had no quorum since its start: the log may include unconfirmed writes"
         return Styled(f"STALE: {what}", "warn")

@@ -75,7 +75,7 @@ async def deliver(
     """Send a message once, and return the result. `timeout_s`: the timeout; None for the channel's
     own."""
     timeout_s = channel.timeout_s if timeout_s is None else timeout_s
-    why = f"it took longer than {timeout_s:.0f} s"
+    reason = f"it took longer than {timeout_s:.0f} s"
     fix_receivers = "correct or remove them in alerts.email_to"
     if name != EMAIL:
         fix_receivers = "declare the program anew, with the right --email-to: muster run --replace"
@@ -87,14 +87,14 @@ async def deliver(
         except AllRefused as error:
             return Sent(name, str(error), fix_receivers, str(error))
         except (OSError, LocalError) as error:
-            why = " ".join(str(error).split())
-    return Sent(name, why, hint_of(name, why))
+            reason = " ".join(str(error).split())
+    return Sent(name, reason, hint_of(name, reason))
 
 
-def hint_of(name: str, why: str) -> str:
+def hint_of(name: str, reason: str) -> str:
     """The fix for this failure, in one line."""
     for fragment, hint in HINTS:
-        if fragment in why:
+        if fragment in reason:
             return hint
     kind = name.partition(":")[0]
     setting = {EMAIL: "smtp", "ping": "ping_url"}.get(kind, kind)

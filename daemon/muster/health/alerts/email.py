@@ -2,7 +2,7 @@
 
 A server can keep that thread waiting for ever, with a byte now and then. So whoever stops waiting
 also ends the connection, and with it the thread. Whoever does that too early gets the message sent
-twice: the server may have it, and only its answer is missing.
+twice: the server may have it, and only its reply is missing.
 """
 
 from __future__ import annotations

@@ -15,15 +15,15 @@ from msgspec.structs import replace
 from muster_protocol.agents.log_labels import unlabelled
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.errors import MusterError
-from muster_protocol.health.problems import HOST_DOWN_KEYS, LINES_MAX, News, ended, program_of
+from muster_protocol.health.problems import HOST_DOWN_KEYS, LINES_MAX, Notice, ended, program_of
 from muster_protocol.programs.records import (
+    ALLOCATIONS,
     DECODERS,
-    PLACES,
     PROGRAMS,
+    Allocation,
     InstanceEnd,
-    Place,
     Program,
-    place_key,
+    allocation_key,
 )
 from muster_protocol.scheduler.instances import has_failed
 from muster_protocol.scheduler.stored import items
@@ -47,13 +47,13 @@ def read_program(read: Read, name: str) -> Program | None:
     return DECODERS[PROGRAMS].decode(entry.value) if entry is not None else None
 
 
-async def with_ends(news: Sequence[News], node: HealthContext, read: Read) -> list[News]:
+async def with_ends(news: Sequence[Notice], node: HealthContext, read: Read) -> list[Notice]:
     """The same news, with the end of each program that has failed. `read`: from the store."""
     deadline = node.clock.now() + READ_TIMEOUT_S
     return [await _with_end(item, node, read, deadline) for item in news]
 
 
-async def _with_end(news: News, node: HealthContext, read: Read, deadline: float) -> News:
+async def _with_end(news: Notice, node: HealthContext, read: Read, deadline: float) -> Notice:
     name = program_of(news.problem.key)
     program = read_program(read, name) if name and news.kind != "happened" else None
     if (
@@ -63,19 +63,21 @@ async def _with_end(news: News, node: HealthContext, read: Read, deadline: float
         return replace(news, works=news.problem.node in present)
     if program is None:
         return replace(news, works=not name)
-    places = {
-        entry.key.rpartition("/")[2]: DECODERS[PLACES].decode(entry.value)
-        for entry in items(read, place_key(name, ""))
+    allocations = {
+        entry.key.rpartition("/")[2]: DECODERS[ALLOCATIONS].decode(entry.value)
+        for entry in items(read, allocation_key(name, ""))
     }
     if news.kind == "over":
-        works = all(_works(program, place, news.problem.since) for place in places.values())
-        return replace(news, works=bool(places) and program.task.agent is None and works)
+        works = all(
+            _works(program, allocation, news.problem.since) for allocation in allocations.values()
+        )
+        return replace(news, works=bool(allocations) and program.task.agent is None and works)
     failed = [
-        (place.ended.wall, slot, place.ended)
-        for slot, place in places.items()
-        if place.ended is not None
-        and has_failed(program, place)
-        and (program.task.once or place.failures > 1)  # it may have failed once, long ago
+        (allocation.ended.wall, slot, allocation.ended)
+        for slot, allocation in allocations.items()
+        if allocation.ended is not None
+        and has_failed(program, allocation)
+        and (program.task.once or allocation.failures > 1)  # it may have failed once, long ago
     ]
     if not failed:
         return news  # no host can run it, or the like
@@ -94,16 +96,20 @@ async def _with_end(news: News, node: HealthContext, read: Read, deadline: float
     return replace(news, end=ended(host, how, lines, missing))
 
 
-def _works(program: Program, place: Place, since: float) -> bool:
+def _works(program: Program, allocation: Allocation, since: float) -> bool:
     """Whether a run has ended well since then, or a service runs that nobody has started anew. If
     an operator has stopped or replaced it, nobody knows yet whether it works."""
     if not program.is_wanted:
         return False
     if not program.task.once:
-        return bool(place.session) and program.declared_wall <= since
-    if place.ended is None or place.ended.was_interrupted or place.ended.wall < since:
+        return bool(allocation.session) and program.declared_wall <= since
+    if (
+        allocation.ended is None
+        or allocation.ended.was_interrupted
+        or allocation.ended.wall < since
+    ):
         return False
-    return not has_failed(program, place)
+    return not has_failed(program, allocation)
 
 
 async def _last_lines(node: HealthContext, name: str, slot: str, end: InstanceEnd) -> list[str]:

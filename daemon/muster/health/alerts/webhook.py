@@ -34,7 +34,7 @@ class HttpAddress:
         self._client: HttpClient | None = None
 
     async def request(self, method: str = "GET", body: bytes = b"", *, kind: str = "") -> bytes:
-        """Send a request, and return the body of the answer. Errors: OSError."""
+        """Send a request, and return the body of the reply. Errors: OSError."""
         url = self._url
         try:
             if url.startswith("/"):

@@ -119,7 +119,7 @@ class Bundle:
             BundledFile(name=name, size_bytes=len(data), sha256=hashlib.sha256(data).hexdigest())
             for name, data in self.files.items()
         ]
-        missing = [MissingFile(name=name, reason=why) for name, why in self._missing.items()]
+        missing = [MissingFile(name=name, reason=reason) for name, reason in self._missing.items()]
         return BundleManifest(build=__version__, created=created, files=files, missing=missing)
 
 
@@ -164,8 +164,8 @@ def run(args: argparse.Namespace, context: Context) -> int:
     if no_answer is not None:
         _read_files(bundle, context, state_dir=args.state_dir, with_flight=args.with_flight)
     if not args.with_flight:
-        why = "left out, because it holds values of the store: use --with-flight to include it"
-        bundle.lack("flight", why)
+        reason = "left out, because it holds values of the store: use --with-flight to include it"
+        bundle.lack("flight", reason)
     manifest = bundle.manifest(created)
     data = _packed(directory, {"MANIFEST.json": to_json(manifest).encode(), **bundle.files})
     _write_new(path, data)
@@ -244,7 +244,7 @@ def platform_facts() -> dict[str, Any]:
 
 
 def _ask_everything(bundle: Bundle, context: Context, *, with_flight: bool) -> MusterError | None:
-    """Put the daemon's answers into the bundle. Stop at the first request that it does not answer
+    """Put the daemon's replies into the bundle. Stop at the first request that it does not answer
     in time, and return that error."""
 
     def events() -> str:
@@ -365,7 +365,7 @@ def _bundle_view(result: BundleResult) -> list[Block]:
     reasons: dict[str, list[str]] = {}
     for file in result.missing:
         reasons.setdefault(file.reason, []).append(file.name)
-    lacking = [f"  without {', '.join(names)}: {why}" for why, names in reasons.items()]
+    lacking = [f"  without {', '.join(names)}: {reason}" for reason, names in reasons.items()]
     return [f"written: {result.path} ({files}, {short_size(result.size_bytes)})", *lacking]
 
 

@@ -59,7 +59,7 @@ class DoctorReport(msgspec.Struct, frozen=True, kw_only=True):
     findings: list[Finding]
 
 
-class DaemonAnswers(msgspec.Struct):
+class DaemonReplies(msgspec.Struct):
     """A daemon's replies; None where it has refused the request. `error`: why it cannot be asked at
     all. `refusal`: the reason why there is no `diagnosis`."""
 
@@ -89,31 +89,31 @@ def examine(
     configured = socket or _socket_of(this_host.check_config(config, host)[0], environ)
     # The daemon may read another file than the default one, and it knows which.
     first_socket = configured if config is not None else socket or client_socket(environ)
-    answers = _ask(first_socket, peers, timeout_s or TIMEOUT_S)
-    if answers.error is not None and first_socket != configured:
-        answers = _ask(configured, peers, timeout_s or TIMEOUT_S)
-    if (running := answers.config) is not None:
+    replies = _ask(first_socket, peers, timeout_s or TIMEOUT_S)
+    if replies.error is not None and first_socket != configured:
+        replies = _ask(configured, peers, timeout_s or TIMEOUT_S)
+    if (running := replies.config) is not None:
         host = ConfigHost(_environ_of_daemon(running, environ), host.uid, host.name)
         config = config or (running.path if os.path.isabs(running.path) else None)
     loaded, findings = this_host.check_config(config, host)
     findings.append(this_host.check_wall_clock(time.time(), host.name))
     if loaded is None:
-        findings.append(check_daemon(answers, None))
+        findings.append(check_daemon(replies, None))
     else:
-        findings += _host_findings(answers, loaded, host, extra)
-    if answers.error is None:
-        findings += _daemon_findings(answers, loaded)
+        findings += _host_findings(replies, loaded, host, extra)
+    if replies.error is None:
+        findings += _daemon_findings(replies, loaded)
     checked = {finding.check for finding in findings}
     for check in [check for check in CHECKS if check not in checked]:
-        why = INVALID if loaded is None else answers.refusal
-        if answers.error and check in DAEMON_CHECKS:
-            why = "no daemon answers"
-        if why:
-            findings.append(skip(check, why))
+        reason = INVALID if loaded is None else replies.refusal
+        if replies.error and check in DAEMON_CHECKS:
+            reason = "no daemon answers"
+        if reason:
+            findings.append(skip(check, reason))
     verdicts = [str(finding.verdict) for finding in findings]
     return DoctorReport(
         verdict=next((verdict for verdict in ("FAIL", "WARN") if verdict in verdicts), "OK"),
-        daemon_runs=answers.error is None,
+        daemon_runs=replies.error is None,
         findings=sorted(findings, key=lambda finding: CHECKS.index(finding.check)),
     )
 
@@ -143,30 +143,30 @@ def _environ_of_daemon(running: m.ConfigResult, environ: Mapping[str, str]) -> M
 # --- the daemon ---------------------------------------------------------------------------------
 
 
-def _ask(socket: str, peers: Sequence[str], timeout_s: float) -> DaemonAnswers:
+def _ask(socket: str, peers: Sequence[str], timeout_s: float) -> DaemonReplies:
     """Ask the daemon everything. It may refuse a request."""
-    answers = DaemonAnswers(socket)
+    replies = DaemonReplies(socket)
     with Client(socket, timeout_s=timeout_s, name="muster doctor") as client:
         try:
-            answers.status = Requests(client, min(STATUS_TIMEOUT_S, timeout_s)).status()
+            replies.status = Requests(client, min(STATUS_TIMEOUT_S, timeout_s)).status()
         except MusterError as error:
-            answers.error = error
-            return answers
+            replies.error = error
+            return replies
         with contextlib.suppress(MusterError):
-            answers.config = client.admin.config()
+            replies.config = client.admin.config()
         with contextlib.suppress(MusterError):
-            answers.upgrade = client.admin.upgrade()
+            replies.upgrade = client.admin.upgrade()
         try:
-            answers.diagnosis = client.admin.diagnose(peers)
+            replies.diagnosis = client.admin.diagnose(peers)
         except MusterError as error:
-            answers.refusal = str(error)
-    return answers
+            replies.refusal = str(error)
+    return replies
 
 
-def check_daemon(answers: DaemonAnswers, holder: int | None) -> Finding:
+def check_daemon(replies: DaemonReplies, holder: int | None) -> Finding:
     """`holder`: the process that has the state directory (`state_directory.holder_of`)."""
-    socket = answers.socket
-    error = answers.error
+    socket = replies.socket
+    error = replies.error
     if error is None:
         return ok("daemon", f"the daemon answers at {socket}")
     if isinstance(error, SocketForbidden):
@@ -183,13 +183,13 @@ def check_daemon(answers: DaemonAnswers, holder: int | None) -> Finding:
     return skip("daemon", f"no daemon runs at {socket}: checks that need one are skipped")
 
 
-def _daemon_findings(answers: DaemonAnswers, loaded: Loaded | None) -> Iterator[Finding]:
+def _daemon_findings(replies: DaemonReplies, loaded: Loaded | None) -> Iterator[Finding]:
     """The daemon's own report, and the results of its checks of other nodes.
     Each problem is reported once: in the words of `muster status`, unless its next step is this
     command, which finds the cause."""
-    status = answers.status
+    status = replies.status
     assert status is not None
-    peer_findings = evaluate_peers(answers.diagnosis) if answers.diagnosis else []
+    peer_findings = evaluate_peers(replies.diagnosis) if replies.diagnosis else []
     reported = set()
     absent = set[str]()
     for problem in status.problems:
@@ -214,10 +214,10 @@ def _daemon_findings(answers: DaemonAnswers, loaded: Loaded | None) -> Iterator[
         passed["status"] = f"{status.verdict}: {status.reason}"
         passed["quorum"] = f"{status.voters_reachable} of {status.voters_total} voters are in reach"
     yield from (ok(check, what) for check, what in passed.items() if check not in reported)
-    if answers.upgrade is not None:
-        yield check_release(answers.upgrade)
-    if loaded is not None and answers.config is not None:
-        yield check_applied(answers.config, loaded)
+    if replies.upgrade is not None:
+        yield check_release(replies.upgrade)
+    if loaded is not None and replies.config is not None:
+        yield check_applied(replies.config, loaded)
 
 
 def check_release(upgrade: m.UpgradeResult) -> Finding:
@@ -257,15 +257,15 @@ def check_applied(running: m.ConfigResult, loaded: Loaded) -> Finding:
 
 
 def _host_findings(
-    answers: DaemonAnswers, loaded: Loaded, host: ConfigHost, peers: Sequence[Address]
+    replies: DaemonReplies, loaded: Loaded, host: ConfigHost, peers: Sequence[Address]
 ) -> Iterator[Finding]:
     """Check this host for the next start of a daemon. If none answers, also check the disks and the
     other nodes, as it would."""
     config = loaded.config
     directory = Path(loaded.config.node.state_dir)
-    runs = answers.error is None
+    runs = replies.error is None
     stored = state_directory.identity_in(directory)
-    cluster = answers.status.cluster if answers.status else stored.cluster
+    cluster = replies.status.cluster if replies.status else stored.cluster
     named, nameless = this_host.look_up(config.join_names)
     yield this_host.check_secret(loaded, host)
     yield this_host.check_group(config.control.group)
@@ -274,7 +274,7 @@ def _host_findings(
     access = state_directory.check_directory(directory, host.uid, runs=runs)
     yield from access
     holder = None if runs else state_directory.holder_of(directory)
-    yield check_daemon(answers, holder)
+    yield check_daemon(replies, holder)
     if runs:
         return
     limits = limits_of(config.health.limits)
@@ -291,13 +291,13 @@ def _host_findings(
     from muster.health.doctor.before_start import check_before_start
 
     try:
-        if isinstance(answers.error, SocketForbidden):
+        if isinstance(replies.error, SocketForbidden):
             raise LocalError("this user may not use the control socket")
         keyring = this_host.read_keyring(config, host)
-        may_bind = not (holder or isinstance(answers.error, TimedOut))
+        may_bind = not (holder or isinstance(replies.error, TimedOut))
         check = partial(check_before_start, loaded, keyring, stored, others, may_bind=may_bind)
         diagnosis, ports = trio.run(check)
         yield from (*ports, *evaluate_peers(diagnosis))
     except LocalError as error:
-        why = "the secret cannot be used" if isinstance(error, IdentityError) else str(error)
-        yield from (skip(check, why) for check in ("port", *OF_PEERS))
+        reason = "the secret cannot be used" if isinstance(error, IdentityError) else str(error)
+        yield from (skip(check, reason) for check in ("port", *OF_PEERS))

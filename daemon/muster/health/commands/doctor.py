@@ -85,8 +85,8 @@ def report_view(report: DoctorReport) -> list[Block]:
             rest.setdefault((verdict, f": {finding.what}"), {})[which] = None
         elif check not in failed_checks:
             rest.setdefault((verdict, ""), {})[check] = None
-    for (verdict, why), checks in rest.items():
-        blocks.append(Styled(f"{verdict:5} {', '.join(checks)}{why}", STYLES[verdict]))
+    for (verdict, reason), checks in rest.items():
+        blocks.append(Styled(f"{verdict:5} {', '.join(checks)}{reason}", STYLES[verdict]))
     summary = ", ".join(f"{count} {word}" for word, count in counts.items() if count)
     return [*blocks, "", Styled(f"{report.verdict}: {summary}", STYLES[report.verdict])]
 

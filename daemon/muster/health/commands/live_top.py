@@ -1,6 +1,6 @@
 """What `muster top` shows: draws it, reads keys, and asks the daemon in a thread.
 
-The thread has the daemon to itself, so that a key is never late because an answer is. rich is
+The thread has the daemon to itself, so that a key is never late because a reply is. rich is
 loaded only for a terminal: `muster top --once` has no use for it.
 """
 

@@ -46,7 +46,7 @@ def run(args: argparse.Namespace, context: Context) -> int:
 
 
 def _status(context: Context) -> StatusResult:
-    """The daemon's answer. A daemon before 0.4.0 does not notice an upgrade of its files, so this
+    """The daemon's reply. A daemon before 0.4.0 does not notice an upgrade of its files, so this
     adds that problem."""
     result = context.client.status()
     if context.address or not result.build.startswith(("0.2.", "0.3.")):

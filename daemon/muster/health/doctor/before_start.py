@@ -140,7 +140,7 @@ def _streams(
         return Hello(MAJOR_VERSION, MINOR_MIN, MINOR_MAX, me, *names, boot, purpose)
 
     async def probed(connection: PeerConnection) -> None:
-        """The exchange of hellos is the answer already. Wait until the other node closes."""
+        """The exchange of hellos is the reply already. Wait until the other node closes."""
         with clock.move_on_after(PROBE_TIMEOUT_S):
             await connection.receive()
 

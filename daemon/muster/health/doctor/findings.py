@@ -45,8 +45,8 @@ def ok(check: str, what: str, subject: str = "") -> Finding:
     return Finding(check, CheckVerdict.OK, what, "", subject)
 
 
-def skip(check: str, why: str, subject: str = "") -> Finding:
-    return Finding(check, CheckVerdict.SKIP, why, "", subject)
+def skip(check: str, reason: str, subject: str = "") -> Finding:
+    return Finding(check, CheckVerdict.SKIP, reason, "", subject)
 
 
 def warn(check: str, what: str, fix: str, subject: str = "") -> Finding:

@@ -2,7 +2,7 @@
 (`base.wire.diagnosis`). `peer_findings` decides what the results mean. A running node also answers
 the checks of others.
 
-A member gets the failure detector's own `Ping` from the node's own port. The answer also reaches
+A member gets the failure detector's own `Ping` from the node's own port. The reply also reaches
 the failure detector, which ignores it because it did not ask. The sequence numbers here begin at
 2^31. The detector begins below 2^16 (`membership.events`), and would need decades to get there.
 Nodes that are no members get the packets of `base.net.echo_probes`.
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 UPPER_HALF: Final = 2**31
 
 PACKET_TIMEOUT_S: Final = 0.4
-"""Time for a packet and its answer. It allows for a busy event loop, not only for the network."""
+"""Time for a packet and its reply. It allows for a busy event loop, not only for the network."""
 
 TRIES: Final = 3
 """Packets of each size. If a network loses a tenth of all packets, one check in two hundred reports
@@ -72,7 +72,7 @@ node of any other cluster."""
 
 
 class PacketTest(Protocol):
-    """Sends a test packet to one node, and returns whether the answer came in time: `Echoes.ask` or
+    """Sends a test packet to one node, and returns whether the reply came in time: `Echoes.ask` or
     `_ping`."""
 
     async def __call__(self, *, is_large: bool, is_whole: bool, within_s: float) -> bool: ...
@@ -179,7 +179,7 @@ async def _ping(
     is_whole: bool,
     within_s: float,
 ) -> bool:
-    """Ask the member at `to` for an answer in time, as `net.echo_probes.Echoes.ask` does."""
+    """Ask the member at `to` for a reply in time, as `net.echo_probes.Echoes.ask` does."""
     sequence = UPPER_HALF | int.from_bytes(parts.entropy.token_bytes(4), "big")
     acked = trio.Event()
     ping = (Ping(sequence, node),)
@@ -284,13 +284,13 @@ class _NodeCheck:
         )
         sent_at = parts.clock.now()
         await connection.send(wire.encode_diagnosis(question))
-        answer = wire.decode_answer(await connection.receive())
+        reply = wire.decode_reply(await connection.receive())
         travelled_ms = (parts.clock.now() - sent_at) * 1000
-        if not isinstance(answer, wire.DiagnosisAnswer):
-            result["told"] = answer.reason
+        if not isinstance(reply, wire.DiagnosisReply):
+            result["told"] = reply.reason
             return
-        travelled_ms = max(0.0, travelled_ms - answer.held_ms)
-        fields = msgspec.structs.asdict(answer)
+        travelled_ms = max(0.0, travelled_ms - reply.held_ms)
+        fields = msgspec.structs.asdict(reply)
         result["skew_ms"] = round(
             fields.pop("wall_ms") + travelled_ms / 2 - parts.clock.wall() * 1000
         )
@@ -371,7 +371,7 @@ class MemberDoctor:
 
     async def answer(self, connection: PeerConnection) -> None:
         """Serves a stream of purpose `DIAGNOSE`. Errors: RemoteError, and the end of the stream."""
-        if self._answering >= wire.CONCURRENT_ANSWERS_MAX:
+        if self._answering >= wire.CONCURRENT_REPLIES_MAX:
             await connection.send(wire.encode_diagnosis(wire.DiagnosisDeclined(wire.BUSY)))
             return
         self._answering += 1
@@ -386,7 +386,7 @@ class MemberDoctor:
         began = self._clock.now()
         parts = self._parts
         back_stream, back_packets = await self._test_return_path(connection, question.back)
-        reply = wire.DiagnosisAnswer(
+        reply = wire.DiagnosisReply(
             wall_ms=wall_ms(self._clock),
             held_ms=int((self._clock.now() - began) * 1000),
             build=__version__,
@@ -399,7 +399,7 @@ class MemberDoctor:
             namesake=self._duplicate_name(connection.peer, question),
         )
         await connection.send(wire.encode_diagnosis(reply))
-        await connection.receive()  # the asker must close: if we did, it could lose the answer
+        await connection.receive()  # the asker must close: if we did, it could lose the reply
 
     async def _test_return_path(
         self, connection: PeerConnection, to: Address | None

@@ -201,7 +201,7 @@ def _identity_findings(peer: PeerSeen, here: DiagnosisResult, who: str) -> Itera
 
 
 def _packet_findings(peer: PeerSeen, here: DiagnosisResult, who: str) -> list[Finding]:
-    """Check whether the packets of this node arrived, and their answers came back."""
+    """Check whether the packets of this node arrived, and their replies came back."""
     if peer.packets == UNTRIED:
         return [skip("udp", "not checked", who)]
     if peer.packets == NONE:
@@ -249,8 +249,8 @@ def _return_path_findings(peer: PeerSeen, here: DiagnosisResult, who: str) -> li
     if not here.back:
         return [skip("way-back", "not checked: this node's daemon is not running", who)]
     if peer.back_stream == UNTRIED:
-        why = f"it sees this node at {peer.seen_host} and does not know {here.back} yet"
-        return [skip("way-back", why, who)]
+        reason = f"it sees this node at {peer.seen_host} and does not know {here.back} yet"
+        return [skip("way-back", reason, who)]
     findings = []
     how = f"{_port(here.back)} in this host's firewall; check node.advertise"
     if peer.back_stream != FINE:

@@ -157,8 +157,8 @@ def check_addresses(
     members it remembers."""
     how = "correct the name there, in the DNS or in /etc/hosts; the node looks it up again"
     findings = [
-        warn("addresses", f"{name} in cluster.join has no address: {why}", how)
-        for name, why in nameless.items()
+        warn("addresses", f"{name} in cluster.join has no address: {reason}", how)
+        for name, reason in nameless.items()
     ]
     bind = config.bind_address
     is_everywhere = ipaddress.ip_address(bind.host).is_unspecified

@@ -187,10 +187,10 @@ class EventStore:
         while self._cached_bytes > CACHED_BYTES_MAX:
             self._cached_bytes -= len(self._cached.popleft()[1])
 
-    def _failed(self, why: str) -> None:
+    def _failed(self, reason: str) -> None:
         if not self._is_failing:
             self._is_failing = True
-            fields = {"why": why, "waiting": len(self._waiting)}
+            fields = {"why": reason, "waiting": len(self._waiting)}
             self._notify(Notify("events.failed", Severity.WARNING, fields))
 
     def _succeeded(self) -> None:
@@ -202,10 +202,10 @@ class EventStore:
             self._lost_reported = self.lost
             self.record(of_change("events.lost", count=lost))
 
-    def _report_damage(self, name: str, why: str) -> None:
+    def _report_damage(self, name: str, reason: str) -> None:
         aside = self._files.describe(name + DAMAGED_SUFFIX)
-        self._notify(Notify("events.damaged", Severity.WARNING, {"why": why, "aside": aside}))
-        self.record(of_change("events.damaged", aside=aside, why=why))
+        self._notify(Notify("events.damaged", Severity.WARNING, {"why": reason, "aside": aside}))
+        self.record(of_change("events.damaged", aside=aside, why=reason))
 
 
 class _Files:

@@ -74,14 +74,14 @@ def read_event_file(data: bytes) -> EventFile:
     generation = _generation(records[0]) if records else None
     events = _events(data[:sound_bytes], 0)
     if data and generation is None:
-        why = "it does not begin as a file of events of this version does"
-        return EventFile(0, _events(data, 0), len(data), 0, why)
+        reason = "it does not begin as a file of events of this version does"
+        return EventFile(0, _events(data, 0), len(data), 0, reason)
     if sound_bytes < len(data):
         # Without valid events behind it, the invalid part is only an unfinished write.
         behind = _events(data, sound_bytes)
         if behind:
-            why = f"the record at byte {sound_bytes} is damaged"
-            return EventFile(generation or 0, (*events, *behind), len(data), sound_bytes, why)
+            reason = f"the record at byte {sound_bytes} is damaged"
+            return EventFile(generation or 0, (*events, *behind), len(data), sound_bytes, reason)
     return EventFile(generation or 0, events, len(data), sound_bytes)
 
 

@@ -37,7 +37,7 @@ from muster_protocol.programs.records import PROGRAMS
 from muster_protocol.units import rounded_duration
 
 TEST_TIMEOUT_S: Final = 12.0
-"""How long each channel may take. `muster` waits 15 s for an answer."""
+"""How long each channel may take. `muster` waits 15 s for a reply."""
 
 
 class AlertHandlers(Handlers[HealthHandlerContext]):
@@ -82,8 +82,8 @@ class AlertHandlers(Handlers[HealthHandlerContext]):
             sent = await deliver(
                 name, channel, message, clock=self._clock, timeout_s=TEST_TIMEOUT_S
             )
-            why = sent.why or sent.refused
-            tried.append(p.TriedRow(way=name, has_arrived=not sent.why, why=why, hint=sent.hint))
+            reason = sent.why or sent.refused
+            tried.append(p.TriedRow(way=name, has_arrived=not sent.why, why=reason, hint=sent.hint))
 
         settings = self._node.config.alerts
         world = self._node.world
@@ -96,9 +96,9 @@ class AlertHandlers(Handlers[HealthHandlerContext]):
         for problem in problems_of(self._node):  # a test would bother the receivers of each program
             if problem.key.startswith("alerts:email:"):
                 channel_name = problem.key.removeprefix("alerts:")
-                why = problem.text
+                reason = problem.text
                 hint = problem.next
-                tried.append(p.TriedRow(way=channel_name, has_arrived=False, why=why, hint=hint))
+                tried.append(p.TriedRow(way=channel_name, has_arrived=False, why=reason, hint=hint))
         return p.AlertsTestResult(
             node=self._node.name, tried=sorted(tried, key=lambda row: row.way)
         )
@@ -121,8 +121,8 @@ class AlertHandlers(Handlers[HealthHandlerContext]):
             if not any(
                 silence_of(record.problem, {what: silence}, wall=0.0) for record in problem_records
             ):
-                why = f"no node, program or problem has the name {what!r}"
-                raise Refused("not-found", why)
+                reason = f"no node, program or problem has the name {what!r}"
+                raise Refused("not-found", reason)
         await records.write(SILENCES + what, encode(silence))
         return DoneResult(
             message=f"no alerts about {what} are sent for {rounded_duration(params.for_s)}"

@@ -145,11 +145,11 @@ def _followers(
     names = node.names()
     followers = voter.core.guard.acknowledged()
     name_counts = collections.Counter(names.get(follower, follower) for follower in followers)
-    for follower, answer in followers.items():
+    for follower, reply in followers.items():
         if with_witness or follower != voter.configuration.witness:
             name = names.get(follower, follower)
             # A host that was installed anew has the same name as the voter that it replaces.
-            yield name if name_counts[name] == 1 else f"{name}-{follower[:8]}", voter, answer
+            yield name if name_counts[name] == 1 else f"{name}-{follower[:8]}", voter, reply
 
 
 def _standing(node: HealthHandlerContext) -> Iterable[Sample]:
@@ -457,7 +457,7 @@ def pages(node: HealthHandlerContext) -> dict[str, Callable[[], Page]]:
         return Page(200, "text/plain; version=0.0.4; charset=utf-8", body)
 
     def health() -> Page:
-        """Say that the event loop runs. If it did not, there would be no answer."""
+        """Say that the event loop runs. If it did not, there would be no reply."""
         return json_page(200, {"alive": True})
 
     def ready() -> Page:

@@ -1,4 +1,4 @@
-"""The answer to `muster status`: a verdict, and the list of what is wrong.
+"""The reply to `muster status`: a verdict, and the list of what is wrong.
 
 `HEALTHY`: the node has a quorum and knows the leader, and the list has no error. `DEGRADED`: it
 works, and an operator should look at it. `NOT QUORATE`: it refuses strong writes and linearizable
@@ -35,7 +35,7 @@ ALL_VERDICTS: Final = ("HEALTHY", "DEGRADED", "NOT QUORATE", "FOUNDING")
 
 
 def status_of(node: HealthHandlerContext) -> StatusResult:
-    """The answer to `muster status`."""
+    """The reply to `muster status`."""
     store = node.store()
     verdict = node.verdict()
     problems = problems_of(node)

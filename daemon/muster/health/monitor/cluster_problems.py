@@ -48,12 +48,12 @@ CONFLICT_GRACE_S: Final = 60.0
 """An agent may resolve conflicts before an operator has to."""
 
 
-def cluster_problems(node: HealthContext, why: Problem | None) -> Iterator[Problem]:
-    """The cluster's problems, as this node sees them. `why`: see `why_no_quorum`."""
+def cluster_problems(node: HealthContext, reason: Problem | None) -> Iterator[Problem]:
+    """The cluster's problems, as this node sees them. `reason`: see `why_no_quorum`."""
     missing = _missing_voters(node)
     yield from _shared_conflicts(node)
     yield from _shared_capacity(node)
-    yield from _of_members(node, {} if why is None else missing)
+    yield from _of_members(node, {} if reason is None else missing)
     if node.verdict().standing is Standing.QUORATE:
         yield from _of_voters(node, missing)
         return
@@ -154,8 +154,8 @@ def _refused_peers(node: HealthContext) -> list[Problem]:
     for cause in MISMATCH_CAUSES:  # the last one that a host has says most
         for refusals in (node.channel.refusals, node.streams.refusals):
             if (address := refusals.latest(cause, within_s=REFUSAL_WINDOW_S)) is not None:
-                _, why, fix = REFUSALS[cause]
-                text = f"no connection to the node at {address.host}: {why}"
+                _, reason, fix = REFUSALS[cause]
+                text = f"no connection to the node at {address.host}: {reason}"
                 by_host[address.host] = make_problem(node, f"refused:{address.host}", text, fix)
     return list(by_host.values())
 
@@ -170,8 +170,8 @@ def absence_of(node: HealthContext, member: MemberView) -> Absence | None:
     refusal = _refusal(node, member.address)
     if absence is None or not refusal:
         return absence
-    _, why, fix = REFUSALS[refusal]
-    return Absence(f"{member.name} runs, but {why}", why, fix)
+    _, reason, fix = REFUSALS[refusal]
+    return Absence(f"{member.name} runs, but {reason}", reason, fix)
 
 
 def _refusal(node: HealthContext, address: Address) -> str:
@@ -269,16 +269,16 @@ def _too_few(node: HealthContext) -> Iterator[Problem]:
     ]
     if free and len(electorate.voters) % 2:
         return  # free members are learning, or are about to
-    why = "no other member can become a voter"
+    reason = "no other member can become a voter"
     fix = "add a host, or lower the number: muster raft voters N"
     if free:
-        why = f"becoming a voter: {', '.join(sorted(names[member_id] for member_id in free))}"
+        reason = f"becoming a voter: {', '.join(sorted(names[member_id] for member_id in free))}"
         fix = "wait; muster raft shows how much of the log it lacks"
     elif barred := sorted(
         names[member_id] for member_id in present if member_id in electorate.barred
     ):
         fix = f"muster raft add {barred[0]}"
-    text = f"the cluster has {len(electorate.voters)} of {electorate.size} wanted voters: {why}"
+    text = f"the cluster has {len(electorate.voters)} of {electorate.size} wanted voters: {reason}"
     yield make_problem(node, "voters", text, fix, host="")
 
 

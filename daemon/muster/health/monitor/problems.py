@@ -40,8 +40,8 @@ HANDOVER_S: Final = 30.0
 def problems_of(node: HealthContext) -> list[Problem]:
     """All that is wrong in the cluster, as this node knows it, the most severe first."""
     health = node.health_monitor()
-    why = why_no_quorum(node)
-    observed = [*([why] if why else []), *own_problems(node), *cluster_problems(node, why)]
+    reason = why_no_quorum(node)
+    observed = [*([reason] if reason else []), *own_problems(node), *cluster_problems(node, reason)]
     if health is None:
         return merged(observed, ())
     return merged(observed, health.cluster.problems().values(), before=health.published)

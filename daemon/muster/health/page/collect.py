@@ -39,7 +39,7 @@ async def collect_view(
     events: Iterable[EventItem],
 ) -> LiveView:
     """`ask` answers a control request. `events`: `EVENTS_READ` of them, the newest first. If a
-    request is refused, or gets no answer in time, the page says that its data is not known."""
+    request is refused, or gets no reply in time, the page says that its data is not known."""
     results: dict[str, Any] = {}
 
     async def call(name: str, method: str, params: Params) -> None:

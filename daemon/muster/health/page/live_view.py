@@ -1,4 +1,4 @@
-"""The cluster at a glance, made from the answers of control methods. The page and
+"""The cluster at a glance, made from the replies of control methods. The page and
 `muster top` show the same."""
 
 from __future__ import annotations

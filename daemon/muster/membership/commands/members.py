@@ -159,7 +159,7 @@ def _members_view(result: MembersResult) -> list[Block]:
     """One line per member; `*` is the node that answers."""
     if not result.members:
         return ["no members"]
-    whys = any(row.why for row in result.members)
+    reasons = any(row.why for row in result.members)
     is_wide = any(row.cores or row.memory_bytes for row in result.members)
     headings = ["", "NAME", "ID", "ADDRESS", "STATE", "FOR", "ROLE", "SEEN", "BUILD"]
     headings += ["CORES", "MEMORY", "LABELS"] if is_wide else []
@@ -178,12 +178,12 @@ def _members_view(result: MembersResult) -> list[Block]:
             row.build,
             *(_host(row) if is_wide else []),
             *([_gpus(row)] if has_gpus else []),
-            *([row.why] if whys else []),
+            *([row.why] if reasons else []),
         ]
         for row in result.members
     ]
     absent = [with_fix(row.name, row.next) for row in result.members if row.next]
-    return [Table([*headings, *(["WHY"] if whys else [])], rows), *absent]
+    return [Table([*headings, *(["WHY"] if reasons else [])], rows), *absent]
 
 
 def _host(row: MemberRow) -> list[str]:

@@ -74,14 +74,18 @@ def topology_view(result: TopologyResult) -> list[Block]:
         blocks.append(f"{result.unasked} more members are not shown")
     headings, cells = _matrix(present) if len(present) <= MATRIX_MAX else _summary(present)
     numbers = [*headings[1:], "IN", "OUT"]
-    whys = any(row.why for row in present)
+    reasons = any(row.why for row in present)
     rows = [
         [row.name, *row_cells, _rate(row.received_bytes_s), _rate(row.sent_bytes_s), row.why]
         for row, row_cells in zip(present, cells, strict=True)
     ]
-    if not whys:
+    if not reasons:
         rows = [row[:-1] for row in rows]
-    return [*blocks, "", Table([headings[0], *numbers, *(["WHY"] if whys else [])], rows, numbers)]
+    return [
+        *blocks,
+        "",
+        Table([headings[0], *numbers, *(["WHY"] if reasons else [])], rows, numbers),
+    ]
 
 
 def _broken_link_text(link: BrokenLink) -> str:

@@ -67,12 +67,12 @@ class Unusable:
     timeout_s = 1.0
     interval_s = 60.0
 
-    def __init__(self, name: str, why: str) -> None:
+    def __init__(self, name: str, reason: str) -> None:
         self.name = name
-        self._why = why
+        self._reason = reason
 
     async def find(self, me: Presence) -> Sequence[Address]:  # noqa: ARG002 (the interface)
-        raise SourceFailed(self._why)
+        raise SourceFailed(self._reason)
 
     async def close(self) -> None:
         """There is nothing to withdraw."""

@@ -29,7 +29,7 @@ class Presence(msgspec.Struct, frozen=True):
 
 
 class SourceFailed(LocalError):
-    """A source gave no answer, or a wrong one. The message is one line for an operator."""
+    """A source gave no reply, or a wrong one. The message is one line for an operator."""
 
 
 class AddressSource(Protocol):

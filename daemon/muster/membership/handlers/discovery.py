@@ -33,8 +33,8 @@ class DiscoveryHandlers(Handlers[MembershipHandlerContext]):
         places = [parse_endpoint(text, default_port=port) for text in params.addresses]
         addresses = [place for place in places if isinstance(place, Address)]
         for address in addresses:
-            if why := why_no_peer(address, self._node.address):
-                raise UsageError(f"{address}: {why}")
+            if reason := why_no_peer(address, self._node.address):
+                raise UsageError(f"{address}: {reason}")
         named = await self._look_up([place for place in places if isinstance(place, HostName)])
         unresolved: dict[str, str] = {}
         for host, state in named.items():

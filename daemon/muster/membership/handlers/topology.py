@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 SHOWN_MAX: Final = 64
 """Members in one answer. Each costs a handshake with 4 ms of CPU, and the links between a hundred
-would not fit into an answer. Broken links to other members are reported all the same."""
+would not fit into a reply. Broken links to other members are reported all the same."""
 
 SHOWN: Final = (MemberState.ALIVE, MemberState.SUSPECT, MemberState.FAILED)
 

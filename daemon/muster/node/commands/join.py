@@ -64,9 +64,9 @@ def run(args: argparse.Namespace, context: Context) -> int:
         # The host is a node already: its daemon only gets the addresses.
         result = _add_addresses(args.addresses, context)
         if result.hinted and _stays_alone(context):
-            why = "this host is a cluster of its own, and stays one: it found no member there"
+            reason = "this host is a cluster of its own, and stays one: it found no member there"
             how = "purge muster here, install it again, and repeat this command"
-            raise Conflict(why, f"to join another cluster: {how}")
+            raise Conflict(reason, f"to join another cluster: {how}")
         context.show(result, _join_view)
         return Exit.OK
     return _set_up(args, context)
@@ -172,8 +172,8 @@ def _secrets(file: str | None, context: Context) -> Sequence[bytes]:
 def _join_view(result: JoinResult) -> list[Block]:
     """The addresses that the daemon now asks. Joining goes on in the background."""
     blocks: list[Block] = [
-        Styled(f"no other node found at {name}: {why}; this node retries", "warn")
-        for name, why in result.unresolved.items()
+        Styled(f"no other node found at {name}: {reason}; this node retries", "warn")
+        for name, reason in result.unresolved.items()
     ]
     if result.hinted:
         addresses = ", ".join(result.hinted)

@@ -194,11 +194,11 @@ def _check_not_early(
     verb: str, key: str, local_ids: tuple[str, ...], members: KeyStatusResult
 ) -> None:
     """Errors: Conflict if the change would do harm."""
-    why = why_early(verb, key, local_ids, members)
-    if why:
+    reason = why_early(verb, key, local_ids, members)
+    if reason:
         from muster.client.errors import Conflict
 
-        raise Conflict(why, hint=EARLY)
+        raise Conflict(reason, hint=EARLY)
 
 
 def why_early(verb: str, key: str, local_ids: tuple[str, ...], members: KeyStatusResult) -> str:

@@ -247,8 +247,8 @@ class LocalNode:
         def listens() -> bool:
             assert self.api is not None
             if self.api.poll() is not None:
-                why = self.log().rpartition("muster-api: ")[2].partition("\n")[0]
-                raise LocalError(f"the API of {self.name} has ended: {why}")
+                reason = self.log().rpartition("muster-api: ")[2].partition("\n")[0]
+                raise LocalError(f"the API of {self.name} has ended: {reason}")
             with contextlib.suppress(psutil.NoSuchProcess):
                 sockets = psutil.Process(self.api.pid).net_connections("tcp")
                 return any(tuple(each.laddr) == address for each in sockets)

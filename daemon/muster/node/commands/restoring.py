@@ -136,7 +136,7 @@ def _found_cluster_here(args: argparse.Namespace, context: Context, backup: Path
             f"new cluster {cluster[:8]}: {manifest.contents.summary()}, {shared}", "good"
         ),
         f"from {backup}, as of {render.local_time(manifest.store.wall)}",
-        *(f"the backup lacks {file}: {why}" for file, why in manifest.missing.items()),
+        *(f"the backup lacks {file}: {reason}" for file, reason in manifest.missing.items()),
         *(f"next: {step}" for step in steps),
     ]
     context.show(FoundedResult(backup=str(backup), cluster=cluster, next=steps), lambda _: lines)

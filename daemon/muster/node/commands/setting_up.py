@@ -94,8 +94,10 @@ class NewNode:
         Errors: Conflict if there is a node already; PermissionError; ConfigInvalid.
         """
         if config is None and os.geteuid() != 0:
-            why = "only root can set this host up; for a node of your own, name a file by --config"
-            raise PermissionError(errno.EPERM, why)
+            reason = (
+                "only root can set this host up; for a node of your own, name a file by --config"
+            )
+            raise PermissionError(errno.EPERM, reason)
         self.config = Path(config or SYSTEM_CONFIG).absolute()
         self.secret = self.config.with_name("secret")
         self._context = context
@@ -214,8 +216,8 @@ class NewNode:
         if not self._is_service:
             return None
         if not _systemctl("enable", "--now"):
-            why = "this host is set up, but musterd does not start"
-            raise NotDone(why, f"journalctl -u musterd says why; then: {self.start_command}")
+            reason = "this host is set up, but musterd does not start"
+            raise NotDone(reason, f"journalctl -u musterd says why; then: {self.start_command}")
         try:
             with Client(self._load().config.control.socket, token="") as client:
                 return self._until_healthy(client, is_restored=is_restored)

@@ -1,6 +1,6 @@
 """Control methods about the node, its members, Raft and the components.
 
-Each method asks the components and turns their answer into a result of `control.methods`. The
+Each method asks the components and turns their reply into a result of `control.methods`. The
 methods decide nothing and keep no state. This holds for all modules of this folder.
 """
 
@@ -89,13 +89,13 @@ class ClusterHandlers(Handlers[Ports]):
                     SeatRequest("leave", self._node.me), deadline=deadline
                 )
             except Refused as refused:
-                why = (
+                reason = (
                     f"{refused}; this node remains a voter: stop the daemon instead, or use --force"
                 )
-                raise Refused(refused.reason, why) from refused
+                raise Refused(refused.reason, reason) from refused
             except OutcomeUnknown as unknown:
-                why = "the node still runs, and may or may not be a voter: repeat the command"
-                raise OutcomeUnknown(why) from unknown
+                reason = "the node still runs, and may or may not be a voter: repeat the command"
+                raise OutcomeUnknown(reason) from unknown
         self._daemon.request_stop(leave=True)
         electorate = consistency.configuration if consistency is not None else None
         voters = [voter.node for voter in electorate.voters] if electorate is not None else []
@@ -141,7 +141,7 @@ class ClusterHandlers(Handlers[Ports]):
         evidence = consistency_of(self._node).evidence()
         verdict = partition.verdict()
         names = self._node.names()
-        why = why_no_quorum(self._node)
+        reason = why_no_quorum(self._node)
         return PartitionResult(
             node=self._node.me,
             standing=verdict.standing.value,
@@ -151,7 +151,7 @@ class ClusterHandlers(Handlers[Ports]):
             bar=verdict.bar,
             since_age_s=self._clock.now() - partition.watch.since,
             may_write=verdict.may_act,
-            next=why.next if why is not None else "",
+            next=reason.next if reason is not None else "",
             split=await observe_partition(self._node, evidence, verdict),
         )
 
@@ -221,13 +221,13 @@ class ClusterHandlers(Handlers[Ports]):
         absence = absence_of(self._node, member)
         health = self._node.health_monitor()
         is_drained = health is not None and ("drained", member.name) in health.published
-        why = "it is drained" if is_drained else ""
+        reason = "it is drained" if is_drained else ""
         if absence is not None:
-            why = absence.why
+            reason = absence.why
         if member.suspected_by:
             names = self._node.names()
             accusers = ", ".join(names.get(each.by, each.by[:8]) for each in member.suspected_by)
-            why = f"{why} (reported by {accusers})"
+            reason = f"{reason} (reported by {accusers})"
         return m.MemberRow(
             id=member.id,
             name=member.name,
@@ -240,7 +240,7 @@ class ClusterHandlers(Handlers[Ports]):
             build=member.meta.build,
             protocol=f"{MAJOR_VERSION}.{member.meta.protocol_max}",
             is_me=is_me,
-            why=why,
+            why=reason,
             tags=dict(member.meta.tags),
             next=absence.fix if absence is not None else "",
         )

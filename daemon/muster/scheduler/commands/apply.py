@@ -294,8 +294,8 @@ def _refused_for(what: str) -> Iterator[None]:
 def _check_count(file: str, count: int) -> None:
     """Errors: Misused if a cluster cannot have so many programs."""
     if count > PROGRAMS_MAX:
-        why = f"a cluster has at most {PROGRAMS_MAX} programs, and this would make {count}"
-        raise Misused(f"{file}: {why}; nothing changed", "muster rm removes some")
+        reason = f"a cluster has at most {PROGRAMS_MAX} programs, and this would make {count}"
+        raise Misused(f"{file}: {reason}; nothing changed", "muster rm removes some")
 
 
 class _Faults:

@@ -102,5 +102,5 @@ def _running(
     finally:
         _, errors = process.communicate()
     if process.returncode:
-        why = errors.decode(errors="replace").strip().partition("\n")[0]
-        raise LocalError(f"{file}: {why or f'{program} has failed'}")
+        reason = errors.decode(errors="replace").strip().partition("\n")[0]
+        raise LocalError(f"{file}: {reason or f'{program} has failed'}")

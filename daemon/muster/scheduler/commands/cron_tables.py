@@ -58,17 +58,17 @@ class JobsFile:
 
     def add(self, line: crontab.Line) -> None:
         comment = line.text and toml_comment(line.text).rstrip()
-        why = line.error
+        reason = line.error
         if line.job is not None:
             try:
                 self._add_job(line.job)
             except UsageError as error:
-                why = str(error)
-        elif not why:
+                reason = str(error)
+        elif not reason:
             self._lines.append(comment)
-        if why:
+        if reason:
             self.refused += 1
-            self._lines += [toml_comment(f"Not taken over: {why}"), comment, ""]
+            self._lines += [toml_comment(f"Not taken over: {reason}"), comment, ""]
 
     def _add_job(self, job: crontab.Job) -> None:
         """Errors: UsageError if `muster apply` would refuse it."""

@@ -161,8 +161,8 @@ def run_import(args: argparse.Namespace, context: Context) -> int:
         raise UsageError(f"{name} runs: muster stop {name}")
     rest = parts_of(args.file)
     parts = itertools.chain([next(rest, b"")], rest)  # a missing file is reported before all else
-    answers = context.requests.with_timeout(REPLY_TIMEOUT_S).volumes_hosts(name=name).hosts
-    hosts = {host.node: host for host in answers}
+    replies = context.requests.with_timeout(REPLY_TIMEOUT_S).volumes_hosts(name=name).hosts
+    hosts = {host.node: host for host in replies}
     has_old_worker = FailureKind.OLD_WORKER in failure_kinds(hosts[result.here].why_not)
     is_local = has_old_worker and not context.target.is_remote
     metadata = local_volume(result) if is_local else None

@@ -88,8 +88,8 @@ def _move(args: argparse.Namespace, context: Context) -> int:
         row = volume()
         if row is None or host not in (row.failed_on or failed_hosts(row.failure)):
             raise
-        why = f"{args.name} stays on {row.home}: its final snapshot failed on {row.failure}"
-        raise NotDone(why, f"muster data {args.name} shows its replicas") from error
+        reason = f"{args.name} stays on {row.home}: its final snapshot failed on {row.failure}"
+        raise NotDone(reason, f"muster data {args.name} shows its replicas") from error
     if before is not None and before.node != host and (row := volume()):
         volume_status.report_arrival(context, row)
     context.show(DoneResult(message=f"{args.name} runs on {host}"), render.done)
@@ -116,8 +116,8 @@ def _begin_move(context: Context, name: str, *, to: str, slot: str) -> DoneResul
                 raise
             activity = Activity(name=name, text=step.text)
             if waiting.now() - began > activity.timeout_s:
-                why = f"{name} has not moved, because {to} is not ready yet: {step.text}"
-                raise waiting.NotDone(why, "nothing has changed: repeat this later") from error
+                reason = f"{name} has not moved, because {to} is not ready yet: {step.text}"
+                raise waiting.NotDone(reason, "nothing has changed: repeat this later") from error
         else:
             return result
         finally:
@@ -170,8 +170,8 @@ def _moves_view(result: MovesResult) -> list[Block]:
     waiting = [
         f"{name}: {step.text}"
         if (step := step_of(result.reason(name)))
-        else f"{name} stays on its host: {why}"
-        for name, why in result.waiting.items()
+        else f"{name} stays on its host: {reason}"
+        for name, reason in result.waiting.items()
     ]
     if not rows:
         return [*waiting, "no such move since this node started"]
@@ -228,8 +228,8 @@ def _rebalance(args: argparse.Namespace, context: Context) -> int:
 def _plan_view(result: BalanceResult) -> list[Block]:
     """One line for each move that is worth it."""
     if not result.moves:
-        why = "no program would gain enough by it, or it has moved or failed in the last minute"
-        return [f"nothing to move: {why}"]
+        reason = "no program would gain enough by it, or it has moved or failed in the last minute"
+        return [f"nothing to move: {reason}"]
     rows = [[row.name, row.node, row.to, f"{row.gain:.2f}", row.why] for row in result.moves]
     return [Table(["NAME", "FROM", "TO", "GAIN", "WHY"], rows)]
 

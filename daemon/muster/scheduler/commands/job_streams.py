@@ -128,8 +128,8 @@ class JobPrinter:
             self._context.terminal.error(f"{self._name}: {what}", f"use {WHERE.format('>')}")
         descriptor, size = _input(self._context)
         if size and not stat.S_ISREG(os.fstat(descriptor).st_mode):
-            why = f"{self._name} got nothing of what is piped into this command"
-            self._context.terminal.note(f"{why}: use {WHERE.format('<')}, or </dev/null")
+            reason = f"{self._name} got nothing of what is piped into this command"
+            self._context.terminal.note(f"{reason}: use {WHERE.format('<')}, or </dev/null")
         return not lost
 
     def _instance(self, node: str, epoch: int) -> _InstanceOutput:

@@ -85,8 +85,8 @@ class LocalFiles:
         elif stat.S_ISDIR(mode):
             for name in sorted(os.listdir(source)):
                 if not name.isprintable():
-                    why = "has a control character, or is not UTF-8: rename it"
-                    raise UsageError(f"{source}: {name!r} {why}")
+                    reason = "has a control character, or is not UTF-8: rename it"
+                    raise UsageError(f"{source}: {name!r} {reason}")
                 inner = os.path.join(source, name)
                 yield from self._walk(inner, os.path.join(target, name), (*above, real))
         else:

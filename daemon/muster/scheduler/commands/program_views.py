@@ -57,8 +57,8 @@ def programs(result: ProgramsResult) -> list[Block]:
     """One line for each instance of each program, and for each class with keys."""
     held: list[Block] = []
     if result.is_held:
-        why = "these programs come from a backup or a recovered cluster"
-        held = [Styled(f"ON HOLD: {why}; start them with: muster resume", "warn")]
+        reason = "these programs come from a backup or a recovered cluster"
+        held = [Styled(f"ON HOLD: {reason}; start them with: muster resume", "warn")]
     if result.is_store_full:
         held.append(Styled("the store is full, so agents may stand still: muster status", "warn"))
     if not result.programs:

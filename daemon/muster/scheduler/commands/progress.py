@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from muster_protocol.control.programs import InstanceRow, ProgramRow
     from muster_protocol.programs.records import Program
 
-ANSWER_TIMEOUT_S: Final = 120.0
+REPLY_TIMEOUT_S: Final = 120.0
 """How long a command waits for hosts that check a program, or that may be dead. A lease ends after
 12 s, and a check on a host with a load of 60 has taken 30 s."""
 
@@ -36,7 +36,7 @@ that the program declares. Verifying a large volume takes minutes."""
 PULL_TIMEOUT_S: Final = 3_660.0
 """A worker gives a pull an hour, and reports no progress."""
 
-NEWS_DELAY_S: Final = 1.5
+CHANGE_DELAY_S: Final = 1.5
 """Without a terminal, shorter activities are not worth a line."""
 
 DETAIL_DELAY_S: Final = 10.0
@@ -57,7 +57,7 @@ class Activity(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     text: str
-    timeout_s: float = ANSWER_TIMEOUT_S
+    timeout_s: float = REPLY_TIMEOUT_S
     done: int = 0
     total: int = 0
     topic: str = ""
@@ -166,7 +166,7 @@ class Reporter:
                 parts.setdefault(each.name, []).append(text)
             elif each.total or not each.is_routine:  # else "starting" beside "stopping"
                 parts.setdefault(each.name, []).append(each.short or text)
-            if age_s >= NEWS_DELAY_S and not each.is_routine and not self._terminal.is_terminal:
+            if age_s >= CHANGE_DELAY_S and not each.is_routine and not self._terminal.is_terminal:
                 self._report(each, text, each.detail if has_detail else "")
         counted = next((each for each in current if each.total), None)
         bar = f"{render.bar(counted.done, counted.total)} " if counted is not None else ""

@@ -69,8 +69,8 @@ def _run(args: argparse.Namespace, context: Context) -> int:
     name = args.name or args.unit.removesuffix(".service")
     name = name or ("" if args.image else _agent_name(args))
     if not name:
-        why = packing.why_no_code(args.command)
-        raise UsageError(why or "give the program a name: muster run --name NAME -- COMMAND")
+        reason = packing.why_no_code(args.command)
+        raise UsageError(reason or "give the program a name: muster run --name NAME -- COMMAND")
     _refuse_late_options(args, context)
     fields = declared(name, args, context)  # this may read a secret from the input
     refuse_input(context)

@@ -81,9 +81,9 @@ def _notes(row: DataRow) -> list[str]:
     hosts: dict[str, list[str]] = {}
     for host in row.hosts:
         hosts.setdefault(host.trouble, []).append(host.node)
-    notes = [f"{why} (for {', '.join(nodes)})" for why, nodes in hosts.items() if why]
-    is_news = not row.node or not (notes or row.kept_on or current_replicas(row))
-    if row.why_not and is_news:
+    notes = [f"{reason} (for {', '.join(nodes)})" for reason, nodes in hosts.items() if reason]
+    is_new = not row.node or not (notes or row.kept_on or current_replicas(row))
+    if row.why_not and is_new:
         notes.insert(0, row.why_not)
     return [*notes, *row.warnings]
 

@@ -338,17 +338,17 @@ def stalled(current: Sequence[Activity]) -> NotDone | None:
     return NotDone("\n".join(lines), f"the cluster goes on: muster ps {current[0].name}")
 
 
-def waits(name: str, rows: Sequence[ProgramRow], why: str = "") -> NotDone:
-    """The error for a program that gets no host. `rows`: its row, if it has one. `why`: "" for the
-    reason in its notes."""
+def waits(name: str, rows: Sequence[ProgramRow], reason: str = "") -> NotDone:
+    """The error for a program that gets no host. `rows`: its row, if it has one. `reason`: "" for
+    the reason in its notes."""
     if not rows or rows[0].program is None:
         return NotDone(f"{name} was removed", "")
     instances = sorted(rows[0].copies, key=lambda instance: bool(instance.node))
-    why = why or next((each.note for each in instances if each.note), "no host runs programs")
+    reason = reason or next((each.note for each in instances if each.note), "no host runs programs")
     if any(instance.node for instance in instances):
         hint = f"the new version takes over once a host can run it: muster explain {name}"
-        return NotDone(f"{name} runs on as before: {why}", hint, is_about_hosts=True)
-    return NotDone(f"{name} waits: {why}", next_steps(rows[0]), is_about_hosts=True)
+        return NotDone(f"{name} runs on as before: {reason}", hint, is_about_hosts=True)
+    return NotDone(f"{name} waits: {reason}", next_steps(rows[0]), is_about_hosts=True)
 
 
 def next_steps(row: ProgramRow) -> str:

@@ -159,11 +159,11 @@ class DeclarationHandlers(LeaderHandlers):
         action = wanted.on_failure or (self._node.config.cluster.on_failure if has_default else "")
         if action != "rollback":
             return replace(wanted, on_failure=""), ""
-        why_not = rollouts.why_no_snapshot(wanted, before, hosts=len(self._node.names()))
-        if why_not and wanted.on_failure:
-            raise UsageError(f"`on-failure rollback` cannot protect its data: {why_not}")
-        if why_not:
-            return wanted, f"it gets no automatic rollback: {why_not}"
+        reason = rollouts.why_no_snapshot(wanted, before, hosts=len(self._node.names()))
+        if reason and wanted.on_failure:
+            raise UsageError(f"`on-failure rollback` cannot protect its data: {reason}")
+        if reason:
+            return wanted, f"it gets no automatic rollback: {reason}"
         return replace(wanted, on_failure="rollback"), ""
 
     def _next_record(
@@ -397,17 +397,21 @@ def _refuse_unproven(versions: Versions, name: str, earlier: Program) -> None:
     """Errors: Refused if the version whose state an agent has kept was never healthy."""
     declaration = versions.history.get(earlier.number)
     if declaration is not None and not history.is_good(declaration, versions.rollout):
-        why = f"{name} has kept only the state of version {earlier.number}, which was never healthy"
-        raise Refused("not-found", f"{why}: muster history {name} lists the versions for --to")
+        reason = (
+            f"{name} has kept only the state of version {earlier.number}, which was never healthy"
+        )
+        raise Refused("not-found", f"{reason}: muster history {name} lists the versions for --to")
 
 
 def _no_earlier_version(versions: Versions, name: str) -> str:
-    why = f"there is no earlier version of {name}"
+    reason = f"there is no earlier version of {name}"
     if not versions.has_history:
-        return f"{why}: a history needs cluster version {ROLLOUTS_SINCE}; use muster run --replace"
+        return (
+            f"{reason}: a history needs cluster version {ROLLOUTS_SINCE}; use muster run --replace"
+        )
     if len(versions.history) > 1:
-        return f"{why} that has worked: muster history {name} lists others for --to"
-    return why
+        return f"{reason} that has worked: muster history {name} lists others for --to"
+    return reason
 
 
 def _row(declaration: history.Declaration, rollout: rollouts.Rollout | None) -> DeclarationRow:

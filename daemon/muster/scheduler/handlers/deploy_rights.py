@@ -14,7 +14,7 @@ from muster_protocol.access.table import ACCESS, TABLES, AccessTable
 from muster_protocol.errors import Refused
 from muster_protocol.programs import releases
 from muster_protocol.programs.dependencies import stored_files, with_digests
-from muster_protocol.programs.records import DECODERS, PLACES, PROGRAMS
+from muster_protocol.programs.records import ALLOCATIONS, DECODERS, PROGRAMS
 
 if TYPE_CHECKING:
     from muster.control.requests import Caller
@@ -107,11 +107,11 @@ async def _running_versions(
         for item in await records.list_prefix(PROGRAMS)
     }
     outdated: dict[str, set[int]] = {}
-    for item in await records.list_prefix(PLACES):
-        name = item.key.removeprefix(PLACES).partition("/")[0]
-        place = DECODERS[PLACES].decode(item.value)
-        if place.session and name in programs and place.version != programs[name].version:
-            outdated.setdefault(name, set()).add(place.version)
+    for item in await records.list_prefix(ALLOCATIONS):
+        name = item.key.removeprefix(ALLOCATIONS).partition("/")[0]
+        allocation = DECODERS[ALLOCATIONS].decode(item.value)
+        if allocation.session and name in programs and allocation.version != programs[name].version:
+            outdated.setdefault(name, set()).add(allocation.version)
     running = list(programs.items())
     for name, in_use in outdated.items():
         versions = Versions(node, records, name)

@@ -53,8 +53,8 @@ async def pulled(
     if not tags:
         raise UsageError("--pull has no effect: the program has no tag of a registry")
     if node.cluster_version() < DIGESTS_SINCE:
-        why = f"--pull needs cluster version {DIGESTS_SINCE}: see muster upgrade"
-        raise Refused("unsupported", why)
+        reason = f"--pull needs cluster version {DIGESTS_SINCE}: see muster upgrade"
+        raise Refused("unsupported", reason)
     hosts = HostFilter(wanted.on, tuple(sorted(wanted.labels.items())), wanted.task.gpus)
     lookups = [ImageLookup(name, tag, "pull", request=request, hosts=hosts) for tag in tags]
     found = await _look_up(node, lookups, within_s=PULL_WAIT_S)

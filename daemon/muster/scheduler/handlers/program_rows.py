@@ -24,7 +24,7 @@ from muster_protocol.errors import Refused
 from muster_protocol.programs.agent_names import SHARDS, shard_of
 from muster_protocol.programs.exchange import InstanceState, Phase
 from muster_protocol.programs.reasons import LOADS, Code, cause_of, code_of, prefixed
-from muster_protocol.programs.records import InstanceEnd, Place, Program
+from muster_protocol.programs.records import Allocation, InstanceEnd, Program
 from muster_protocol.programs.schedule import next_run, why_never
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.instances import is_over, may_move
@@ -71,11 +71,11 @@ def worker_link_of(node: ProgramHandlerContext) -> WorkerLink:
 def instances_here(node: ProgramHandlerContext) -> Overview:
     """The instances on this node's host, as its worker reports them."""
     worker_link = node.worker_link()
-    place = Place(session="here", node=node.me)
+    allocation = Allocation(session="here", node=node.me)
     states = worker_link.states if worker_link is not None else ()
     newest = {each.name: each for each in states}  # a class with keys has many
     instances = (
-        InstanceView(each.name, each.slot, each.epoch, place, each) for each in newest.values()
+        InstanceView(each.name, each.slot, each.epoch, allocation, each) for each in newest.values()
     )
     return Overview(is_leader=False, instances=tuple(instances))
 
@@ -141,7 +141,7 @@ class ProgramRows:
             for host in self._overview.hosts
             if not mismatch(program, self._name(host.node), host.labels)
         }
-        holders = [each.place.node for each in instances if each.place.node in allowed]
+        holders = [each.allocation.node for each in instances if each.allocation.node in allowed]
         fitting = [choice for choice in choices if not choice.why_not or choice.node in holders]
         others = [choice for choice in choices if choice not in fitting]
         is_known = all(is_refusal(choice.why_not) for choice in others)
@@ -266,23 +266,23 @@ class ProgramRows:
     def _version(self, view: InstanceView, program: Program | None) -> int:
         """The version that an instance runs, or ran. After a rollback, one that never left the good
         version has the newest."""
-        version = max(view.place.version, view.state.version if view.state is not None else 0)
+        version = max(view.allocation.version, view.state.version if view.state is not None else 0)
         rollout = self._overview.rollouts.get(view.name)
         if program is not None and rollout is not None and view.epoch:
             return program.version if version in rollout.continuing else version
         return version
 
     def _instance_row(self, view: InstanceView, program: Program | None) -> InstanceRow:
-        place = view.place
+        allocation = view.allocation
         state = _state(view, program)
         problem = health_note(program, view.state) if view.state is not None and view.epoch else ""
-        node = NodeId(place.node) if view.epoch else NodeId("")
+        node = NodeId(allocation.node) if view.epoch else NodeId("")
         member = self._members.get(node)
         if member is not None and member.state not in PRESENT:
             problem = say(Code.UNRESPONSIVE)
             state = "waiting" if view.state is None else state
         # For an idle instance, `ended` and `next_wall` say more than the note.
-        is_idle = state == "scheduled" or (program is not None and is_over(program, place))
+        is_idle = state == "scheduled" or (program is not None and is_over(program, allocation))
         note = "" if is_idle else view.reason or problem
         if state == "scheduled" and program and program.at_boot and not program.is_paused:
             note = f"it runs after the next boot of {self._name(NodeId(view.slot))}"
@@ -295,13 +295,13 @@ class ProgramRows:
             age_s=view.state.age_s if view.state is not None and view.epoch else None,
             epoch=view.epoch,
             version=self._version(view, program),
-            failures=place.failures,
-            ended=self._ended(place.ended) if place.ended is not None else None,
+            failures=allocation.failures,
+            ended=self._ended(allocation.ended) if allocation.ended is not None else None,
             note=str(note),
             cause=cause_of(note),
             is_refused=view.is_refused,
             is_leaving=view.epoch in self._leaving,
-            gpus=place.gpus if view.epoch else 0,
+            gpus=allocation.gpus if view.epoch else 0,
             pulling=list(self._overview.pulling.get(view.name, ())) if code is Code.PULLING else [],
             **(self._copied(view.name) if code is Code.COPYING else {}),
             **(_metrics(view.state) if view.state is not None and view.epoch else {}),
@@ -360,7 +360,7 @@ def _metrics(state: InstanceState) -> dict[str, Any]:
 
 def _state(view: InstanceView, program: Program | None) -> str:
     """The state of one instance; see `InstanceRow`."""
-    place = view.place
+    allocation = view.allocation
     reported = view.state
     if reported is not None and reported.phase is not Phase.ENDED:
         return reported.phase.value
@@ -371,9 +371,9 @@ def _state(view: InstanceView, program: Program | None) -> str:
     if program.has_schedule:
         return "scheduled" if code_of(view.reason) is Code.NOT_DUE else "waiting"
     # This version has run before: a job that is over, or a service that failed too often.
-    if place.ended is not None and place.version == program.version:
-        if is_over(program, place):
-            return "done" if place.ended.code == 0 else "failed"
-        if place.has_given_up:
+    if allocation.ended is not None and allocation.version == program.version:
+        if is_over(program, allocation):
+            return "done" if allocation.ended.code == 0 else "failed"
+        if allocation.has_given_up:
             return "failed"
     return "waiting"

@@ -23,7 +23,11 @@ from muster.scheduler.handlers.program_logs import ProgramLogs
 from muster.scheduler.handlers.program_rows import ProgramRows, instances_here, worker_link_of
 from muster.scheduler.handlers.removed_volumes import remember_volume
 from muster.scheduler.handlers.versions import Versions
-from muster.scheduler.handlers.volume_status import place_of, refuse_new_version, require_volume
+from muster.scheduler.handlers.volume_status import (
+    allocation_of,
+    refuse_new_version,
+    require_volume,
+)
 from muster.store.handlers.stored_records import NEW, StoredRecords, until_cluster_version
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.control import programs as p
@@ -37,6 +41,7 @@ from muster_protocol.programs.options import GROUPS_SINCE
 from muster_protocol.programs.pools import is_pool_queue, queue_name
 from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import (
+    ALLOCATIONS,
     APART,
     BEFORE,
     DATA,
@@ -45,20 +50,19 @@ from muster_protocol.programs.records import (
     ENTRIES,
     FENCES,
     MOVES,
-    PLACES,
     PROGRAMS,
     RESUME,
     ROLLOUTS,
     STATES,
     UNDO,
     WITHDRAWN,
+    Allocation,
     DataRules,
     Drain,
     Fence,
-    Place,
     Program,
+    allocation_key,
     entries_of,
-    place_key,
     record_bytes,
     secret_key,
 )
@@ -135,15 +139,15 @@ class ProgramHandlers(LeaderHandlers):
         self._check_member(params.node)
         overview = await self._overview()
         wall = self._clock.wall()
-        if (place := place_of(overview, require_volume(overview, params.name))).session:
-            why = f"{params.name} runs: muster stop {params.name}"
-            if all(host.node != place.node for host in overview.hosts):
+        if (allocation := allocation_of(overview, require_volume(overview, params.name))).session:
+            reason = f"{params.name} runs: muster stop {params.name}"
+            if all(host.node != allocation.node for host in overview.hosts):
                 names = {str(node): name for node, name in self._node.names().items()}
-                host = names.get(place.node, place.node[:8])
-                why = f"{params.name} may still run on {host}, which does not answer yet"
-                why += f": repeat this once muster ps says that {params.name} waits"
-            raise Refused("conflict", why)
-        kept_on = place.origin.kept_on if place.origin is not None else ()
+                host = names.get(allocation.node, allocation.node[:8])
+                reason = f"{params.name} may still run on {host}, which does not answer yet"
+                reason += f": repeat this once muster ps says that {params.name} waits"
+            raise Refused("conflict", reason)
+        kept_on = allocation.origin.kept_on if allocation.origin is not None else ()
         if params.node in (self._node.names().get(NodeId(each)) for each in kept_on):
             refuse_new_version(overview, params.name)
 
@@ -159,9 +163,9 @@ class ProgramHandlers(LeaderHandlers):
         return await self._change("stop", params, caller, lambda old: replace(old, is_wanted=False))
 
     async def programs_start(self, params: p.ProgramParams, caller: Caller) -> DoneResult:
-        places = await self._places(params.name)
-        is_running = any(place.session for place in places)
-        change = partial(declare.started, is_running=is_running, wall=self._after_runs(places))
+        allocations = await self._allocations(params.name)
+        is_running = any(allocation.session for allocation in allocations)
+        change = partial(declare.started, is_running=is_running, wall=self._after_runs(allocations))
         return await self._change("start", params, caller, change)
 
     async def programs_hold(self, params: p.HoldParams, caller: Caller) -> DoneResult:
@@ -173,21 +177,23 @@ class ProgramHandlers(LeaderHandlers):
         return DoneResult(message=f"the schedule of {params.name} {state}")
 
     async def programs_restart(self, params: p.ProgramParams, caller: Caller) -> DoneResult:
-        wall = self._after_runs(await self._places(params.name))
+        wall = self._after_runs(await self._allocations(params.name))
         if await restart_with_moved_tags(self._node, params.name, caller, wall=wall):
             self._audit.command(caller, "restart", {"program": params.name})
             return DoneResult(message=f"{params.name} restarts with the image that was pulled")
         change = partial(declare.started, is_running=False, wall=wall)
         return await self._change("restart", params, caller, change)
 
-    async def _places(self, name: str) -> list[Place]:
-        places = await StoredRecords(self._node).list_prefix(place_key(name, ""))
-        return [DECODERS[PLACES].decode(place.value) for place in places]
+    async def _allocations(self, name: str) -> list[Allocation]:
+        allocations = await StoredRecords(self._node).list_prefix(allocation_key(name, ""))
+        return [DECODERS[ALLOCATIONS].decode(allocation.value) for allocation in allocations]
 
-    def _after_runs(self, places: list[Place]) -> float:
+    def _after_runs(self, allocations: list[Allocation]) -> float:
         """Now, or just after the newest run of a schedule, if our clock is behind the leader's:
         only a later time asks for another run."""
-        return max(self._clock.wall(), *(place.due_wall + 0.001 for place in places), 0.0)
+        return max(
+            self._clock.wall(), *(allocation.due_wall + 0.001 for allocation in allocations), 0.0
+        )
 
     async def _change(
         self,
@@ -197,7 +203,7 @@ class ProgramHandlers(LeaderHandlers):
         change: Callable[[Program], Program],
     ) -> DoneResult:
         """Change a program's record, again if somebody else was faster. `command`: for the audit
-        and the answer. Errors: Refused("not-found")."""
+        and the reply. Errors: Refused("not-found")."""
         name = params.name
         records = StoredRecords(self._node)
         self._audit.command(caller, command, {"program": name})
@@ -221,7 +227,7 @@ class ProgramHandlers(LeaderHandlers):
         versions = Versions(self._node, records, name)
         retained = await versions.retained()
         await versions.read()
-        await remember_volume(records, name, versions.places[0] if versions.is_gated else None)
+        await remember_volume(records, name, versions.allocations[0] if versions.is_gated else None)
         was_there = await records.write(PROGRAMS + name, None)
         for prefix in (secret_key(name, ""), history_key(name)):
             for item in await records.list_prefix(prefix):
@@ -243,8 +249,8 @@ class ProgramHandlers(LeaderHandlers):
         name = params.name
         overview = await self._explained(params.name, params.to)
         program = overview.programs[name]
-        place = place_of(overview, name)
-        if program.data is not None and place.origin is not None and not place.session:
+        allocation = allocation_of(overview, name)
+        if program.data is not None and allocation.origin is not None and not allocation.session:
             return await self._move_volume(overview, params, caller)
         if not program.is_wanted:
             raise Refused("conflict", f"{name} is stopped: muster start {name}")
@@ -269,7 +275,7 @@ class ProgramHandlers(LeaderHandlers):
         if choice is None:  # the leader knows no worker on that host
             self._check_member(params.to)
             raise Refused("conflict", f"{params.to} cannot run {name}: {NO_WORKER}")
-        is_there = instances[slot].epoch and instances[slot].place.node == choice.node
+        is_there = instances[slot].epoch and instances[slot].allocation.node == choice.node
         is_refused = is_refusal(choice.why_not) and code_of(choice.why_not) is not Code.NO_REPLICA
         if (is_refused or is_busy(choice.why_not)) and not is_there:
             raise Refused("conflict", f"{choice.name} cannot run {name}: {choice.why_not}")
@@ -300,7 +306,7 @@ class ProgramHandlers(LeaderHandlers):
         slow = history.state.slow if history is not None else ()
         choices = choices_now(overview, instance.name)
         eligible = [c for c in choices if not (is_refusal(c.why_not) or is_busy(c.why_not))]
-        others = [c for c in eligible if c.node != instance.place.node]
+        others = [c for c in eligible if c.node != instance.allocation.node]
         if not others:
             raise Refused("conflict", f"no other host can run {instance.name} now")
         return min(others, key=lambda choice: (bool(choice.why_not), choice.name in slow)).name
@@ -366,8 +372,8 @@ class ProgramHandlers(LeaderHandlers):
             drain = Drain(boot=host.boot)
         name = self._node.names()[node]
         voting = self._node.voting
-        if params.vote and (why := await voting.objection("drain", name)):
-            raise Refused("conflict", f"{why} (--no-vote drains {name} all the same)")
+        if params.vote and (reason := await voting.objection("drain", name)):
+            raise Refused("conflict", f"{reason} (--no-vote drains {name} all the same)")
         self._audit.command(caller, "drain", {"node": node, "until_boot": params.until_boot})
         await StoredRecords(self._node).write(DRAINS + node, record_bytes(drain))
         return DoneResult(message=f"the programs leave {params.node}")
@@ -387,7 +393,7 @@ class ProgramHandlers(LeaderHandlers):
         for node in dict.fromkeys((*waiting, *overview.fences)):
             last = overview.fences.get(node)
             programs = [instance.name for instance in waiting.get(node, ())]
-            if last is None or (programs and last.session != waiting[node][0].place.unfenced):
+            if last is None or (programs and last.session != waiting[node][0].allocation.unfenced):
                 last = Fence(session="", wall=0.0)
             rows.append(
                 p.FenceRow(
@@ -403,10 +409,10 @@ class ProgramHandlers(LeaderHandlers):
         if node is None:
             raise Refused("conflict", f"no program waits until {params.node} is fenced")
         if any(member.id == node for member in self._node.others()):
-            why = f"{params.node} is not off, because its musterd answers"
-            raise Refused("conflict", f"{why}: start muster-worker there, or switch it off")
+            reason = f"{params.node} is not off, because its musterd answers"
+            raise Refused("conflict", f"{reason}: start muster-worker there, or switch it off")
         self._audit.command(caller, "fence", {"node": node, "confirmed": True})
-        fence = Fence(session=waiting[node][0].place.unfenced, wall=self._clock.wall())
+        fence = Fence(session=waiting[node][0].allocation.unfenced, wall=self._clock.wall())
         await StoredRecords(self._node).write(FENCES + node, record_bytes(fence))
         programs = ", ".join(dict.fromkeys(instance.name for instance in waiting[node]))
         return DoneResult(message=f"{programs} may start elsewhere")

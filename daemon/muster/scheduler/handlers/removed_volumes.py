@@ -21,19 +21,19 @@ from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.errors import Refused, RemoteError, UsageError
 from muster_protocol.programs.declare import overlap
 from muster_protocol.programs.records import (
+    ALLOCATIONS,
     DATA,
     DECODERS,
     LIVE,
-    PLACES,
     PROGRAMS,
     PROGRAMS_MAX,
     REMOVED,
+    Allocation,
     NewestReplica,
-    Place,
     Program,
     RemovedVolume,
     VolumeVersion,
-    place_key,
+    allocation_key,
     record_bytes,
 )
 from muster_protocol.scheduler.overview import Overview
@@ -53,9 +53,11 @@ REPLY_TIMEOUT_S: Final = 2.0
 _REMOVED: Final[Decoder[RemovedVolume]] = Decoder(RemovedVolume)
 
 
-async def remember_volume(records: StoredRecords, name: str, gated: Place | None = None) -> None:
+async def remember_volume(
+    records: StoredRecords, name: str, gated: Allocation | None = None
+) -> None:
     """Store which hosts have the newest data of a program that is about to be removed. `gated`: its
-    place, if the last start was provisional."""
+    allocation, if the last start was provisional."""
     entry = await records.read(PROGRAMS + name)
     volume = DECODERS[PROGRAMS].decode(entry.value).task.volume if entry is not None else ()
     nodes = await _newest_hosts(records, name) if volume else ()
@@ -85,17 +87,19 @@ async def remember_volume(records: StoredRecords, name: str, gated: Place | None
 
 async def _newest_hosts(records: StoredRecords, name: str) -> tuple[str, ...]:
     """The program's last host, and those with its final snapshot. Empty if it never started."""
-    entry = await records.read(place_key(name))
-    place = DECODERS[PLACES].decode(entry.value) if entry is not None else None
-    if place is None or place.origin is None:
+    entry = await records.read(allocation_key(name))
+    allocation = DECODERS[ALLOCATIONS].decode(entry.value) if entry is not None else None
+    if allocation is None or allocation.origin is None:
         return ()
-    if place.session or place.ended is None:
-        return (place.node,)
+    if allocation.session or allocation.ended is None:
+        return (allocation.node,)
     entry = await records.read(DATA + name)
     newest = DECODERS[DATA].decode(entry.value) if entry is not None else NewestReplica()
-    is_final = newest.mark == VolumeVersion(place.ended.epoch, LIVE)
-    nodes = (place.ended.node, place.node, *(newest.nodes if is_final else ()))
-    return tuple(dict.fromkeys(nodes))  # `place.node` differs if it has moved while it was stopped
+    is_final = newest.mark == VolumeVersion(allocation.ended.epoch, LIVE)
+    nodes = (allocation.ended.node, allocation.node, *(newest.nodes if is_final else ()))
+    return tuple(
+        dict.fromkeys(nodes)
+    )  # `allocation.node` differs if it has moved while it was stopped
 
 
 async def check_removed(

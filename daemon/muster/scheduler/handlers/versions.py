@@ -22,16 +22,16 @@ from muster_protocol.programs import history, rollouts
 from muster_protocol.programs.dependencies import stored_files
 from muster_protocol.programs.history import DECLARATIONS, Declaration, History, history_key
 from muster_protocol.programs.records import (
+    ALLOCATIONS,
     DECODERS,
-    PLACES,
     PROGRAMS,
     ROLLOUTS,
     ROLLOUTS_SINCE,
     UNDO,
-    Place,
+    Allocation,
     Program,
     Task,
-    place_key,
+    allocation_key,
     record_bytes,
     secret_key,
 )
@@ -56,7 +56,7 @@ class Versions:
         self._revision = NEW
         self._stored: dict[int, Declaration] = {}
         self.program: Program | None = None
-        self.places: list[Place] = []
+        self.allocations: list[Allocation] = []
         self.rollout: Rollout | None = None
 
     async def read(self) -> Program | None:
@@ -68,12 +68,14 @@ class Versions:
         listed = await records.list_prefix(history_key(self._name))
         declarations = (DECLARATIONS.decode(each.value) for each in listed)
         self._stored = {each.program.number: each for each in declarations}
-        places = await records.list_prefix(place_key(self._name, ""))
-        self.places = [DECODERS[PLACES].decode(place.value) for place in places]
+        allocations = await records.list_prefix(allocation_key(self._name, ""))
+        self.allocations = [
+            DECODERS[ALLOCATIONS].decode(allocation.value) for allocation in allocations
+        ]
         self.rollout = None
         if self.program is not None and (entry := await records.read(ROLLOUTS + self._name)):
             stored = ROLLOUT_RECORDS.decode(entry.value)
-            self.rollout = rollouts.current(stored, self.program, self.places, self._cluster)
+            self.rollout = rollouts.current(stored, self.program, self.allocations, self._cluster)
         return self.program
 
     @property
@@ -93,12 +95,15 @@ class Versions:
     @property
     def has_data(self) -> bool:
         """Whether the program has run with a volume."""
-        return any(place.origin is not None for place in self.places)
+        return any(allocation.origin is not None for allocation in self.allocations)
 
     @property
     def is_gated(self) -> bool:
         """Whether the next start gets the snapshot from before the newest one."""
-        return any(rollouts.is_gated(self.rollout, place, self._cluster) for place in self.places)
+        return any(
+            rollouts.is_gated(self.rollout, allocation, self._cluster)
+            for allocation in self.allocations
+        )
 
     @property
     def has_good_version(self) -> bool:
@@ -106,7 +111,10 @@ class Versions:
         rollout = self.rollout
         if rollout is None or rollout.good is None:
             return False
-        return all(rollouts.has_good_data(rollout, place, self._cluster) for place in self.places)
+        return all(
+            rollouts.has_good_data(rollout, allocation, self._cluster)
+            for allocation in self.allocations
+        )
 
     @property
     def next_number(self) -> int:
@@ -120,7 +128,7 @@ class Versions:
         found = [good] if good is not None and after.on_failure == "rollback" else []
         if after.task.agent is not None and (entry := await self._records.read(UNDO + self._name)):
             earlier: Program = DECODERS[PROGRAMS].decode(entry.value)
-            if any(place.version <= earlier.version for place in self.places):
+            if any(allocation.version <= earlier.version for allocation in self.allocations):
                 found.append(earlier)
         return found
 
@@ -162,7 +170,7 @@ class Versions:
     async def store_token(self) -> None:
         """Give a program with `may` its token. Call this before `store`. The tokens of its
         instances are derived from it, so it is new only if none of them has grants."""
-        is_in_use = any(place.session and place.may for place in self.places)
+        is_in_use = any(allocation.session and allocation.may for allocation in self.allocations)
         if self.program is not None and (self.program.task.may or is_in_use):
             key = secret_key(self._name, PROGRAM_TOKEN_FILE)
             entry = await self._records.read(key)

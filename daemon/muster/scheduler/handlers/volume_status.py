@@ -9,7 +9,13 @@ from muster_protocol.control.programs import DataRow, HostDataRow
 from muster_protocol.errors import Refused
 from muster_protocol.programs.exchange import HostData, SentReplica
 from muster_protocol.programs.reasons import cause_of
-from muster_protocol.programs.records import LIVE, DataRules, NewestReplica, Place, VolumeVersion
+from muster_protocol.programs.records import (
+    LIVE,
+    Allocation,
+    DataRules,
+    NewestReplica,
+    VolumeVersion,
+)
 from muster_protocol.scheduler.overview import DataView, Overview, is_gated
 from muster_protocol.types import NodeId
 from muster_protocol.volumes.start_rules import KnownData, Lost, is_lost
@@ -21,10 +27,10 @@ BLOCKED_TIMEOUT_S: Final = 10.0
 """Whoever waits for a replica gives up once its replication has been blocked for so long."""
 
 
-def place_of(overview: Overview, name: str) -> Place:
+def allocation_of(overview: Overview, name: str) -> Allocation:
     """Where the only instance of a program is, and where it ended last."""
-    places = (instance.place for instance in overview.instances if instance.name == name)
-    return next(places, Place())
+    allocations = (instance.allocation for instance in overview.instances if instance.name == name)
+    return next(allocations, Allocation())
 
 
 def require_volume(overview: Overview, name: str) -> str:
@@ -37,29 +43,31 @@ def require_volume(overview: Overview, name: str) -> str:
 def data_row(overview: Overview, name: str, names: Mapping[NodeId, str]) -> DataRow:
     """Describe the volume of one program, for `muster data`."""
     program = overview.programs[name]
-    place = place_of(overview, name)
+    allocation = allocation_of(overview, name)
     view = overview.data.get(name, DataView())
-    node = NodeId(place.node if place.session else "")
+    node = NodeId(allocation.node if allocation.session else "")
     here = view.hosts.get(node, HostData(name))
     newest = view.newest or NewestReplica()
     stored = [SentReplica(NodeId(each), newest.mark, newest.wall) for each in newest.nodes]
     present = dict.fromkeys([*view.hosts, *(host.node for host in overview.hosts)])
     known = KnownData(found=present, members=names, name=lambda n: names.get(NodeId(n), n[:8]))
     sent = {e.node: e for e in stored if e.node not in view.hosts and not known.is_former(e.node)}
-    last = NodeId(place.ended.node if place.ended is not None else place.node)
+    last = NodeId(allocation.ended.node if allocation.ended is not None else allocation.node)
     sent |= {replica.node: replica for replica in here.replicas}
-    lost = place.origin.lost if place.origin is not None else ()
+    lost = allocation.origin.lost if allocation.origin is not None else ()
     hosts = [
         _host(names.get(each, each[:8]), view.hosts.get(each), sent.get(each), lost)
         for each in {**view.hosts, **sent}
     ]
-    if not node and place.ended and not view.hosts and not known.is_former(place.node):
+    if not node and allocation.ended and not view.hosts and not known.is_former(allocation.node):
         # Hosts report the volume of a stopped program only while somebody asks them.
-        final = VolumeVersion(place.ended.epoch, LIVE)
-        wall = place.ended.wall
-        home = HostDataRow(node=known.name(place.node), mark=final, wall=wall, is_original=True)
+        final = VolumeVersion(allocation.ended.epoch, LIVE)
+        wall = allocation.ended.wall
+        home = HostDataRow(
+            node=known.name(allocation.node), mark=final, wall=wall, is_original=True
+        )
         hosts = [home, *(each for each in hosts if each.node != home.node)]
-    kept_on = place.origin.kept_on if place.origin and is_gated(overview, name) else ()
+    kept_on = allocation.origin.kept_on if allocation.origin and is_gated(overview, name) else ()
     return DataRow(
         name=name,
         directory=program.task.data,
@@ -70,9 +78,10 @@ def data_row(overview: Overview, name: str, names: Mapping[NodeId, str]) -> Data
         pause_s=here.pause_s,
         rules=program.data or DataRules(),
         hosts=sorted(hosts, key=lambda host: (host.mark, host.edits), reverse=True),
-        was_empty=place.origin is not None and not (place.origin.base.term or place.origin.wall),
+        was_empty=allocation.origin is not None
+        and not (allocation.origin.base.term or allocation.origin.wall),
         warnings=list(filter(None, (here.outside, here.warning))),
-        home=place.node and known.label(place.node),
+        home=allocation.node and known.label(allocation.node),
         failure=view.failure,
         failed_on=list(view.failed_on),
         outside=here.outside,
@@ -112,17 +121,17 @@ def is_replicated(overview: Overview, name: str, *, waited_s: float) -> bool:
     """Whether another host has all that the program had written when somebody last asked the leader
     for a snapshot. Errors: Refused if that cannot be."""
     _refuse_trial(overview, name)
-    place = place_of(overview, name)
+    allocation = allocation_of(overview, name)
     view = overview.data.get(name, DataView())
-    if not place.session:
+    if not allocation.session:
         newest = view.newest or NewestReplica()
-        ended = place.ended
+        ended = allocation.ended
         ranks = sorted((each.rank for each in view.hosts.values()), reverse=True)
         is_edited = bool(ranks) and ranks[0][1] > 0 and ranks[0] not in ranks[1:]
         if ended is None or (newest.mark == VolumeVersion(ended.epoch, LIVE) and not is_edited):
             return True  # nobody has written since
         raise Refused("conflict", f"{name} does not run, and its last host alone has all its data")
-    here = view.hosts.get(NodeId(place.node), HostData(name))
+    here = view.hosts.get(NodeId(allocation.node), HostData(name))
     problems = [replica.why_not for replica in here.replicas] or [
         view.why_not or "it has no replicas"
     ]
@@ -135,21 +144,21 @@ def refuse_new_version(overview: Overview, name: str) -> None:
     """For data that an operator chooses. Errors: Refused if a version on trial would get them, and
     no host would keep them for its rollback."""
     if is_gated(overview, name) and overview.rollouts[name].is_new:
-        why = f"the version of {name} that is on trial would migrate these data"
-        raise Refused("conflict", f"{why}: muster rollback {name} first, or muster start {name}")
+        reason = f"the version of {name} that is on trial would migrate these data"
+        raise Refused("conflict", f"{reason}: muster rollback {name} first, or muster start {name}")
 
 
 def _refuse_trial(overview: Overview, name: str) -> None:
     """Errors: Refused if the replicas keep the snapshot for a rollback."""
     if is_gated(overview, name):
-        why = "its replicas keep the snapshot from before until the verdict"
-        raise Refused("conflict", f"a new version of {name} is on trial, and {why}")
+        reason = "its replicas keep the snapshot from before until the verdict"
+        raise Refused("conflict", f"a new version of {name} is on trial, and {reason}")
 
 
 def synced_message(overview: Overview, name: str) -> str:
     """What is safe, once `is_replicated`."""
     view = overview.data.get(name, DataView())
-    node = NodeId(place_of(overview, name).node)
+    node = NodeId(allocation_of(overview, name).node)
     if outside := view.hosts.get(node, HostData(name)).outside:
         return f"the volume of {name} is safe on another host, but {outside}"
     return f"all that {name} had written is safe on another host"
@@ -159,20 +168,22 @@ def is_verified(overview: Overview, name: str, *, waited_s: float) -> bool:
     """Whether all replicas were scrubbed since somebody last asked the leader for that. Errors:
     Refused if that cannot be."""
     _refuse_trial(overview, name)
-    place = place_of(overview, name)
+    allocation = allocation_of(overview, name)
     view = overview.data.get(name, DataView())
-    if not place.session:
-        why = "a move or a start checks its volume, and muster data shows the last verification"
-        raise Refused("conflict", f"{name} does not run: {why}")
-    here = view.hosts.get(NodeId(place.node), HostData(name))
+    if not allocation.session:
+        reason = "a move or a start checks its volume, and muster data shows the last verification"
+        raise Refused("conflict", f"{name} does not run: {reason}")
+    here = view.hosts.get(NodeId(allocation.node), HostData(name))
     if here.replicas and not here.verifies:
         raise Refused("unsupported", "the leader or the program's host has an older release")
     waiting = [replica for replica in here.replicas if not 0 < view.verify <= replica.verify]
     if waited_s >= BLOCKED_TIMEOUT_S and (
         not here.replicas or any(replica.why_not for replica in waiting)
     ):
-        why = next((e.why_not for e in waiting if e.why_not), view.why_not or "it has no replica")
-        raise Refused("conflict", f"{name} is not verified: {why}")
+        reason = next(
+            (e.why_not for e in waiting if e.why_not), view.why_not or "it has no replica"
+        )
+        raise Refused("conflict", f"{name} is not verified: {reason}")
     return bool(here.replicas) and not waiting
 
 
@@ -181,7 +192,7 @@ def verified_message(
 ) -> str:
     """What the scrub between these two views has found. Errors: Refused if a replica's host could
     not take part."""
-    node = NodeId(place_of(after, name).node)
+    node = NodeId(allocation_of(after, name).node)
     old, new = (each.data[name].hosts.get(node, HostData(name)) for each in (before, after))
     if older := [names.get(each.node, "a host") for each in new.replicas if not each.verified]:
         raise Refused("unsupported", f"not verified: {', '.join(older)} has an older release")

@@ -5,10 +5,10 @@ from __future__ import annotations
 from muster.control.requests import Caller
 from muster.scheduler.handlers.leader import POLL_INTERVAL_S, LeaderHandlers
 from muster.scheduler.handlers.volume_status import (
+    allocation_of,
     data_row,
     is_replicated,
     is_verified,
-    place_of,
     require_volume,
     synced_message,
     verified_message,
@@ -38,7 +38,7 @@ class DataHandlers(LeaderHandlers):
         began = self._clock.now()
         overview = await self._overview(sync=params.name)
         name = require_volume(overview, params.name)
-        if not place_of(overview, name).session:  # somebody may have edited it since
+        if not allocation_of(overview, name).session:  # somebody may have edited it since
             overview = await self._explained(name)
         while not is_replicated(overview, name, waited_s=self._clock.now() - began):
             await self._clock.sleep(POLL_INTERVAL_S)

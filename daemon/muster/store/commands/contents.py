@@ -106,7 +106,7 @@ def contents_of(state: Registry) -> Contents:
         planned[_program_of(item.key.removeprefix(STATES))] += _plans(item.value)
     ended = {
         name
-        for (name, _), entry in stored.places.items()
+        for (name, _), entry in stored.allocations.items()
         if entry.record.ended is not None
         and not (entry.record.session or entry.record.ended.was_interrupted)
         and name in programs

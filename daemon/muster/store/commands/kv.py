@@ -314,7 +314,7 @@ def _deleted_view(result: KvDeletedResult) -> list[Block]:
 
 
 def _change_view(result: KvResult, what: str = "") -> list[Block]:
-    """The result of a change. `what` names the key, because the answer to a deletion does not."""
+    """The result of a change. `what` names the key, because the reply to a deletion does not."""
     return [f"{result.outcome}: {what} at revision {result.revision}{again(result.repeated)}"]
 
 

@@ -71,8 +71,8 @@ def _lock(args: argparse.Namespace, context: Context) -> int:
 def _hold(args: argparse.Namespace, context: Context, *, places: int, value: str) -> int:
     """Run the command under a lock. Returns its exit code. Errors: as `Client.lock`."""
     if not hasattr(time, "CLOCK_BOOTTIME"):
-        why = "only Linux can end a command reliably when its lock is lost"
-        raise UsageError(f"{why}: use cluster.lock() of the Python library")
+        reason = "only Linux can end a command reliably when its lock is lost"
+        raise UsageError(f"{reason}: use cluster.lock() of the Python library")
     from muster.base.container_init import fork_if_pid_1
     from muster.client.settings import INHERITED_TOKEN
     from muster.store.commands import leased

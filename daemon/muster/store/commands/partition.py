@@ -222,13 +222,13 @@ def _resolve(args: argparse.Namespace, context: Context) -> int:
         peers = {peer.node: peer for peer in stored_peers(files)}
         away = _names([voter.node for voter in ranking.missing], peers)
         stay = _names([survey.node for survey in others if survey != mine], peers)
-        why = (
+        reason = (
             _why_no_half(ranking, args.keep, stay, away, me=name)
             or recovery.why_not(ranking, mine, None)
             or _why_not_off([peers[v.node] for v in ranking.missing if v.node in peers])
         )
-        if why:
-            context.terminal.error(f"{why[0]}; nothing changed", why[1])
+        if reason:
+            context.terminal.error(f"{reason[0]}; nothing changed", reason[1])
             return Exit.CONFLICT
         if wrong := _why_not_all_off(away, args.off, context):
             context.terminal.error(f"{wrong}; nothing changed")
@@ -285,7 +285,7 @@ def _why_not_off(peers: Sequence[Peer]) -> tuple[str, str] | None:
 
 
 def _why_not_all_off(away: list[str], confirmed: list[str] | None, context: Context) -> str:
-    """Ask the operator which hosts are off. Returns what is wrong with the answer, or "". Errors:
+    """Ask the operator which hosts are off. Returns what is wrong with the reply, or "". Errors:
     UsageError if nobody can be asked."""
     if confirmed is None:
         if context.as_json or not context.may_prompt:

@@ -239,9 +239,9 @@ def _recover(args: argparse.Namespace, others: list[Survey], context: Context) -
         ranking = ranked(mine, others)
         if not args.yes:
             context.terminal.draw(views.ranking(_ranking_result(ranking)))
-        why = why_not(ranking, mine, args.as_of)
-        if why:
-            context.terminal.error(f"{why[0]}; nothing changed", why[1])
+        reason = why_not(ranking, mine, args.as_of)
+        if reason:
+            context.terminal.error(f"{reason[0]}; nothing changed", reason[1])
             return Exit.CONFLICT
         if not args.yes and not _is_confirmed(mine, context):
             context.terminal.note("nothing changed")

@@ -158,7 +158,7 @@ def _backup(args: argparse.Namespace, context: Context) -> None:
 
 
 def save_store(items: Iterator[BackupItem], path: Path, *, replace: bool) -> Backup:
-    """Write the answer of a daemon to a file, and read it back. Errors: MusterError, OSError."""
+    """Write the reply of a daemon to a file, and read it back. Errors: MusterError, OSError."""
     from muster.control.cli.failover import Interrupted
     from muster.store.disk.backups import BACKUP_FORMAT, BackupFileHeader, read_backup, write_backup
 

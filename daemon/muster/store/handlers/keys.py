@@ -1,7 +1,7 @@
 """Control methods of the store: read, change, list and watch keys, make a backup.
 
 A put comes from the control server, and goes through the consistency manager to `store/requests`.
-All changes of one loop iteration go there together. Each client gets its answer when its change
+All changes of one loop iteration go there together. Each client gets its reply when its change
 completes. The other requests have one method each.
 """
 
@@ -168,7 +168,7 @@ class StoreHandlers(Handlers[StoreAccess]):
         return self._change_result(change, outcome)
 
     def _change_result(self, change: PendingChange, outcome: commands.Done) -> p.KvResult:
-        """The answer to a change that has succeeded."""
+        """The reply to a change that has succeeded."""
         ask = change.request
         command = change.command
         row = None

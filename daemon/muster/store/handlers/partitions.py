@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from muster_protocol.types import NodeId
 
 REPLY_TIMEOUT_S: Final = 1.0
-"""Time for the answers of the members. Scripts run `muster partition` before a job, and a member
+"""Time for the replies of the members. Scripts run `muster partition` before a job, and a member
 that has just died must not hold them up for long."""
 
 QUERIED_MEMBERS_MAX: Final = 32
@@ -102,10 +102,10 @@ async def _outlooks(
         for each in members
         if each.state is MemberState.ALIVE and each.id != me and each.id not in lost
     ]
-    answers = await topology.ask(queried[:QUERIED_MEMBERS_MAX], timeout_s=REPLY_TIMEOUT_S)
+    replies = await topology.ask(queried[:QUERIED_MEMBERS_MAX], timeout_s=REPLY_TIMEOUT_S)
     return {
         me: local,
-        **{id_: each for id_, each in answers.items() if isinstance(each, NetworkView)},
+        **{id_: each for id_, each in replies.items() if isinstance(each, NetworkView)},
     }
 
 

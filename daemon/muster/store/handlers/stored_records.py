@@ -115,8 +115,8 @@ class StoredRecords:
             result = await consistency.submit(command, is_first=True, deadline=self._deadline)
         except Refused as error:
             if self._has_written and error.reason in ("timed-out", "not-quorate"):
-                why = "the cluster stopped answering halfway, so only a part of this may be done"
-                raise OutcomeUnknown(why) from error
+                reason = "the cluster stopped answering halfway, so only a part of this may be done"
+                raise OutcomeUnknown(reason) from error
             raise
         self._has_written |= isinstance(result, _WRITTEN) and not commands.is_read(operation)
         self.revision = result.revision
@@ -139,14 +139,14 @@ async def until_cluster_version(node: StoreAccess, version: int) -> None:
     while (current := node.cluster_version()) < version:
         speakers = node.speakers(consistency_of(node).configuration)
         seen = [speaker for speaker in speakers if speaker.newest is not None]
-        why = next(iter(upgrade_blockers(version, seen)), "")
-        if not why and (len(seen) < len(speakers) or not node.config.cluster.auto_upgrade):
+        reason = next(iter(upgrade_blockers(version, seen)), "")
+        if not reason and (len(seen) < len(speakers) or not node.config.cluster.auto_upgrade):
             return
-        if why or node.clock.now() >= deadline:
+        if reason or node.clock.now() >= deadline:
             raise Refused(
                 "unsupported",
                 f"this needs cluster version {version}, but the cluster uses {current}: "
-                f"{why or 'a new leader raises it within seconds: try again'}",
+                f"{reason or 'a new leader raises it within seconds: try again'}",
             )
         await node.clock.sleep(VERSION_POLL_INTERVAL_S)
 

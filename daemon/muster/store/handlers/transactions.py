@@ -188,8 +188,8 @@ class LockHandlers(Handlers[StoreAccess]):
                     await self._records().execute(
                         leases.release(params.name, params.lease, claimed_at)
                     )
-                    why = f"others have the lock {params.name}: muster locks shows them"
-                    raise Refused("timed-out", why, {BUSY: True})
+                    reason = f"others have the lock {params.name}: muster locks shows them"
+                    raise Refused("timed-out", reason, {BUSY: True})
         raise Refused("not-found", LEASE_ENDED)
 
     async def _claim(self, params: p.TakeParams) -> tuple[str, int, int]:

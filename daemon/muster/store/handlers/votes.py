@@ -45,12 +45,12 @@ class VoteHandlers(Handlers[VoteHandlerContext]):
                 return replace(vote, accepted=False, reason=busy)
             is_claimed = await records.write(key, encode(vote), expected=expected)
         revision = records.revision
-        accepted, why, answers = await voting.ask(asked, voters, params.need)
+        accepted, reason, answers = await voting.ask(asked, voters, params.need)
         is_held = accepted and params.hold
-        vote = replace(vote, accepted=accepted, reason=why, answers=answers, is_held=is_held)
+        vote = replace(vote, accepted=accepted, reason=reason, answers=answers, is_held=is_held)
         if not await StoredRecords(self._node).write(key, encode(vote), expected=revision):
             raise Refused("timed-out", "this took so long that another host has asked the same")
-        voting.announce(asked, why, accepted=accepted)
+        voting.announce(asked, reason, accepted=accepted)
         return vote
 
     async def votes_end(self, params: s.VoteEndParams, caller: Caller) -> DoneResult:

@@ -27,7 +27,7 @@ from muster_protocol.store.raft.guard import HEARTBEAT_INTERVAL_S
 from muster_protocol.types import NodeId
 
 LEADER_FALLBACK_S: Final = 1.5
-"""A leader that has had no answers from a majority for this time steps down. This is one election
+"""A leader that has had no replies from a majority for this time steps down. This is one election
 timeout, so it has stepped down before the majority can elect a new leader."""
 
 APPEND_BATCH_BYTES: Final = 1024 * 1024

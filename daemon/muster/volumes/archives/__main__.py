@@ -63,11 +63,11 @@ class Daemon:
                 return
             yield message.data
 
-    def fail(self, why: str) -> None:
+    def fail(self, reason: str) -> None:
         """Send the reason, and read until the daemon has it: unread bytes would reset the
         connection."""
         with contextlib.suppress(OSError):  # nobody listens any more
-            self.send(a.Failed(why))
+            self.send(a.Failed(reason))
             while self._socket.recv(a.PIECE_BYTES):
                 pass
 

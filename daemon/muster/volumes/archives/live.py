@@ -62,9 +62,9 @@ def _check_space(directories: Sequence[Path]) -> None:
         needed = used[device] + RESERVE_BYTES
         free = shutil.disk_usage(directory).free
         if needed > free:
-            why = f"a snapshot needs {format_value(needed, 'bytes')} beside {directory}"
+            reason = f"a snapshot needs {format_value(needed, 'bytes')} beside {directory}"
             how = "free some space, give the program a replica, or stop it"
-            raise LocalError(f"{why}, and {format_value(free, 'bytes')} are free: {how}")
+            raise LocalError(f"{reason}, and {format_value(free, 'bytes')} are free: {how}")
 
 
 class _Batches:

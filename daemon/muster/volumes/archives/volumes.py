@@ -74,6 +74,6 @@ def _accepted(records: Iterable[Record], users: Collection[str]) -> Iterator[Rec
             # Packages leave the top directory to root.
             is_top = record.path == top_of(record.path) and user == "root"
             if user not in users and not is_top:
-                why = f"it takes no files of user {user}, who owns {path!r} in the archive"
-                raise LocalError(f"{why}: add {user} to [worker] users")
+                reason = f"it takes no files of user {user}, who owns {path!r} in the archive"
+                raise LocalError(f"{reason}: add {user} to [worker] users")
         yield record

@@ -21,8 +21,8 @@ node calls `renew` when it notices.
 **Why a challenge.** A replay window protects only as long as the receiver remembers it. After a
 restart, the receiver would accept every packet ever recorded, and packets of a sender's earlier
 boots verify for ever. So if a (node id, boot salt) pair is not *established*, the receiver opens
-its packet but holds it back. It sends a challenge of 8 random bytes to the packet's source. An
-answer that echoes them establishes the boot, opens its replay window at the answer's counter, and
+its packet but holds it back. It sends a challenge of 8 random bytes to the packet's source. A
+reply that echoes them establishes the boot, opens its replay window at the reply's counter, and
 replaces the sender's older boot. This compares no clocks and stores nothing, and a node may
 change its address.
 
@@ -33,11 +33,11 @@ change its address.
       <-------------------------------------- answer(echo a)
     B established
 
-If the challenger is unknown too, the answer carries a challenge of its own. So two unknown nodes
+If the challenger is unknown too, the reply carries a challenge of its own. So two unknown nodes
 trust each other after three extra packets, and the first packet is not lost.
 
 **Held packets may be replays too.** An attacker can send a recorded packet to a restarted
-receiver, which holds it; the real sender's next answer would then deliver it. So an answer says
+receiver, which holds it; the real sender's next answer would then deliver it. So a reply says
 how many of the preceding counters were used *recently* (between `VOUCH_WINDOW_S` and three times
 that), and the receiver drops older held packets. A recent packet may still reach a receiver that
 restarted meanwhile, but a slow network does the same.
@@ -148,7 +148,7 @@ CANDIDATE_TTL_S: Final = 10.0
 """The age at which a candidate starts afresh, so that no older answer can establish it."""
 
 VOUCH_WINDOW_S: Final = 1.0
-"""An answer vouches for all packets that its sender sealed within at least this time before it:
+"""A reply vouches for all packets that its sender sealed within at least this time before it:
 many round trips of a LAN."""
 
 
@@ -425,7 +425,7 @@ class PacketSealer:
             self._held_dropped += 1
             if not is_due:
                 return Opened()
-            del candidate.held[min(candidate.held)]  # the answer will not vouch for the oldest
+            del candidate.held[min(candidate.held)]  # the reply will not vouch for the oldest
         candidate.held[header.counter] = delivery
         if not is_due:
             return Opened()
@@ -453,7 +453,7 @@ class PacketSealer:
     def _establish(
         self, candidate: _Candidate, header: _Header, delivery: Delivery, now: float
     ) -> Opened:
-        """An answer to our challenge came: establish this boot and replace the node's others."""
+        """A reply to our challenge came: establish this boot and replace the node's others."""
         proof = _parse_proof(delivery.body)
         if not candidate.nonce or proof.echo != candidate.nonce:
             raise RemoteError("replayed", "an answer to no challenge of ours")
@@ -464,11 +464,11 @@ class PacketSealer:
         self._peers.move_to_end(header.sender)
         if len(self._peers) > PEERS_MAX:
             self._peers.popitem(last=False)
-        # Deliver the held packets that the answer vouches for. Others may be replays.
+        # Deliver the held packets that the reply vouches for. Others may be replays.
         fresh: list[Delivery] = []
         for counter in sorted(candidate.held):
             if counter > header.counter:
-                peer.window.accept(counter)  # it overtook the answer on its way
+                peer.window.accept(counter)  # it overtook the reply on its way
             if counter >= header.counter - proof.recent:
                 fresh.append(candidate.held[counter])
         self._held_dropped += len(candidate.held) - len(fresh)

@@ -1,7 +1,7 @@
-"""Messages of `muster doctor`: one question to another member, and its answer.
+"""Messages of `muster doctor`: one question to another member, and its reply.
 
     asker ── DiagnosisQuestion ──▶ answerer   its clock, release, settings, and an address to try
-          ◀── DiagnosisAnswer ────            the same of the answerer, and the result of that try
+          ◀── DiagnosisReply ────            the same of the answerer, and the result of that try
 
 Each node sends one frame, then the stream is closed. The open stream proves that TCP works, that
 both nodes hold the secret, and that label, cluster and versions match: otherwise the hello is
@@ -10,7 +10,7 @@ refused.
 **The reverse path.** While the asker waits, the answerer opens a stream to `back` and sends packets
 there. It accepts only the host that the stream came from, or a member's address. Otherwise anybody
 with the secret could make it connect anywhere. Each answer costs one stream and at most nine
-packets. `CONCURRENT_ANSWERS_MAX` limits the answers.
+packets. `CONCURRENT_REPLIES_MAX` limits the replies.
 
 **Clocks.** Wall clocks are sent in whole milliseconds. The answerer says how long it held the
 question (`held_ms`), so that the asker can subtract this from the round-trip time.
@@ -29,7 +29,7 @@ from muster_protocol.errors import RemoteError
 from muster_protocol.limits import HELLO_FRAME_BYTES_MAX
 from muster_protocol.types import Address, HostText
 
-CONCURRENT_ANSWERS_MAX: Final = 8
+CONCURRENT_REPLIES_MAX: Final = 8
 """Questions that one member answers at a time: several operators, or a cluster in which every node
 asks after a network failure. Further ones get `BUSY`."""
 
@@ -73,8 +73,8 @@ class DiagnosisQuestion(msgspec.Struct, frozen=True, array_like=True, tag=1):
     back: Address | None = None
 
 
-class DiagnosisAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """`wall_ms`: when the answer was sent. `back_stream`: `FINE`, the cause of the failure, or
+class DiagnosisReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """`wall_ms`: when the reply was sent. `back_stream`: `FINE`, the cause of the failure, or
     `UNTRIED`. `seen_host`: the address that the stream came from. `duplicate_id_at` (a duplicate
     node id): an address where another process uses the asker's id, or "this node". `namesake`: an
     address where another member has the asker's name."""
@@ -97,11 +97,11 @@ class DiagnosisDeclined(msgspec.Struct, frozen=True, array_like=True, tag=3):
     reason: Word
 
 
-DiagnosisMessage = DiagnosisQuestion | DiagnosisAnswer | DiagnosisDeclined
+DiagnosisMessage = DiagnosisQuestion | DiagnosisReply | DiagnosisDeclined
 
 _QUESTIONS: Final[Decoder[DiagnosisQuestion]] = Decoder(DiagnosisQuestion)
-_ANSWERS: Final[Decoder[DiagnosisAnswer | DiagnosisDeclined]] = Decoder(
-    DiagnosisAnswer | DiagnosisDeclined
+_ANSWERS: Final[Decoder[DiagnosisReply | DiagnosisDeclined]] = Decoder(
+    DiagnosisReply | DiagnosisDeclined
 )
 
 
@@ -116,7 +116,7 @@ def decode_question(data: bytes) -> DiagnosisQuestion:
     return _QUESTIONS.decode(data)
 
 
-def decode_answer(data: bytes) -> DiagnosisAnswer | DiagnosisDeclined:
+def decode_reply(data: bytes) -> DiagnosisReply | DiagnosisDeclined:
     """Errors: RemoteError "oversized" or "garbage"."""
     _check_size(data)
     return _ANSWERS.decode(data)

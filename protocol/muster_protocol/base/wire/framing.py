@@ -67,7 +67,7 @@ def encoded(
     encoder: Callable[[Any], bytes] = encode,
 ) -> bytes:
     """As `encode`, for a value of a user. `name`, `around`: as in `check_depth`. Errors:
-    CannotEncode, such as "the answer has a Socket at items[3].source"."""
+    CannotEncode, such as "the reply has a Socket at items[3].source"."""
     try:
         data = encoder(value)
     except ENCODING_ERRORS as error:

@@ -4,7 +4,7 @@ A packet carries a few of these in a sealed body. A stream carries one `SyncTabl
 message is an array whose first element is its kind:
 
     A probes C directly               A ── Ping ──▶ C          C ── Ack ──▶ A
-    no answer: A probes through B     A ── PingReq ──▶ B ── Ping ──▶ C
+    no reply: A probes through B     A ── PingReq ──▶ B ── Ping ──▶ C
                                       C ── Ack ──▶ B ── IndirectAck ──▶ A
     B has not heard from C in time    B ── Nack ──▶ A          (so A and B can reach each other)
 
@@ -117,7 +117,7 @@ class Ping(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The answer to a `Ping` for this node, with the ping's sequence.
+    """The reply to a `Ping` for this node, with the ping's sequence.
 
     `boot` (hexadecimal) and `uptime_ms` identify the running process. They are sent only to a node
     with the same node id, so that two processes with a duplicate node id detect each other. For all
@@ -142,7 +142,7 @@ class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class Nack(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """The relay has no answer yet. So the relay and the path to it work; the target may not."""
+    """The relay has no reply yet. So the relay and the path to it work; the target may not."""
 
     sequence: Sequence
 
@@ -170,7 +170,7 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag=11):
     """`by` could not reach `node` at this incarnation. The node may refute it; others may confirm
     it.
 
-    `reason` is "silent" (no answer at all) or "refused" (the node's host answered that no process
+    `reason` is "silent" (no reply at all) or "refused" (the node's host answered that no process
     listens there).
     """
 

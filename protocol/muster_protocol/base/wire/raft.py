@@ -3,7 +3,7 @@ seats.
 
 The Raft engine's own dictionaries never go on the wire. `store.raft` converts them to these frames
 and back, so incoming data is typed and bounded before it reaches the log. Every frame of Raft
-carries its sender's term, and an answer from another term is ignored (deviations D3, D25).
+carries its sender's term, and a reply from another term is ignored (deviations D3, D25).
 """
 
 from __future__ import annotations
@@ -171,7 +171,7 @@ class PreVoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 class PreVote(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """The answer to the pre-vote request with this `round`."""
+    """The reply to the pre-vote request with this `round`."""
 
     term: UInt
     round: UInt

@@ -7,12 +7,12 @@ from collections.abc import Iterable
 
 def first_broken(*rules: tuple[object, str]) -> str:
     """The text of the first rule that is broken."""
-    return next((why for is_broken, why in rules if is_broken), "")
+    return next((reason for is_broken, reason in rules if is_broken), "")
 
 
-def broken_if(why: str) -> tuple[bool, str]:
+def broken_if(reason: str) -> tuple[bool, str]:
     """A rule for `first_broken` that is broken if there is a reason."""
-    return bool(why), why
+    return bool(reason), reason
 
 
 def first_reason(reasons: Iterable[str]) -> str:

@@ -89,8 +89,8 @@ def why_member_only(task: Task) -> str:
 
 def _numbered(group: Task, index: int) -> str:
     member = group.members[index]
-    why = _why_no_member(member) or _why_not_in(group, member)
-    return f"member {index + 1}: {why}" if why else ""
+    reason = _why_no_member(member) or _why_not_in(group, member)
+    return f"member {index + 1}: {reason}" if reason else ""
 
 
 def _why_no_member(task: Task) -> str:

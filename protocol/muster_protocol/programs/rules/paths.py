@@ -88,8 +88,8 @@ def _parts(volume: str) -> list[str]:
 
 def why_no_mounts(volumes: Sequence[str]) -> str:
     """Why a container cannot have these as `volume`."""
-    if why := first_reason(map(_why_no_mount, volumes)):
-        return why
+    if reason := first_reason(map(_why_no_mount, volumes)):
+        return reason
     twice = repeated(posixpath.normpath(_parts(each)[1]) for each in dict.fromkeys(volumes))
     return f"two volumes have the path {twice}: leave one out" if twice else ""
 
@@ -125,8 +125,8 @@ def why_no_files(task: Task) -> str:
         return "only a command or a container gets a `file`"
     paths = [file.path for file in task.files]
     is_inside = task.container is not None
-    if why := first_reason(_why_no_file(path, is_inside=is_inside) for path in paths):
-        return why
+    if reason := first_reason(_why_no_file(path, is_inside=is_inside) for path in paths):
+        return reason
     if twice := repeated(paths):
         return f"two files have the path {twice}: leave one out"
     folders = {path[: slash.start()] for path in paths for slash in re.finditer("/", path)}

@@ -165,9 +165,9 @@ def _why_no_grants(task: Task) -> str:
 def _why_too_large(task: Task, size: int) -> str:
     if size <= DECLARATION_BYTES_MAX:
         return ""
-    why = f"it has {size} bytes, and {DECLARATION_BYTES_MAX} fit"
+    reason = f"it has {size} bytes, and {DECLARATION_BYTES_MAX} fit"
     files = [file for each in (task, *task.members) for file in each.files]
     if not files:
-        return why
+        return reason
     largest = max(files, key=lambda file: len(file.content))
-    return f"{why}; its largest file is {largest.path!r}: {LARGE_FILES}"
+    return f"{reason}; its largest file is {largest.path!r}: {LARGE_FILES}"

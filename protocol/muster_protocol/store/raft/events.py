@@ -216,7 +216,7 @@ class Claim(Effect, msgspec.Struct, frozen=True):
 
 
 class FetchSnapshot(Effect, msgspec.Struct, frozen=True):
-    """Fetch and install the leader's snapshot. The answer is `SnapshotInstalled` or
+    """Fetch and install the leader's snapshot. The reply is `SnapshotInstalled` or
     `SnapshotFailed`."""
 
     peer: NodeId

@@ -5,7 +5,7 @@ docs/trust/consistency.md). The guard is a pure machine around it. It lets throu
 messages that the engine handles correctly, and does the rest itself:
 
 * **Terms** (D3, D25). Every frame carries its sender's term. Answers of another term are dropped. A
-  leader of an old term gets the newer term as its answer, and steps down: its guard gives the
+  leader of an old term gets the newer term as its reply, and steps down: its guard gives the
   engine a request for a vote that it can only refuse.
 * **Replication** (`replication`). A follower reduces each append to what the engine handles
   correctly (D1, D2), and acknowledges only what is on its disk (D6, D11, D14). The leader counts
@@ -468,7 +468,7 @@ class RaftGuard:
         return (deliver,)  # the engine appends the entries and acknowledges them
 
     def _refuse_as_leader(self, peer: NodeId, term: int) -> Effects | None:
-        """The answer to `peer` if it cannot be this node's leader in `term`, otherwise None."""
+        """The reply to `peer` if it cannot be this node's leader in `term`, otherwise None."""
         if term < self._log.current_term:
             return (events.SendFrame(peer, frames.HigherTerm(self._log.current_term)),)
         if term == self._log.current_term and self.role is events.Role.LEADER:

@@ -88,7 +88,7 @@ class Progress:
     * **Only synced entries count (D6).** The engine counts its own log as stored, synced or not. So
       it gets a follower's acknowledgement only up to the last entry on the leader's own disk, and
       the rest when the leader's sync has ended. No other acknowledgement is repeated, because the
-      engine takes each for a new answer. An isolated leader must notice that no answers come
+      engine takes each for a new answer. An isolated leader must notice that no replies come
       (D25).
     * **No step back.** Entries that a follower has acknowledged in this term are not sent again,
       even if a late message asks for them.
@@ -184,7 +184,7 @@ class Progress:
         return Ack(ack.term, missing, success=ack.success, reset=True)
 
     def record(self, node: NodeId, ack: Ack, now: float) -> bool:
-        """Record an answer of this term. True if the follower should be sent more at once and not
+        """Record a reply of this term. True if the follower should be sent more at once and not
         with the next heartbeat: it asks for entries again, or the window was full."""
         follower = self._followers[node]
         follower.answered_at = now
@@ -199,7 +199,7 @@ class Progress:
         return must_send_more
 
     def clamped(self, ack: Ack) -> Mapping[str, Any]:
-        """The answer for the engine. It acknowledges nothing beyond the leader's own disk."""
+        """The reply for the engine. It acknowledges nothing beyond the leader's own disk."""
         next_index = ack.next_index
         if ack.success:
             next_index = min(next_index, self._log.durable_index + 1)
@@ -247,8 +247,8 @@ class Progress:
         if needed == 0:
             return float("inf")
         times = (self._followers[node].answered_at for node in self._voters)
-        answers = sorted((time for time in times if time is not None), reverse=True)
-        return answers[needed - 1] if len(answers) >= needed else None
+        replies = sorted((time for time in times if time is not None), reverse=True)
+        return replies[needed - 1] if len(replies) >= needed else None
 
 
 # --- a follower's side: limiting appends ----------------------------------------------------
@@ -459,7 +459,7 @@ def _engine_append(
 
 ACK_DELAY_MAX_S: Final = 0.1
 """Less than a heartbeat (0.25 s): the leader hears from this follower as often as without load. It
-steps down only after 1.5 s without answers."""
+steps down only after 1.5 s without replies."""
 
 
 class AppendAcks:
@@ -472,7 +472,7 @@ class AppendAcks:
     `ACK_DELAY_MAX_S` after the last one.
 
     Rejected: no delay for heartbeats, and always one for appends with entries. Under load every
-    append has entries, so the leader would get no answer while the disk hangs.
+    append has entries, so the leader would get no reply while the disk hangs.
     """
 
     def __init__(self, log: LogView) -> None:
@@ -527,7 +527,7 @@ class AppendAcks:
 
 
 def keep_alive(leader: NodeId, log: LogView) -> SendFrame:
-    """An answer that acknowledges nothing, and only shows that this follower is alive."""
+    """A reply that acknowledges nothing, and only shows that this follower is alive."""
     return SendFrame(leader, Ack(log.current_term, log.last_index + 1, success=False, reset=False))
 
 

@@ -67,7 +67,7 @@ STOPS_TAG: Final = "stops"
 
 STOP_TIMEOUT_S: Final = 30.0
 """How long a permission to stop holds: the time that a shell, an operator or a package needs from
-the answer to the end of the daemon."""
+the reply to the end of the daemon."""
 
 TAG_PROPAGATION_S: Final = 5.0
 """After this time a tag has reached all members, and a leader that handed over in order to stop is

@@ -100,7 +100,7 @@ def engine_adopt_term(term: int) -> EngineMessage:
 
 
 def engine_ack(*, next_index: int, success: bool, reset: bool) -> EngineMessage:
-    """A follower's answer, for the engine of a leader."""
+    """A follower's reply, for the engine of a leader."""
     return {
         "type": "next_node_idx",
         "next_node_idx": next_index,

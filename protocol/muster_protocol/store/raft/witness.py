@@ -3,7 +3,7 @@
 **What it stores.** It runs no engine. It stores its term, its vote in that term, and a high-water
 **mark**: the term and index of one log entry. It votes only for nodes whose log reaches at least to
 this entry. A leader that cannot commit without the witness (`WitnessCalls`) asks it to raise the
-mark to the last entry on the leader's own disk. The leader counts the answer like that of a
+mark to the last entry on the leader's own disk. The leader counts the reply like that of a
 follower that has the log up to there.
 
 **Why this is safe.** It is Raft's voter, reduced to what safety needs (Ongaro & Ousterhout, Raft,
@@ -296,7 +296,7 @@ class WitnessCalls:
     def ask(
         self, connected: Collection[NodeId], now: float, *, is_heartbeat: bool = False
     ) -> tuple[SendFrame, ...]:
-        """The message to the witness, if one is due. A new request waits for the answer to the last
+        """The message to the witness, if one is due. A new request waits for the reply to the last
         one. Each heartbeat repeats a request that may have been lost with its connection."""
         if self.node is None:
             return ()

@@ -15,17 +15,17 @@ from muster.agents.caller import AgentCaller
 from muster.base.world import SystemEntropy
 from muster.runtime._frame_batcher import FrameBatcher
 from muster.runtime.lines import Line
-from muster_protocol.agents.link import NEW, AgentCall, CallAnswer, CallOutcome
+from muster_protocol.agents.link import NEW, AgentCall, CallOutcome, CallReply
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.errors import OutcomeUnknown, Refused
 from muster_protocol.programs.records import (
     PROGRAMS,
     AgentCode,
-    Place,
+    Allocation,
     Program,
     Task,
-    place_key,
+    allocation_key,
     record_bytes,
 )
 from muster_protocol.store.commands import Command, Put
@@ -46,7 +46,9 @@ class Store:
     def place(self, task: Task, node: str) -> None:
         """The only program runs on this node."""
         self.put(PROGRAMS + "it", record_bytes(Program(task=task)))
-        self.put(place_key("it"), record_bytes(Place(node=node, session="5" * 32, version=1)))
+        self.put(
+            allocation_key("it"), record_bytes(Allocation(node=node, session="5" * 32, version=1))
+        )
 
     def revision(self) -> int:
         return self.applied.revision
@@ -152,7 +154,7 @@ class Copy(FrameBatcher):
         if not (message.is_question or self.known):
             self.done.append(message.agent)
         outcome = NEW if is_new else CallOutcome(message.agent)
-        answer = CallAnswer(message.number, encode(outcome))
+        answer = CallReply(message.number, encode(outcome))
         trio.lowlevel.current_trio_token().run_sync_soon(self.line.answered, answer)
 
 
@@ -164,7 +166,7 @@ async def test_a_call_that_was_lost_with_its_daemon_is_done_by_one_instance(
     task = Task(agent=AgentCode(module="counter"))
     store.put(PROGRAMS + "it", record_bytes(Program(task=task, replicas=2)))
     for slot in ("0", "1"):
-        store.put(place_key("it", slot), record_bytes(Place(node="n1", session="5" * 32)))
+        store.put(allocation_key("it", slot), record_bytes(Allocation(node="n1", session="5" * 32)))
     copies = [Copy(caller, name, known=knows == at) for at, name in enumerate(("it", "it/1"))]
     answers: list[Any] = []
     repeated = msgspec.structs.replace(CALL, since=3)
@@ -202,8 +204,8 @@ async def test_a_stopping_daemon_refuses_no_call_that_may_be_done(
 def test_the_busiest_agent_of_a_host_is_reported_once(caller: AgentCaller) -> None:
     for name, percent in (("idle", 3), ("jobs", 97)):
         line = caller.here[name] = Line(FrameBatcher(_send_nowhere))
-        line.answered(CallAnswer(1, b"", busy_percent=percent))
-        line.answered(CallAnswer(2, b""))
+        line.answered(CallReply(1, b"", busy_percent=percent))
+        line.answered(CallReply(2, b""))
     assert caller.busy() == ("jobs", 0.97)
     assert caller.busy()[1] == 0.0
 

@@ -16,11 +16,11 @@ from muster_protocol.programs.agent_names import shard_of
 from muster_protocol.programs.records import (
     PROGRAMS,
     AgentCode,
-    Place,
+    Allocation,
     Program,
     Record,
     Task,
-    place_key,
+    allocation_key,
     record_bytes,
 )
 from muster_protocol.store.commands import Command, Put
@@ -49,7 +49,9 @@ class Cluster:
         task = Task(agent=AgentCode(module=name, keyed=keyed))
         self.put(PROGRAMS + name, Program(task=task, **how))
         for slot, node in nodes.items():
-            self.put(place_key(name, slot), Place(session="5" * 32 if node else "", node=node))
+            self.put(
+                allocation_key(name, slot), Allocation(session="5" * 32 if node else "", node=node)
+            )
 
     def find(self, called: str, attempts: CallAttempts | None = None) -> tuple[str, str] | None:
         found = self.finder.find_here(attempts or call(called))

@@ -20,8 +20,8 @@ from muster_protocol.agents.link import (
     FRAMES,
     AgentCall,
     AgentOpened,
-    CallAnswer,
     CallOutcome,
+    CallReply,
     EntriesOpened,
     NotHere,
     OpenAgent,
@@ -46,8 +46,8 @@ async def test_calls_are_measured_until_their_answer_or_the_end_of_their_agent(
     for _ in range(4):
         line.begin(AgentCall(0, "cart", "Add", b"\x80", "s", 1), lambda ending: None)
     await trio.sleep(0.05)
-    line.answered(CallAnswer(1, encode(CallOutcome({"total": 3}))))
-    line.answered(CallAnswer(2, encode(CallOutcome(refusal="failed", why="ValueError: no"))))
+    line.answered(CallReply(1, encode(CallOutcome({"total": 3}))))
+    line.answered(CallReply(2, encode(CallOutcome(refusal="failed", why="ValueError: no"))))
     line.answered(NotHere(3))  # nothing has happened, and its caller tries again
     line.end()
     figures = recent["cart"].figures(trio.current_time())
@@ -211,7 +211,7 @@ async def test_the_daemon_sends_the_answers_of_a_save_only_if_it_is_committed(re
         writer = SimpleNamespace(write=lambda _, on_saved: outcomes.append(on_saved))
         process = link_of(as_node(Cluster()), writer, None, sender, nursery)
         number = process._line.begin(AgentCall(0, "shop", "buy", b"", "s", 1), endings.append)
-        answer = CallAnswer(number, encode(CallOutcome("bought")))
+        answer = CallReply(number, encode(CallOutcome("bought")))
         save = SaveState("shop", 5, 3, b"x", answers=(answer,))
         process.receive((save,))
         assert not endings

@@ -14,7 +14,7 @@ from starlette.responses import Response
 
 from muster.api.exchange import Exchange
 from muster.api.logins import Greeting, Login, Logins
-from muster.api.visitors import TooMany, Visitor, Visitors, peer_of
+from muster.api.visitors import ClientConnection, ClientConnections, TooMany, peer_of
 from muster.base.config.schema import ApiSection
 from muster.base.world import TrioClock
 from muster_protocol.control.connection import UNAUTHENTICATED, Code, Failure, ServerHello
@@ -47,8 +47,8 @@ class Daemon:
             return "TooMany"
 
 
-def visitor(host: str) -> Visitor:
-    return Visitor(host, CLOCK, lambda: None)
+def visitor(host: str) -> ClientConnection:
+    return ClientConnection(host, CLOCK, lambda: None)
 
 
 async def test_guessing_blocks_new_tokens_of_that_peer_for_a_while(autojump_clock: Any) -> None:
@@ -128,8 +128,8 @@ async def test_connections_stay_within_limits_and_authenticated_ones_are_never_e
     seed: int,
 ) -> None:
     rng = random.Random(seed)
-    visitors = Visitors(ApiSection(connections_max=6, peer_connections_max=3))
-    alive: list[Visitor] = []
+    visitors = ClientConnections(ApiSection(connections_max=6, peer_connections_max=3))
+    alive: list[ClientConnection] = []
     for _ in range(500):
         holders = [each for each in alive if each.is_authenticated]
         if not alive or rng.random() < 0.5:
@@ -168,7 +168,7 @@ async def test_a_finished_request_sets_no_timeout_for_the_next_one(autojump_cloc
             assert client.scope.deadline < math.inf
             client.set_busy()
 
-    visitors = Visitors(ApiSection())
+    visitors = ClientConnections(ApiSection())
     visitors.add(client)
     scope = {"type": "http", "headers": [(b"authorization", b"Bearer good")]}
     await Exchange(receive, send, Daemon().logins, CLOCK).run(Response(), scope, client, visitors)
@@ -189,7 +189,7 @@ async def test_a_body_that_trickles_gets_408_after_30_seconds(autojump_clock: An
         await Request(scope, receive).body()
 
     client = visitor("192.0.2.1")
-    visitors = Visitors(ApiSection())
+    visitors = ClientConnections(ApiSection())
     visitors.add(client)
     scope = {"type": "http", "headers": [(b"authorization", b"Bearer good")]}
     await Exchange(receive, send, Daemon().logins, CLOCK).run(app, scope, client, visitors)

@@ -23,12 +23,12 @@ from muster_protocol.programs.exchange import (
     Order,
     Phase,
     Poke,
-    RenewalAnswer,
+    RenewalReply,
     RunInstance,
     WorkerRenewal,
 )
 from muster_protocol.programs.records import (
-    PLACES,
+    ALLOCATIONS,
     PROGRAMS,
     SESSIONS,
     Program,
@@ -97,7 +97,7 @@ class Site:
         self.term: Term | None = Term(self.registry)
         self.alerted: list[str] = []
         self.notices: list[str] = []
-        self.sent: list[RenewalAnswer | Poke] = []
+        self.sent: list[RenewalReply | Poke] = []
 
     def agent(self) -> ProgramLeader:
         alerts = SimpleNamespace(on_program_signal=lambda signal: self.alerted.append(signal.type))
@@ -129,8 +129,8 @@ class Site:
         return [item.key.removeprefix(prefix) for item in items(self.registry.read, prefix)]
 
     @property
-    def answers(self) -> list[RenewalAnswer]:
-        return [each for each in self.sent if isinstance(each, RenewalAnswer)]
+    def answers(self) -> list[RenewalReply]:
+        return [each for each in self.sent if isinstance(each, RenewalReply)]
 
 
 class Worker:
@@ -143,7 +143,7 @@ class Worker:
         self.states: tuple[InstanceState, ...] = ()
         self.fits: tuple[Fit, ...] = ()
 
-    async def renew(self) -> RenewalAnswer | None:
+    async def renew(self) -> RenewalReply | None:
         """Returns the answer, if there is one at once."""
         self._number += 1
         before = len(self._site.answers)
@@ -185,7 +185,7 @@ async def test_a_program_starts_on_a_host_and_everybody_hears_of_it(autojump_clo
         site.program("web")
         run = await worker.until_given()
         assert (run.name, run.task.command) == ("web", ("x",))
-        assert site.keys(PLACES) == ["web/0"]
+        assert site.keys(ALLOCATIONS) == ["web/0"]
         (signal,) = harness.emitted
         assert (signal.type, signal.subject, signal.scope) == (
             "cluster.agent.started",

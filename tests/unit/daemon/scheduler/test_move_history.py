@@ -9,7 +9,7 @@ from muster.scheduler.move_history import Moved, MoveHistory, Moving
 from muster.testing import WALL_EPOCH_S, AgentHarness
 from muster_protocol.effects import Emit, Notify
 from muster_protocol.programs.exchange import InstanceState, Phase
-from muster_protocol.programs.records import Place
+from muster_protocol.programs.records import Allocation
 from muster_protocol.scheduler.overview import InstanceView, Overview
 
 WEB = {"name": "web", "slot": "0"}
@@ -84,8 +84,8 @@ async def test_programs_that_cannot_leave_their_host_are_known(
     leader.overview = Overview(
         is_leader=True,
         instances=(
-            InstanceView("web", "0", 7, Place(node="n1"), note="no other host can run it"),
-            InstanceView("db", "0", 8, Place(node="n1")),
+            InstanceView("web", "0", 7, Allocation(node="n1"), note="no other host can run it"),
+            InstanceView("db", "0", 8, Allocation(node="n1")),
         ),
     )
     async with AgentHarness(agent, with_shell=True) as harness:
@@ -99,7 +99,7 @@ async def test_a_move_ends_although_its_leader_has_died_meanwhile(
     """The next leader does not know that the instance has moved, and reports nothing."""
     state = InstanceState("web", "0", 7, Phase.RUNNING, 1.0)
     leader.overview = Overview(
-        is_leader=True, instances=(InstanceView("web", "0", 7, Place(), state),)
+        is_leader=True, instances=(InstanceView("web", "0", 7, Allocation(), state),)
     )
     async with AgentHarness(agent, with_shell=True) as harness:
         await tell(harness, "displaced", node="n1")

@@ -33,7 +33,7 @@ from muster_protocol.programs.exchange import (
     HostFacts,
     HostLoad,
     Poke,
-    RenewalAnswer,
+    RenewalReply,
     WorkerRenewal,
 )
 from muster_protocol.scheduler.overview import Overview
@@ -134,7 +134,7 @@ async def test_every_voter_gets_each_renewal_and_the_answer_goes_back(
         assert [renew.number for renew in site.taken] == [1, 2], "this node may lead, too"
         assert site.taken[0] == site.dialled[A][0].sent[0]
         assert site.taken[0].load == HostLoad(nearness=0.8)
-        answers = [RenewalAnswer(2, SESSION), Poke()]
+        answers = [RenewalReply(2, SESSION), Poke()]
         for answer in answers:
             site.dialled[B][0].arrives(answer)
         await trio.testing.wait_all_tasks_blocked()
@@ -147,7 +147,7 @@ async def test_a_voter_out_of_reach_delays_no_other(autojump_clock: object) -> N
     async with carrying(site):
         for _ in range(5):
             number = await site.renew()
-            site.dialled[B][0].arrives(RenewalAnswer(number, SESSION))
+            site.dialled[B][0].arrives(RenewalReply(number, SESSION))
             await trio.sleep(1.0)
         assert site.numbers(B) == [[1, 2, 3, 4, 5]]
         assert len(site.dialled[A]) > 1, "it is tried again"
@@ -189,7 +189,7 @@ async def test_an_answer_keeps_the_streams(autojump_clock: object) -> None:
     async with carrying(site):
         for _ in range(6):
             number = await site.renew()
-            site.dialled[A][0].arrives(RenewalAnswer(number, SESSION))
+            site.dialled[A][0].arrives(RenewalReply(number, SESSION))
             await trio.sleep(1.0)
         assert [len(pipes) for pipes in site.dialled.values()] == [1, 1]
 

@@ -16,7 +16,7 @@ from muster.worker.group import Group, Member, Shared
 from muster.worker.instances import ExitStatus
 from muster_protocol.programs.exchange import HealthChecked, Killed, RunInstance
 from muster_protocol.programs.reasons import Code, code_of
-from muster_protocol.programs.records import Health, InstanceEnd, Place, Program, Task
+from muster_protocol.programs.records import Allocation, Health, InstanceEnd, Program, Task
 from muster_protocol.scheduler.instances import FAILURES_PER_HOST, freed
 
 NAS = "mnt-nas.mount"
@@ -288,7 +288,7 @@ async def test_a_crash_loop_never_counts_as_up_and_then_fails_the_group(
     assert host.notes[-1] == "app: ended with exit code 3, so the group stops"
     ended = InstanceEnd(node="n1", epoch=7, code=3)
     program = Program(task=Task(members=(APP,)))
-    place = freed(program, Place(failures=4), ended, lived_s=trio.current_time() - began)
+    place = freed(program, Allocation(failures=4), ended, lived_s=trio.current_time() - began)
     assert place.failures == FAILURES_PER_HOST, "the leader goes on counting, and moves the group"
 
 

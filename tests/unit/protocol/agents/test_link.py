@@ -8,10 +8,10 @@ import pytest
 
 from muster_protocol.agents.link import (
     AgentCall,
-    CallAnswer,
     CallAttempts,
     CallLost,
     CallOutcome,
+    CallReply,
     NotHere,
     failure,
 )
@@ -21,8 +21,8 @@ from muster_protocol.errors import OutcomeUnknown, Refused
 CALL = AgentCall(0, "counter", "Add", b"", "s", 1)
 
 
-def refused(reason: str, *, is_forgotten: bool = False) -> CallAnswer:
-    return CallAnswer(0, encode(CallOutcome(refusal=reason, is_forgotten=is_forgotten)))
+def refused(reason: str, *, is_forgotten: bool = False) -> CallReply:
+    return CallReply(0, encode(CallOutcome(refusal=reason, is_forgotten=is_forgotten)))
 
 
 def test_a_call_says_how_old_it_is_once_it_may_have_been_done() -> None:

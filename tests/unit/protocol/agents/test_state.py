@@ -5,7 +5,7 @@ import itertools
 from muster_protocol.agents.gate import CallId, Gate, Output
 from muster_protocol.agents.link import SaveState, StateSaved
 from muster_protocol.agents.state import (
-    ANSWERS_BYTES_MAX,
+    REPLIES_BYTES_MAX,
     SAVED_STATES,
     SavedState,
     SavedTimer,
@@ -57,7 +57,7 @@ def test_a_save_is_dated_by_the_clock_of_its_timers():
 
 def test_one_large_answer_does_not_erase_the_saved_answers_of_other_callers() -> None:
     gate = Gate(SavedState(1, "a", b""), revision=0)
-    answers = {"anna": b"small", "bob": bytes(ANSWERS_BYTES_MAX + 1), "eva": b"tiny"}
+    answers = {"anna": b"small", "bob": bytes(REPLIES_BYTES_MAX + 1), "eva": b"tiny"}
     outputs = [Output(None, CallId(name, 1), answer) for name, answer in answers.items()]
     (save,) = gate.handled(b"changed", (), outputs, wall=0.0)
     saved = SAVED_STATES.decode(save.value).answers

@@ -9,7 +9,7 @@ from muster_protocol.membership.announcement import (
     ADDRESS_TTL_S,
     ADDRESSES_MAX,
     ANNOUNCE_INTERVAL_S,
-    ANSWER_INTERVAL_MIN_S,
+    REPLY_INTERVAL_MIN_S,
     Announcement,
     Announcer,
     decode_announcement,
@@ -47,7 +47,7 @@ def test_questions_get_one_answer_a_second_however_many_come() -> None:
         if announcer.due(ME, now=now) is not None:
             answers.append(now)
         now += 0.125
-    assert answers == [100.0 + ANSWER_INTERVAL_MIN_S * number for number in range(5)]
+    assert answers == [100.0 + REPLY_INTERVAL_MIN_S * number for number in range(5)]
 
 
 def test_an_answer_causes_no_answer() -> None:

@@ -10,7 +10,7 @@ from muster_protocol.programs.exchange import (
     HostLoad,
     InstanceState,
     Phase,
-    RenewalAnswer,
+    RenewalReply,
     RunInstance,
     StopInstance,
     WorkerRenewal,
@@ -31,8 +31,8 @@ def run(epoch: int, task: Task = LARGE) -> RunInstance:
     return RunInstance("web", str(epoch), epoch, 1, task)
 
 
-def answer(*orders: RunInstance | StopInstance | CheckProgram) -> RenewalAnswer:
-    return RenewalAnswer(1, SESSION, b"digest", orders)
+def answer(*orders: RunInstance | StopInstance | CheckProgram) -> RenewalReply:
+    return RenewalReply(1, SESSION, b"digest", orders)
 
 
 def secrets_of(order: RunInstance) -> dict[str, bytes]:
@@ -50,7 +50,7 @@ def test_a_new_instance_gets_its_secrets_and_a_running_one_needs_nothing() -> No
 
 
 def test_an_answer_without_orders_stays_as_it_is() -> None:
-    same = RenewalAnswer(1, SESSION, b"digest")
+    same = RenewalReply(1, SESSION, b"digest")
     assert fitted(same, renewal(), secrets_of) is same
 
 

@@ -18,23 +18,23 @@ from muster_protocol.programs.exchange import (
     InstanceState,
     Phase,
     Poke,
-    RenewalAnswer,
+    RenewalReply,
     RunInstance,
     StopInstance,
     WorkerRenewal,
     digest_of,
 )
 from muster_protocol.programs.records import (
+    ALLOCATIONS,
     DECODERS,
     DRAINS,
     MOVES,
-    PLACES,
     PROGRAMS,
     SESSIONS,
+    Allocation,
     Drain,
     Health,
     InstanceEnd,
-    Place,
     Program,
     Task,
     WorkerSession,
@@ -59,7 +59,7 @@ TASK = Task(
     health=Health(target="http://localhost/"),
 )
 PROGRAM = Program(task=TASK, version=3, on=("n1",), labels={"disk": "ssd"}, cron="0 3 * * *")
-PLACE = Place(
+PLACE = Allocation(
     session=SESSION, node=NODE, version=3, ended=InstanceEnd(node=NODE, epoch=9, code=-9, wall=1.5)
 )
 STATE = InstanceState(
@@ -73,7 +73,7 @@ ORDERS = (
 
 RECORDS: list[tuple[str, Any]] = [
     (PROGRAMS, PROGRAM),
-    (PLACES, PLACE),
+    (ALLOCATIONS, PLACE),
     (SESSIONS, WorkerSession(node=NODE)),
     (DRAINS, Drain(boot="b")),
 ]
@@ -91,8 +91,8 @@ SENT: list[Any] = [
         replaces=("6" * 32,),
         is_leaving=True,
     ),
-    RenewalAnswer(7, SESSION, digest_of(ORDERS), ORDERS, revision=12),
-    RenewalAnswer(7, SESSION, is_closed=True),
+    RenewalReply(7, SESSION, digest_of(ORDERS), ORDERS, revision=12),
+    RenewalReply(7, SESSION, is_closed=True),
     Poke(),
 ]
 

@@ -61,6 +61,6 @@ def test_a_token_goes_only_to_hosts_that_run_commands_of_its_program() -> None:
         exchange.CheckProgram("address", 1, Task(where=("true",), may=MAY)),
     )
     renew = exchange.WorkerRenewal(1, "0" * 32, False, exchange.HostFacts(""), exchange.HostLoad())
-    answer = exchange.RenewalAnswer(1, renew.session, b"", orders)
+    answer = exchange.RenewalReply(1, renew.session, b"", orders)
     sent = exchange.fitted(answer, renew, lambda _: {}, str.encode).orders
     assert [order.token for order in sent] == [b"web", b"", b"", b"address"]

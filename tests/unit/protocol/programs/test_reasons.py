@@ -12,7 +12,7 @@ from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.programs.exchange import CheckProgram, Fit, InstanceState, RunInstance, Usage
 from muster_protocol.programs.loading import building, loading
 from muster_protocol.programs.reasons import Cause, Code, cause_of, code_of
-from muster_protocol.programs.records import Place, Program, Task
+from muster_protocol.programs.records import Allocation, Program, Task
 from muster_protocol.programs.released_reasons import (
     OF_END,
     OF_HOST,
@@ -121,7 +121,10 @@ def test_the_released_texts_are_still_sent_and_understood(texts, patterns):
 @pytest.mark.parametrize("reason", HOSTS.values(), ids=str)
 def test_a_note_about_a_host_shows_the_same_step_without_its_cause(reason):
     choices = [Choice("a", "n1", "the host is drained", 0.0), Choice("b", "n2", reason, 0.0)]
-    for note in (why_none(JOB, Place(), choices), why_not_moved(JOB, Place(), choices, "n2")):
+    for note in (
+        why_none(JOB, Allocation(), choices),
+        why_not_moved(JOB, Allocation(), choices, "n2"),
+    ):
         parsed = received(str(note), None, OF_NOTE)
         assert step_of(parsed) == step_of(note)
         assert gpus.needs_more_gpus(parsed) == gpus.needs_more_gpus(note)
@@ -143,7 +146,7 @@ def test_the_output_of_a_program_is_never_taken_for_a_reason():
         assert state.reason == state.problem_reason == output
         reply = sent(CHECK.reply(output)).reason
         assert is_refusal(reply)
-        note = why_none(JOB, Place(), [Choice("a", "n1", reply, 0.0)])
+        note = why_none(JOB, Allocation(), [Choice("a", "n1", reply, 0.0)])
         assert step_of(received(str(note), cause_of(note), OF_NOTE)) is None
 
 

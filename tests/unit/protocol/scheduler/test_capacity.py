@@ -11,7 +11,7 @@ from muster_protocol.programs.exchange import (
 )
 from muster_protocol.programs.records import (
     AgentCode,
-    Place,
+    Allocation,
     Program,
     StoredRecord,
     Task,
@@ -45,12 +45,12 @@ class Host:
         load = HostLoad(memory=1 - (sum(copies) + others) / 1_000)
         worker = ReportedWorker(N1, WorkerRenewal(1, N1, False, facts, load))
         worker.update(WorkerRenewal(2, N1, False, facts, load, tuple(states)))
-        self.history.read({"5": worker}, self._places(), now=now)
+        self.history.read({"5": worker}, self._allocations(), now=now)
 
-    def _places(self) -> dict[tuple[str, str], StoredRecord[Place]]:
+    def _allocations(self) -> dict[tuple[str, str], StoredRecord[Allocation]]:
         return {
             (name, "0"): StoredRecord(
-                epoch, Place(session="5", node=N1, version=self.programs[name].version)
+                epoch, Allocation(session="5", node=N1, version=self.programs[name].version)
             )
             for epoch, name in enumerate(self.names, 1)
         }
@@ -58,7 +58,7 @@ class Host:
     def mib(self) -> tuple[int, int]:
         """The need of web, and the host's capacity for more instances."""
         programs = {name: StoredRecord(1, program) for name, program in self.programs.items()}
-        memory = self.history.now(programs, self._places())
+        memory = self.history.now(programs, self._allocations())
         return memory.needs["web"] // MIB, round(memory.free[N1] / MIB)
 
 
@@ -116,11 +116,13 @@ def test_a_keyed_class_needs_as_much_as_its_processes() -> None:
     cart = Program(task=Task(agent=AgentCode(module="cart", keyed=True), memory_bytes_max=640))
     programs, history = {"cart": StoredRecord(1, cart)}, MemoryHistory()
     assert history.now(programs, {}).needs == {"cart": 10}
-    states, places = [], {}
+    states, allocations = [], {}
     for slot, used in enumerate([64 * MIB, *[MIB] * 63]):
         states.append(InstanceState("cart", f"{slot}", slot, Phase.RUNNING, 1.0, memory_bytes=used))
-        places["cart", f"{slot}"] = StoredRecord(slot, Place(session="5", node=N1, version=1))
+        allocations["cart", f"{slot}"] = StoredRecord(
+            slot, Allocation(session="5", node=N1, version=1)
+        )
     worker = ReportedWorker(N1, WorkerRenewal(1, N1, False, HostFacts("b"), HostLoad()))
     worker.update(WorkerRenewal(2, N1, False, HostFacts("b"), HostLoad(), tuple(states)))
-    history.read({"5": worker}, places, classes=["cart"], now=1.0)
-    assert history.now(programs, places).needs == {"cart": 127 * MIB // 64}
+    history.read({"5": worker}, allocations, classes=["cart"], now=1.0)
+    assert history.now(programs, allocations).needs == {"cart": 127 * MIB // 64}

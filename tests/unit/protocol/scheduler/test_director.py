@@ -16,9 +16,9 @@ from muster_protocol.programs.exchange import (
 )
 from muster_protocol.programs.reasons import Code
 from muster_protocol.programs.records import (
-    PLACES,
+    ALLOCATIONS,
     SESSIONS,
-    Place,
+    Allocation,
     Program,
     StoredRecord,
     Task,
@@ -77,9 +77,9 @@ def test_a_change_that_was_not_committed_is_decided_again() -> None:
     director.worker_sessions.receive(
         NODE, WorkerRenewal(1, SESSION, False, HostFacts(boot="b"), HostLoad()), 0.0
     )
-    stored = replace(STORED, places={("gone", "0"): StoredRecord(5, Place())})
+    stored = replace(STORED, allocations={("gone", "0"): StoredRecord(5, Allocation())})
     first = director.decide(stored, {NODE: "n1"}, now=0.1, wall=0.0)
-    assert [step.operation.key for step in first] == [PLACES + "gone/0"]
+    assert [step.operation.key for step in first] == [ALLOCATIONS + "gone/0"]
     assert director.decide(stored, {NODE: "n1"}, now=0.2, wall=0.0) == first
 
 
@@ -91,8 +91,8 @@ def test_a_worker_is_called_once_for_each_change_of_its_orders() -> None:
     director.worker_sessions.receive(NODE, renew, 0.0)
     director.answer(renew, STORED, now=0.0)
     assert director.news(STORED) == []
-    place = StoredRecord(7, Place(node=NODE, session=SESSION))
-    given = replace(STORED, places={("backup", "0"): place})
+    allocation = StoredRecord(7, Allocation(node=NODE, session=SESSION))
+    given = replace(STORED, allocations={("backup", "0"): allocation})
     assert director.news(given) == [SESSION]
     assert director.news(given) == []
 
@@ -104,14 +104,14 @@ def test_what_only_labels_keep_in_place_is_reported_without_asking_the_hosts() -
         renew = WorkerRenewal(1, session, False, HostFacts(boot="b", labels=labels), HostLoad())
         director.worker_sessions.receive(node, renew, 0.0)
     service = Program(task=Task(command=("web",)), labels={"disk": "ssd"})
-    held = StoredRecord(7, Place(version=1, node=NODE, session=SESSION))
+    held = StoredRecord(7, Allocation(version=1, node=NODE, session=SESSION))
     stored = StoredPrograms(
         programs={
             "web": StoredRecord(3, service),
             "free": StoredRecord(3, replace(service, labels={})),
             "backup": StoredRecord(3, replace(NIGHTLY, labels={"disk": "tape"})),
         },
-        places={("web", "0"): held, ("free", "0"): held},
+        allocations={("web", "0"): held, ("free", "0"): held},
         sessions={
             SESSION: StoredRecord(2, WorkerSession(node=NODE)),
             "6" * 32: StoredRecord(2, WorkerSession(node=other)),
@@ -143,9 +143,9 @@ def test_a_new_leader_frees_an_instance_while_a_new_version_waits() -> None:
         programs={
             "web": StoredRecord(9, Program(task=Task(command=("web",)), version=2, replicas=2))
         },
-        places={
-            ("web", "0"): StoredRecord(7, Place(version=1, node=NODE, session="4" * 32)),
-            ("web", "1"): StoredRecord(8, Place(version=1, node=other, session="6" * 32)),
+        allocations={
+            ("web", "0"): StoredRecord(7, Allocation(version=1, node=NODE, session="4" * 32)),
+            ("web", "1"): StoredRecord(8, Allocation(version=1, node=other, session="6" * 32)),
         },
         sessions={
             SESSION: StoredRecord(2, WorkerSession(node=NODE)),
@@ -153,7 +153,7 @@ def test_a_new_leader_frees_an_instance_while_a_new_version_waits() -> None:
         },
     )
     (step,) = director.decide(stored, {NODE: "n1", other: "n2"}, now=0.1, wall=0.0)
-    assert step.operation.key == PLACES + "web/0"
+    assert step.operation.key == ALLOCATIONS + "web/0"
 
 
 def test_a_closed_session_stays_closed_when_its_first_renewal_comes_late() -> None:
@@ -182,8 +182,8 @@ def test_programs_that_share_an_address_on_two_hosts_run_on_and_say_how_to_end_t
     stored = StoredPrograms(
         programs=dict.fromkeys(held, StoredRecord(3, program)),
         sessions={s: StoredRecord(2, WorkerSession(node=node)) for node, s in sessions.items()},
-        places={
-            (name, "0"): StoredRecord(epoch, Place(session=session, node=node, version=1))
+        allocations={
+            (name, "0"): StoredRecord(epoch, Allocation(session=session, node=node, version=1))
             for epoch, (name, (node, session)) in enumerate(held.items(), start=4)
         },
     )
@@ -219,8 +219,8 @@ def test_only_one_instance_at_a_time_stops_for_a_new_version_while_hosts_answer_
         programs={
             "web": StoredRecord(9, Program(task=Task(command=("web",)), version=2, replicas=2))
         },
-        places={
-            ("web", slot): StoredRecord(epoch, Place(version=1, node=node, session=session))
+        allocations={
+            ("web", slot): StoredRecord(epoch, Allocation(version=1, node=node, session=session))
             for session, (node, epoch, slot) in homes.items()
         },
         sessions={
@@ -252,11 +252,11 @@ def test_only_one_instance_at_a_time_stops_for_a_new_version_while_hosts_answer_
 def test_a_new_leader_keeps_the_instance_on_trial_out_of_dns_until_its_host_reports() -> None:
     """Clients reached a version that had never been healthy."""
     other = NodeId("2" * 32)
-    old = StoredRecord(7, Place(version=1, node=NODE, session=SESSION))
-    new = StoredRecord(10, Place(version=2, node=other, session="6" * 32))
+    old = StoredRecord(7, Allocation(version=1, node=NODE, session=SESSION))
+    new = StoredRecord(10, Allocation(version=2, node=other, session="6" * 32))
     stored = StoredPrograms(
         programs={"web": StoredRecord(9, Program(task=Task(command=("web",)), version=2))},
-        places={("web", "0"): new, ("web", "1"): old},
+        allocations={("web", "0"): new, ("web", "1"): old},
         sessions={**STORED.sessions, "6" * 32: StoredRecord(2, WorkerSession(node=other))},
     )
 
@@ -268,7 +268,9 @@ def test_a_new_leader_keeps_the_instance_on_trial_out_of_dns_until_its_host_repo
 
     assert found(stored, "trial") == found(stored, "failed") == (NODE,)
     assert found(stored, "healthy") == (other, NODE)
-    assert found(replace(stored, places={("web", "0"): new}), "trial") == (other,), "no other one"
+    assert found(replace(stored, allocations={("web", "0"): new}), "trial") == (other,), (
+        "no other one"
+    )
 
 
 def test_a_new_leader_calls_no_instance_refused_before_all_hosts_have_reported() -> None:

@@ -10,10 +10,10 @@ from muster_protocol.programs.exchange import HostData, SentReplica
 from muster_protocol.programs.records import (
     LIVE,
     NO_MARK,
+    Allocation,
     DataRules,
     InstanceEnd,
     Origin,
-    Place,
     Program,
     Task,
     VolumeVersion,
@@ -22,20 +22,20 @@ from muster_protocol.scheduler.export_source import Sources, sources
 from muster_protocol.scheduler.overview import DataView
 from muster_protocol.volumes.import_hosts import choose_host
 
-ENDED = Place(ended=InstanceEnd(node="a", epoch=9), origin=Origin(base=VolumeVersion(8, LIVE)))
+ENDED = Allocation(ended=InstanceEnd(node="a", epoch=9), origin=Origin(base=VolumeVersion(8, LIVE)))
 
 
 def found(
-    place: Place, *, stale: bool = False, use: str = "", **hosts: VolumeVersion | HostData
+    allocation: Allocation, *, stale: bool = False, use: str = "", **hosts: VolumeVersion | HostData
 ) -> Sources:
     data = {n: e if isinstance(e, HostData) else HostData("wiki", e) for n, e in hosts.items()}
     rules = DataRules(use=use, use_wall=float(bool(use)))
-    return sources("wiki", rules, place, DataView(hosts=data), name_of=str, stale=stale)
+    return sources("wiki", rules, allocation, DataView(hosts=data), name_of=str, stale=stale)
 
 
 def test_a_running_program_is_exported_from_its_newest_replica() -> None:
     """Its host knows that before the replica's host reports it."""
-    running = Place(session="s", node="a", origin=Origin())
+    running = Allocation(session="s", node="a", origin=Origin())
     here = HostData(
         "wiki", VolumeVersion(9, LIVE), replicas=(SentReplica("c", VolumeVersion(9, 5)),)
     )
@@ -45,11 +45,13 @@ def test_a_running_program_is_exported_from_its_newest_replica() -> None:
     assert found(running, a=VolumeVersion(9, LIVE), b=NO_MARK) == Sources(("a",))
 
 
-@pytest.mark.parametrize("place", [ENDED, Place(session="s", node="a", origin=ENDED.origin)])
-def test_a_version_on_trial_is_exported_from_the_kept_snapshot_alone(place) -> None:
+@pytest.mark.parametrize("place", [ENDED, Allocation(session="s", node="a", origin=ENDED.origin)])
+def test_a_version_on_trial_is_exported_from_the_kept_snapshot_alone(allocation) -> None:
     def of(**marks):
         view = DataView(hosts={node: HostData("wiki", mark) for node, mark in marks.items()})
-        return sources("wiki", DataRules(), place, view, name_of=str, stale=True, is_gated=True)
+        return sources(
+            "wiki", DataRules(), allocation, view, name_of=str, stale=True, is_gated=True
+        )
 
     assert of(a=VolumeVersion(9, LIVE), b=VolumeVersion(8, LIVE)).nodes == ("b",)
     with pytest.raises(Refused, match="from before its trial"):

@@ -32,21 +32,21 @@ from muster_protocol.programs.exchange import (
 from muster_protocol.programs.loading import loading
 from muster_protocol.programs.reasons import Code, cause_of
 from muster_protocol.programs.records import (
+    ALLOCATIONS,
     CLUSTER,
     DATA,
     DRAINS,
     LIVE,
     MOVES,
-    PLACES,
     PROGRAMS,
     RESUME,
     SESSIONS,
     UNDO,
     AgentCode,
+    Allocation,
     DataRules,
     Drain,
     Health,
-    Place,
     Program,
     Task,
     VolumeVersion,
@@ -67,7 +67,7 @@ pytestmark = pytest.mark.slow
 
 STORIES = Path(__file__).with_name("leader.txt")
 LOOK_S = 0.25
-PLACE = Decoder(Place)
+PLACE = Decoder(Allocation)
 PROGRAM = Decoder(Program)
 MIDNIGHT = 1_767_225_600.0
 """The wall time at the beginning of each story: 2026-01-01, 0 o'clock UTC."""
@@ -328,9 +328,13 @@ class Cluster:
         before. `keyed`: it is a keyed class. Other words are as in `run`."""
         name, module, *more = words.split()
         stored = self._stored()
-        before, place = stored.programs.get(name), stored.places.get((name, "0"))
+        before, allocation = stored.programs.get(name), stored.allocations.get((name, "0"))
         version = before.record.version + 1 if before is not None else 1
-        if before is not None and place is not None and place.record.version == version - 1:
+        if (
+            before is not None
+            and allocation is not None
+            and allocation.record.version == version - 1
+        ):
             self._apply(Put(UNDO + name, record_bytes(before.record)))
         code = AgentCode(module=module, keyed="keyed" in more)
         fields = dict(each for text in more if text != "keyed" for each in _settings(text))
@@ -483,21 +487,21 @@ class Cluster:
             return f"{what} {_name(operation.key.removeprefix(SESSIONS)[:16])}"
         if isinstance(operation, Delete):
             return f"forget {key}"
-        if operation.key.startswith(PLACES):
-            return ", ".join([key.removeprefix("places/") + _place(operation.value), *signals])
+        if operation.key.startswith(ALLOCATIONS):
+            return ", ".join([key.removeprefix("places/") + _allocation(operation.value), *signals])
         if operation.key.startswith(PROGRAMS):
             code = PROGRAM.decode(operation.value).task.agent
             return f"{key} is set to {code.module if code is not None else 'now'}"
         return f"this is the home of the programs: {operation.value.decode()}"
 
 
-def _place(value: bytes) -> str:
-    place = PLACE.decode(value)
-    if place.session:
-        return f" to {_name(place.node)}"
-    if place.ended is None:
+def _allocation(value: bytes) -> str:
+    allocation = PLACE.decode(value)
+    if allocation.session:
+        return f" to {_name(allocation.node)}"
+    if allocation.ended is None:
         return " is set to now"
-    return f" free: {place.ended.why or f'code {place.ended.code}'}"
+    return f" free: {allocation.ended.why or f'code {allocation.ended.code}'}"
 
 
 def _signal(signal: ClusterSignal) -> str:
@@ -574,13 +578,13 @@ def test_a_unit_does_not_start_with_a_volume_that_no_host_has() -> None:
     task = Task(unit="web.service", data="/srv/wbe")
     cluster._put("web", Program(task=task, version=1, data=DataRules()))
     cluster.wait(5.0)
-    assert not cluster._stored().places
+    assert not cluster._stored().allocations
     assert cluster._director is not None
     (note,) = map(str, cluster._director.notes.values())
     assert "no host has files in /srv/wbe: correct this" in note
     cluster._put("web", Program(task=task, version=2, data=DataRules(use="b", use_wall=MIDNIGHT)))
     cluster.wait(10.0)
-    assert cluster._stored().places
+    assert cluster._stored().allocations
 
 
 @pytest.mark.parametrize(
@@ -616,7 +620,7 @@ def test_the_shards_of_a_class_are_spread_evenly_and_only_the_surplus_moves() ->
         lines_out += [line for _, lines in cluster.wait(at) for line in lines]
         now = {
             copy: _name(entry.record.node)
-            for copy, entry in cluster._stored().places.items()
+            for copy, entry in cluster._stored().allocations.items()
             if entry.record.session
         }
         moved = sum(before.get(copy, node) != node for copy, node in now.items())
@@ -656,5 +660,5 @@ def test_shards_do_not_return_to_a_host_where_they_have_failed() -> None:
 
     assert moved(120.0) > 21
     assert moved(600.0) == 0
-    held = collections.Counter(each.record.node for each in cluster._stored().places.values())
+    held = collections.Counter(each.record.node for each in cluster._stored().allocations.values())
     assert sorted(held.values()) == [32, 32]

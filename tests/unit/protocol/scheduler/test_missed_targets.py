@@ -11,7 +11,7 @@ from muster_protocol.agents.recent_calls import RecentCalls
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.health.problems import Problem, program_of
 from muster_protocol.programs.exchange import CallStats, InstanceState, Phase
-from muster_protocol.programs.records import AgentCode, Place, Program, Task
+from muster_protocol.programs.records import AgentCode, Allocation, Program, Task
 from muster_protocol.programs.targets import score, why_no_targets
 from muster_protocol.scheduler.missed_targets import missed_targets
 from muster_protocol.scheduler.overview import OVERVIEWS, InstanceView, Overview
@@ -34,7 +34,7 @@ def overview(*hosts: CallStats | None) -> Overview:
     instances = []
     for number, calls in enumerate(hosts):
         state = InstanceState("cart", str(number), 7, Phase.RUNNING, 1.0, calls=calls)
-        instances.append(InstanceView("cart", state.slot, 7, Place(node=f"n{number}"), state))
+        instances.append(InstanceView("cart", state.slot, 7, Allocation(node=f"n{number}"), state))
     view = Overview(True, programs={"cart": CART}, instances=tuple(instances))
     return OVERVIEWS.decode(encode(view))
 

@@ -10,7 +10,7 @@ import pytest
 from muster_protocol.base.wire.membership import MemberState, NodeMeta
 from muster_protocol.membership.member import MemberView
 from muster_protocol.programs.exchange import InstanceState, Phase
-from muster_protocol.programs.records import Place, Program, StoredRecord, Task
+from muster_protocol.programs.records import Allocation, Program, StoredRecord, Task
 from muster_protocol.scheduler.director import Director
 from muster_protocol.scheduler.names import Answer, answer, label, named_programs, targets_of
 from muster_protocol.scheduler.overview import InstanceView, NamedProgram, OverviewRequest
@@ -109,7 +109,7 @@ def test_a_shared_name_belongs_to_the_program_that_is_called_so_or_to_nobody() -
 
 def instance(name: str, node: NodeId, phase: Phase | None, *, epoch: int = 7) -> InstanceView:
     state = InstanceState(name, "0", epoch, phase, 5.0) if phase is not None else None
-    return InstanceView(name, "0", epoch, Place(session=f"of {node}", node=node), state)
+    return InstanceView(name, "0", epoch, Allocation(session=f"of {node}", node=node), state)
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,9 @@ import pytest
 
 from muster_protocol.programs.exchange import Fit, HostFacts, HostLoad, WorkerRenewal
 from muster_protocol.programs.records import (
-    PLACES,
+    ALLOCATIONS,
     AgentCode,
-    Place,
+    Allocation,
     Program,
     StoredRecord,
     Task,
@@ -28,7 +28,7 @@ NODES = {NodeId(str(number) * 32): f"n{number}" for number in (1, 2, 3)}
 
 
 def leader(
-    program: Program, *fits: Fit | None, now: float, place: Place | None = None
+    program: Program, *fits: Fit | None, now: float, allocation: Allocation | None = None
 ) -> tuple[Director, StoredPrograms]:
     """A leader with the program "db". `fits`: what each host says; None if it has not checked."""
     director, sessions = Director(now=0.0), {}
@@ -39,20 +39,20 @@ def leader(
             1, f"{name:0>32}", False, HostFacts(boot="b"), HostLoad(), fits=reported
         )
         director.worker_sessions.receive(node, renew, now)
-    places = {("db", "0"): StoredRecord(3, place)} if place is not None else {}
+    allocations = {("db", "0"): StoredRecord(3, allocation)} if allocation is not None else {}
     return director, StoredPrograms(
-        programs={"db": StoredRecord(2, program)}, sessions=sessions, places=places
+        programs={"db": StoredRecord(2, program)}, sessions=sessions, allocations=allocations
     )
 
 
 def decided(
-    program: Program, *fits: Fit | None, now: float = 20.0, place: Place | None = None
+    program: Program, *fits: Fit | None, now: float = 20.0, allocation: Allocation | None = None
 ) -> tuple[list[str], str]:
     """The hosts to which a leader gives the program "db", and why it waits."""
-    director, stored = leader(program, *fits, now=now, place=place)
+    director, stored = leader(program, *fits, now=now, allocation=allocation)
     director.decide(stored, NODES, now=now, wall=now)
     steps = director.decide(stored, NODES, now=now + 5.0, wall=now)
-    given = [step.signals[0].data["node"] for step in steps if PLACES in step.operation.key]
+    given = [step.signals[0].data["node"] for step in steps if ALLOCATIONS in step.operation.key]
     return given, str(director.notes.get(("db", "0"), ""))
 
 
@@ -87,18 +87,21 @@ def test_a_unit_starts_nowhere_while_it_runs_where_it_may_not() -> None:
 def test_a_unit_does_not_move_to_an_instance_that_somebody_else_has_started() -> None:
     """That one has other data. Where the cluster ran it last, it is the right one."""
     hosts = fit(), fit(runs=True), fit()
-    died = Place(node="4" * 32, version=1)
-    assert decided(a_unit(prefer=("n2",)), *hosts, place=died) == (["n1"], "")
-    given, why = decided(a_unit(on=("n2",)), *hosts, place=died)
+    died = Allocation(node="4" * 32, version=1)
+    assert decided(a_unit(prefer=("n2",)), *hosts, allocation=died) == (["n1"], "")
+    given, why = decided(a_unit(on=("n2",)), *hosts, allocation=died)
     assert given == []
     assert "n2: db.service runs there without the cluster: stop it" in why
-    assert decided(a_unit(), *hosts, place=Place(node="2" * 32, version=1)) == (["n2"], "")
+    assert decided(a_unit(), *hosts, allocation=Allocation(node="2" * 32, version=1)) == (
+        ["n2"],
+        "",
+    )
 
 
 def test_a_unit_that_somebody_else_starts_later_is_reported_once() -> None:
-    place = Place(node="1" * 32, session=f"{'n1':0>32}", version=1)
+    allocation = Allocation(node="1" * 32, session=f"{'n1':0>32}", version=1)
     hosts = fit(), fit("it is not allowed", runs=True), fit()
-    director, stored = leader(a_unit(), *hosts, now=20.0, place=place)
+    director, stored = leader(a_unit(), *hosts, now=20.0, allocation=allocation)
     assert director.decide(stored, NODES, now=20.0, wall=20.0) == []
     (reported,) = director.alerts
     assert reported.data == {"name": "db", "slot": "0", "nodes": ["n1", "n2"], "is_unit": True}
@@ -155,7 +158,7 @@ def test_a_load_that_was_not_measured_counts_as_average() -> None:
 
 
 def test_a_far_host_comes_last_among_equals_and_is_used_all_the_same() -> None:
-    """Its processor and memory count more than its place."""
+    """Its processor and memory count more than its allocation."""
     near, far = HostLoad(0.5, 0.5, nearness=1.0), HostLoad(0.5, 0.5, nearness=0.1)
     assert placed(1, far, near, near) == [0, 1, 0]
     assert placed(3, far, near, near) == [1, 1, 1]
@@ -208,7 +211,7 @@ def test_the_strategy_chooses_the_host(strategy: Strategy, expected: str) -> Non
     hosts = Hosts(
         workers=workers,
         counts={n1: 3, n2: 1, n3: 2},
-        places=(),
+        allocations=(),
         drains={},
         names=NODES,
         strategy=strategy,
@@ -227,7 +230,7 @@ def test_hosts_take_turns_until_all_programs_have_one() -> None:
     hosts = Hosts(
         workers=workers,
         counts={n3: 9},
-        places=(),
+        allocations=(),
         drains={},
         names=NODES,
         strategy="round_robin",

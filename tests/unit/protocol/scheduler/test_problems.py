@@ -15,11 +15,11 @@ from muster_protocol.programs.records import (
     NO_MARK,
     START_GRACE_S,
     AgentCode,
+    Allocation,
     DataRules,
     Health,
     InstanceEnd,
     Origin,
-    Place,
     Program,
     StoredRecord,
     Task,
@@ -48,13 +48,17 @@ HOURLY: Final = Program(
 FAILED: Final = InstanceEnd(node=HOST, epoch=7, code=1, wall=NOON - 60.0)
 
 
-def runs(*, note: str = "", trouble: str = "", age_s: float = 60.0, **place: Any) -> InstanceView:
+def runs(
+    *, note: str = "", trouble: str = "", age_s: float = 60.0, **allocation: Any
+) -> InstanceView:
     state = InstanceState("wiki", "0", 7, Phase.RUNNING, age_s, problem=trouble)
-    return InstanceView("wiki", "0", 7, Place(session="a", version=1, **place), state, note)
+    return InstanceView(
+        "wiki", "0", 7, Allocation(session="a", version=1, **allocation), state, note
+    )
 
 
-def waits(note: str = "", *, is_refused: bool = False, **place: Any) -> InstanceView:
-    return InstanceView("wiki", "1", 0, Place(version=1, **place), None, note, is_refused)
+def waits(note: str = "", *, is_refused: bool = False, **allocation: Any) -> InstanceView:
+    return InstanceView("wiki", "1", 0, Allocation(version=1, **allocation), None, note, is_refused)
 
 
 def reported(program: Program, *copies: InstanceView, wall: float = NOON) -> list[str]:
@@ -97,12 +101,14 @@ SICK: Final = "its health check failed 3 times: exit code 1"
 def test_a_service_is_a_problem_if_its_health_check_fails_after_a_restart() -> None:
     """Its restarts are minutes apart, and each of them was as good as the first."""
     checked = replace(SERVICE, task=Task(command=("wiki",), health=Health(command=("false",))))
-    sick, place = "info: wiki: its health check fails: exit code 1", Place(version=1)
+    sick, allocation = "info: wiki: its health check fails: exit code 1", Allocation(version=1)
     assert reported(checked, runs(trouble="exit code 1")) == [sick]
     for failures in range(1, 2 * FAILURES_MAX):
-        place = freed(checked, place, replace(FAILED, why=SICK), lived_s=START_GRACE_S + 2.0)
-        assert (place.failures, place.has_given_up) == (failures, False)
-        again = {"failures": failures, "ended": place.ended}
+        allocation = freed(
+            checked, allocation, replace(FAILED, why=SICK), lived_s=START_GRACE_S + 2.0
+        )
+        assert (allocation.failures, allocation.has_given_up) == (failures, False)
+        again = {"failures": failures, "ended": allocation.ended}
         text = f"wiki has failed {failures} times in a row"
         if failures < 3:
             text = f"wiki does not work after a restart: {SICK}"
@@ -130,9 +136,9 @@ def test_a_service_is_a_problem_if_its_health_check_fails_after_a_restart() -> N
     ],
 )
 def test_a_failed_run_of_a_schedule_is_a_problem_until_one_ends_well(
-    place: dict[str, Any], found: list[str]
+    allocation: dict[str, Any], found: list[str]
 ) -> None:
-    assert reported(HOURLY, waits(say(Code.NOT_DUE).text, due_wall=NOON, **place)) == found
+    assert reported(HOURLY, waits(say(Code.NOT_DUE).text, due_wall=NOON, **allocation)) == found
 
 
 def test_a_job_that_has_failed_is_a_problem_until_somebody_acts() -> None:
@@ -350,7 +356,9 @@ def test_an_agent_that_may_take_long_to_stop_is_listed(within_s: float) -> None:
     agent = Program(task=Task(agent=AgentCode(module="wiki"), stop_within_s=within_s))
     stored = StoredPrograms(
         programs={"wiki": StoredRecord(revision=3, record=agent)},
-        places={("wiki", "0"): StoredRecord(revision=7, record=Place(session="a", version=1))},
+        allocations={
+            ("wiki", "0"): StoredRecord(revision=7, record=Allocation(session="a", version=1))
+        },
     )
     states = {("a", 7): InstanceState("wiki", "0", 7, Phase.STOPPING, 60.0)}
     copies = instances_of(stored, states, {}, (), ())

@@ -6,7 +6,7 @@ import pytest
 
 from muster_protocol.programs.loading import loading
 from muster_protocol.programs.reasons import Code, Reason
-from muster_protocol.programs.records import Place, Program, Task
+from muster_protocol.programs.records import Allocation, Program, Task
 from muster_protocol.programs.released_reasons import OF_NOTE, received
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.placement import Choice, copying, is_refusal, why_none, why_not_moved
@@ -14,7 +14,7 @@ from muster_protocol.scheduler.progress_notes import reworded, step_of
 from muster_protocol.types import NodeId
 
 WEB = Program(task=Task(command=("serve",)))
-RUNNING = Place(session="s", node="a", version=1)
+RUNNING = Allocation(session="s", node="a", version=1)
 CHECKING = "the hosts check whether they can run it"
 
 

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from muster_protocol.programs.exchange import HostFacts, HostLoad, WorkerRenewal
 from muster_protocol.programs.records import (
     AgentCode,
+    Allocation,
     Drain,
     InstanceEnd,
-    Place,
     Program,
     StoredRecord,
     Task,
@@ -40,16 +40,16 @@ WALL = 1e6
 class Site:
     """Programs on n1, and hosts whose loads are set."""
 
-    def __init__(self, program: Program = AGENT, *, count: int = 6, **place: Any) -> None:
+    def __init__(self, program: Program = AGENT, *, count: int = 6, **allocation: Any) -> None:
         self.loads = {N1: IDLE, N2: IDLE}
         self.drains: dict[str, StoredRecord[Drain]] = {}
         self.memory = Memory()
         self.now = 0.0
         self.rebalancing = Rebalancing(now=0.0)
-        held = Place(**{"session": "s", "node": N1, "version": 1, **place})
+        held = Allocation(**{"session": "s", "node": N1, "version": 1, **allocation})
         self.stored = StoredPrograms(
             programs={f"a{n}": StoredRecord(1, program) for n in range(count)},
-            places={(f"a{n}", "0"): StoredRecord(2, held) for n in range(count)},
+            allocations={(f"a{n}", "0"): StoredRecord(2, held) for n in range(count)},
         )
 
     def hosts(self) -> Hosts:
@@ -57,12 +57,12 @@ class Site:
             node: ReportedWorker(node, WorkerRenewal(1, node, False, HostFacts(boot="b"), load))
             for node, load in self.loads.items()
         }
-        places = [(name, entry.record) for (name, _), entry in self.stored.places.items()]
-        copies = {N1: len(places)}
+        allocations = [(name, entry.record) for (name, _), entry in self.stored.allocations.items()]
+        copies = {N1: len(allocations)}
         return Hosts(
             workers=workers,
             counts=copies,
-            places=places,
+            allocations=allocations,
             drains=self.drains,
             names=NAMES,
             memory=lambda: self.memory,
@@ -165,11 +165,14 @@ def test_a_move_that_did_not_happen_is_not_tried_again_soon() -> None:
 def test_a_move_is_planned_again_if_the_host_has_died_since() -> None:
     site = Site(count=2)
     assert len(site.due(PLAN_INTERVAL_S)) == 1
-    there, here = Place(session="s", node=N2, version=1), Place(session="s", node=N1, version=1)
-    homes = site.stored.places
-    site.stored = replace(site.stored, places=dict.fromkeys(homes, StoredRecord(3, there)))
+    there, here = (
+        Allocation(session="s", node=N2, version=1),
+        Allocation(session="s", node=N1, version=1),
+    )
+    homes = site.stored.allocations
+    site.stored = replace(site.stored, allocations=dict.fromkeys(homes, StoredRecord(3, there)))
     assert site.due(PLAN_INTERVAL_S) == [], "they share a host again, and n1 is empty"
-    site.stored = replace(site.stored, places=dict.fromkeys(homes, StoredRecord(4, here)))
+    site.stored = replace(site.stored, allocations=dict.fromkeys(homes, StoredRecord(4, here)))
     assert len(site.due(PLAN_INTERVAL_S)) == 1
 
 

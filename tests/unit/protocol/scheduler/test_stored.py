@@ -12,13 +12,13 @@ from muster_protocol.programs.records import (
     PROGRAMS,
     RESUME,
     SESSIONS,
+    Allocation,
     Drain,
-    Place,
     Program,
     StoredRecord,
     Task,
     WorkerSession,
-    place_key,
+    allocation_key,
     record_bytes,
 )
 from muster_protocol.scheduler.stored import StoredPrograms, StoredReader
@@ -55,17 +55,17 @@ def store() -> Store:
 
 
 def test_each_record_has_its_revision(store: Store) -> None:
-    place, session = Place(session="5" * 32, node="1" * 32), WorkerSession(node="1" * 32)
+    allocation, session = Allocation(session="5" * 32, node="1" * 32), WorkerSession(node="1" * 32)
     store.put("colour", b"blue")  # a user's
     store.put(PROGRAMS + "web", record_bytes(WEB))
-    store.put(place_key("web", "0"), record_bytes(place))
+    store.put(allocation_key("web", "0"), record_bytes(allocation))
     store.put(SESSIONS + "5" * 32, record_bytes(session))
     store.put(DRAINS + "1" * 32, record_bytes(Drain()))
     store.put(f"{MOVES}web/0", record_bytes("n2"))
     stored = store.read()
     assert stored.revision == 6
     assert stored.programs == {"web": StoredRecord(2, WEB)}
-    assert stored.places == {("web", "0"): StoredRecord(3, place)}
+    assert stored.allocations == {("web", "0"): StoredRecord(3, allocation)}
     assert stored.sessions == {"5" * 32: StoredRecord(4, session)}
     assert stored.drains == {"1" * 32: StoredRecord(5, Drain())}
     assert stored.moves == {("web", "0"): StoredRecord(6, "n2")}

@@ -17,7 +17,7 @@ from muster_protocol.store.votes import VOTES
 
 LIMIT = 64 * 1024
 OF_SCHEDULER = (
-    records.PLACES, records.SESSIONS, records.DRAINS, records.MOVES, records.DATA, records.REMOVED,
+    records.ALLOCATIONS, records.SESSIONS, records.DRAINS, records.MOVES, records.DATA, records.REMOVED,
     records.FENCES, records.CLUSTER, records.RESUME, RESTORED,
 )  # fmt: skip
 OF_CLIENTS = (leases.LEASES, leases.LEASED, leases.LOCKS, PROBLEMS, SILENCES, VOTES, ACCESS)
@@ -54,7 +54,7 @@ def test_a_full_store_takes_only_new_records_of_the_cluster(prefix):
 
 
 def test_an_older_cluster_has_no_reserve_because_its_replicas_would_differ():
-    assert not Store(reserve.SINCE_VERSION - 1).takes(Put(records.PLACES + "new", b"x"))
+    assert not Store(reserve.SINCE_VERSION - 1).takes(Put(records.ALLOCATIONS + "new", b"x"))
 
 
 def test_agents_and_clients_cannot_use_up_the_reserve_of_the_scheduler():
@@ -63,7 +63,7 @@ def test_agents_and_clients_cannot_use_up_the_reserve_of_the_scheduler():
     assert store.registry.store_bytes > LIMIT
     assert store.takes(Put(leases.LOCKS + "new", b"x"))
     store.fill(leases.LOCKS)
-    assert store.takes(Put(records.PLACES + "new", b"x"))
+    assert store.takes(Put(records.ALLOCATIONS + "new", b"x"))
     assert store.takes(Put(records.PROGRAMS + "old", b"stopped"))
     assert not store.takes(Put(records.PROGRAMS + "old", bytes(2 * reserve.SMALL_CHANGE_BYTES)))
 

@@ -13,11 +13,11 @@ from muster_protocol.programs.reasons import Code
 from muster_protocol.programs.records import (
     LIVE,
     NO_MARK,
+    Allocation,
     DataRules,
     InstanceEnd,
     NewestReplica,
     Origin,
-    Place,
     Program,
     Task,
     VolumeVersion,
@@ -47,10 +47,10 @@ def has(term: int, number: int = LIVE, *, wall: float = WALL - 20) -> HostData:
     return HostData("wiki", VolumeVersion(term, number), wall)
 
 
-def ended(epoch: int, where: NodeId = A, **origin: Any) -> Place:
-    """The place of a replica that ended 5 s ago, and that began with the data of `origin`."""
+def ended(epoch: int, where: NodeId = A, **origin: Any) -> Allocation:
+    """The allocation of a replica that ended 5 s ago, and that began with the data of `origin`."""
     end = InstanceEnd(node=where, epoch=epoch, wall=WALL - 5)
-    return Place(node=where, ended=end, origin=Origin(cluster=CLUSTER, **origin))
+    return Allocation(node=where, ended=end, origin=Origin(cluster=CLUSTER, **origin))
 
 
 def known(found: dict[NodeId, HostData | None], **more: Any) -> KnownData:
@@ -68,16 +68,16 @@ DARK = {"quorate_since": WALL - 15}
 """The quorum is back since 15 s."""
 RESTORED = "d" * 32
 
-CASES: dict[str, tuple[DataRules, Place, KnownData, str]] = {
+CASES: dict[str, tuple[DataRules, Allocation, KnownData, str]] = {
     "a first start, and no host has the directory": (
-        RULES, Place(), known({A: None, B: None}), "abc"[:2]),
+        RULES, Allocation(), known({A: None, B: None}), "abc"[:2]),
     "a first start where a package has made the directory": (
-        RULES, Place(), known({A: None, B: UNMARKED}), "b"),
+        RULES, Allocation(), known({A: None, B: UNMARKED}), "b"),
     "a first start, and two hosts have the directory": (
-        RULES, Place(), known({A: UNMARKED, B: UNMARKED, C: None}),
+        RULES, Allocation(), known({A: UNMARKED, B: UNMARKED, C: None}),
         "its volume exists on a, b: muster data use NAME HOST"),
     "the unit runs already on one of them": (
-        RULES, Place(), known({A: UNMARKED, B: UNMARKED}, home=B), "b"),
+        RULES, Allocation(), known({A: UNMARKED, B: UNMARKED}, home=B), "b"),
     "a planned stop: two hosts have all": (
         RULES, ended(9), known({A: has(9), B: has(9), C: has(7)}), "ab"),
     "its host died, and is back": (RULES, ended(9), known({A: has(9), B: has(9, 10)}), "a"),
@@ -165,13 +165,13 @@ def outcome(choice: DataChoice) -> str:
 
 @pytest.mark.parametrize("case", CASES)
 def test_a_program_starts_where_its_newest_data_are(case: str) -> None:
-    rules, place, facts, expected = CASES[case]
-    assert outcome(choose(rules, place, facts)) == expected
+    rules, allocation, facts, expected = CASES[case]
+    assert outcome(choose(rules, allocation, facts)) == expected
 
 
 def _lost(case: str) -> Lost:
-    rules, place, facts, _ = CASES[case]
-    return choose(rules, place, facts).origin.lost
+    rules, allocation, facts, _ = CASES[case]
+    return choose(rules, allocation, facts).origin.lost
 
 
 def test_changes_that_a_start_lacks_are_kept_aside() -> None:
@@ -190,10 +190,10 @@ def test_all_that_a_person_has_not_chosen_is_kept_aside() -> None:
 
 
 def test_a_volume_that_was_given_up_can_be_chosen_again() -> None:
-    place = ended(12, B, lost=((VolumeVersion(9, 10), VolumeVersion(11, LIVE)),))
+    allocation = ended(12, B, lost=((VolumeVersion(9, 10), VolumeVersion(11, LIVE)),))
     facts = known({A: has(9), B: has(12)}, newest=NewestReplica(term=12, seen=WALL))
-    assert outcome(choose(RULES, place, facts)) == "b"
-    choice = choose(DataRules(use="a", use_wall=WALL), place, facts)
+    assert outcome(choose(RULES, allocation, facts)) == "b"
+    choice = choose(DataRules(use="a", use_wall=WALL), allocation, facts)
     assert outcome(choice) == "a 15"
     assert arrival(VolumeVersion(9, 10), 21, choice.origin.lost) == "take"
     assert arrival(VolumeVersion(11, 3), 21, choice.origin.lost) == "aside"
@@ -215,22 +215,22 @@ def test_a_restored_backup_overwrites_nothing() -> None:
 
 
 def test_a_restored_backup_overwrites_nothing_after_a_start_that_never_took_place() -> None:
-    rules, place, facts, _ = CASES["a restored backup, and all hosts are there"]
-    again = replace(ended(21, B), origin=choose(rules, place, facts).origin)
+    rules, allocation, facts, _ = CASES["a restored backup, and all hosts are there"]
+    again = replace(ended(21, B), origin=choose(rules, allocation, facts).origin)
     lost = choose(rules, again, known({A: has(9), B: has(15, 3), C: None})).origin.lost
     assert arrival(VolumeVersion(9, LIVE), 22, lost) == "aside"
 
 
 def test_a_choice_after_a_restored_backup_overwrites_nothing() -> None:
-    _, place, facts, _ = CASES["a restored backup, and all hosts are there"]
-    choice = choose(DataRules(use="b", use_wall=WALL), place, facts)
+    _, allocation, facts, _ = CASES["a restored backup, and all hosts are there"]
+    choice = choose(DataRules(use="b", use_wall=WALL), allocation, facts)
     assert arrival(VolumeVersion(14, LIVE), 21, choice.origin.lost) == "aside"
 
 
 def test_the_loss_of_a_start_that_never_took_place_is_forgotten() -> None:
     """Its host may have the newest data all the same."""
-    rules, place, facts, _ = CASES["its host died: the copy lacks 15 s"]
-    origin = choose(rules, place, facts).origin
+    rules, allocation, facts, _ = CASES["its host died: the copy lacks 15 s"]
+    origin = choose(rules, allocation, facts).origin
     again = replace(ended(21, B), origin=origin)
     choice = choose(rules, again, known({A: has(9), B: has(9, 10)}))
     assert outcome(choice) == "a"
@@ -240,10 +240,10 @@ def test_the_loss_of_a_start_that_never_took_place_is_forgotten() -> None:
 def test_an_old_loss_is_never_forgotten() -> None:
     origin = Origin(cluster=CLUSTER)
     for epoch in range(30, 30 + 2 * LOST_MAX):
-        place = replace(ended(epoch), origin=origin)
+        allocation = replace(ended(epoch), origin=origin)
         newest = NewestReplica(term=epoch, mark=VolumeVersion(epoch, 5))
         facts = replace(known({B: has(epoch, 5)}, newest=newest), revision=epoch)
-        origin = choose(RULES, place, facts).origin
+        origin = choose(RULES, allocation, facts).origin
     assert len(origin.lost) == LOST_MAX
     assert arrival(VolumeVersion(30, LIVE), 1_000, origin.lost) == "aside"
 
@@ -285,9 +285,9 @@ def test_among_equal_marks_an_edited_volume_is_newest() -> None:
     ids=["shutdown", "partition", "crash", "dead host"],
 )
 def test_after_an_orderly_stop_an_older_replica_is_not_used(end, waits) -> None:
-    place = ended(9)
-    place = replace(place, ended=replace(place.ended, **end))
-    choice = choose(RULES, place, known({B: has(9, 10)}))
+    allocation = ended(9)
+    allocation = replace(allocation, ended=replace(allocation.ended, **end))
+    choice = choose(RULES, allocation, known({B: has(9, 10)}))
     assert choice.nodes == (() if waits else (B,))
     assert choice.why_not.endswith("its final snapshot has not left a") is waits
 

@@ -30,7 +30,7 @@ from muster_protocol.programs.exchange import (
     NewCheck,
     Order,
     Poke,
-    RenewalAnswer,
+    RenewalReply,
     RunInstance,
     SendRenewal,
     StopInstance,
@@ -140,14 +140,14 @@ class Worker:
             return WorkerReloaded({})
         return {"poke": Poke, "stop": StopRequested, "awake": DeadlineReached}[what]()
 
-    def _answer(self, what: str, rest: str) -> RenewalAnswer:
+    def _answer(self, what: str, rest: str) -> RenewalReply:
         settings = dict(re.findall(r"(sent|revision) ([\d.]+)", rest))
         at = float(settings.get("sent", self._renewals[-1][0]))
         renew = next(sent.renew for when, sent in self._renewals if abs(when - at) < 0.005)
         self._revision += 1
         revision = int(settings.get("revision", self._revision))
         orders = None if ":" not in rest else tuple(map(_order, COPY.findall(rest)))
-        return RenewalAnswer(
+        return RenewalReply(
             renew.number, renew.session, b"", orders, is_closed=what == "closed", revision=revision
         )
 
@@ -216,7 +216,7 @@ def test_users_learn_of_the_limit_that_a_job_has_exceeded(limit_s: float, descri
     machine.handle(DeadlineReached(), now=0.0)
     task = Task(command=("dump",), once=True, may_overlap=True, limit_s=limit_s)
     run = RunInstance("dump", "0", 12, 1, task)
-    machine.handle(RenewalAnswer(1, "1" * 32, b"", (run,), revision=1), now=0.1)
+    machine.handle(RenewalReply(1, "1" * 32, b"", (run,), revision=1), now=0.1)
     life = machine.instances[12]
     machine.handle(DeadlineReached(), now=0.1 + limit_s)
     machine.handle(Exited(12, 0), now=0.2 + limit_s)
@@ -239,7 +239,7 @@ def test_a_worker_renews_before_each_batch_of_a_crowd() -> None:
     started = 0
     for turn in range(1, 100):
         now, renew = 0.1 * turn, renewals[-1].renew
-        answer = RenewalAnswer(renew.number, renew.session, b"", orders, revision=turn)
+        answer = RenewalReply(renew.number, renew.session, b"", orders, revision=turn)
         effects = machine.handle(answer, now=now)
         launched = [effect.run.epoch for effect in effects if isinstance(effect, Launch)]
         assert len(launched) <= BATCH_MAX
@@ -257,7 +257,7 @@ def test_a_renewal_reports_what_each_instance_uses() -> None:
     machine = WorkerMachine(facts=HostFacts(boot="b"), fresh_id=lambda: "1" * 32, now=0.0)
     first = _renewals(machine.handle(DeadlineReached(), now=0.0))[0].renew
     orders = tuple(RunInstance(name, "0", epoch, 1, Task()) for epoch, name in enumerate("ab", 7))
-    machine.handle(RenewalAnswer(1, first.session, b"", orders, revision=1), now=0.1)
+    machine.handle(RenewalReply(1, first.session, b"", orders, revision=1), now=0.1)
     measured = Measured(HostLoad(memory=0.5), {7: Usage(2**20, 0.5)})
     assert not _renewals(machine.handle(measured, now=0.2)), "this is no news"
     renew = _renewals(machine.handle(DeadlineReached(), now=2.0))[0].renew

@@ -112,9 +112,9 @@ async def _check_single(client: DaemonClient, agent: str) -> None:
     if row is None or (program := row.program) is None or program.keyed:
         return  # the call itself says what is wrong
     if program.everywhere or program.replicas > 1:
-        why = f"{agent} has several instances, and each knows only its own idempotency keys"
+        reason = f"{agent} has several instances, and each knows only its own idempotency keys"
         hint = f"name one, as in /v1/agents/{agent}/INSTANCE/ACTION, or leave the header out"
-        raise ApiError("usage", why, hint)
+        raise ApiError("usage", reason, hint)
     client.single_agents[agent] = now + SINGLE_TTL_S
 
 

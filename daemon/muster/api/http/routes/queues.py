@@ -150,7 +150,7 @@ async def get_queue(request: Incoming[QueueQuery, None]) -> QueueView:
 
 async def put_job(request: Incoming[Named, NewJob]) -> JobId:
     job = request.body
-    # A queue remembers the id of a job for much longer than its answer to a call.
+    # A queue remembers the id of a job for much longer than its reply to a call.
     derived = request.idempotent_id(request.params.name, job)
     if job.id and derived is not None:
         raise UsageError(f"a job with an id is put only once: leave out the {IDEMPOTENCY_KEY}")
@@ -215,9 +215,9 @@ async def release_job(request: Incoming[JobPath, Receipt]) -> DoneResult:
 async def _end(request: Incoming[JobPath, Any], **outcome: Any) -> None:
     id_ = request.params.id
     ended = EndedJob(id_, request.body.tries, token=request.body.token, **outcome)
-    answers = await _ask(request, "end", tuple[bool | str], ended=[ended])
-    if answers[0] is not True:
-        raise ApiError("conflict", f"the job {id_} cannot end this way: {answers[0]}", LOST_HINT)
+    replies = await _ask(request, "end", tuple[bool | str], ended=[ended])
+    if replies[0] is not True:
+        raise ApiError("conflict", f"the job {id_} cannot end this way: {replies[0]}", LOST_HINT)
 
 
 ROUTES: Final = (

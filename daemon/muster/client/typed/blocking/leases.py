@@ -24,7 +24,7 @@ POLL_INTERVAL_S = 0.05
 """How often a task checks whether another one has released a lock."""
 
 MARGIN_S = 2.0
-"""How much longer the client waits than the daemon, whose answer says more than a timeout."""
+"""How much longer the client waits than the daemon, whose reply says more than a timeout."""
 
 
 def deadline(timeout_s: float | None) -> float:

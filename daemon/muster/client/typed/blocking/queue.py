@@ -197,8 +197,8 @@ class Queue:
         left_s = timeout_s
         while True:
             within_s = min(left_s, RESULT_TIMEOUT_S)
-            answer = self._call("result", id=job, within_s=within_s)
-            row = msgspec.convert(answer, JobRow)
+            reply = self._call("result", id=job, within_s=within_s)
+            row = msgspec.convert(reply, JobRow)
             if row.state == "done":
                 return row.data
             if row.state == "failed":
@@ -212,8 +212,8 @@ class Queue:
     def view(self, state: str = "", *, limit: int = 100) -> QueueView:
         """Return the `counts` of jobs by state, and up to `limit` `jobs`. `state` lists only those
         that are "waiting", "planned", "running", "failed" or "done"."""
-        answer = self._call("show", state=state, limit=limit)
-        return msgspec.convert(answer, QueueView)
+        reply = self._call("show", state=state, limit=limit)
+        return msgspec.convert(reply, QueueView)
 
     def _call(self, action: str, **params: Any) -> Any:
         """Call the queue, and retry while it is overloaded."""
@@ -230,14 +230,14 @@ class Queue:
         answered."""
         while True:
             try:
-                answer = self._call(action, **params)
+                reply = self._call(action, **params)
             except (*TRANSIENT, OutcomeUnknown) as error:
                 if isinstance(error, Unreachable) and not self._has_answered:
                     raise
                 self._client._pause(RETRY_INTERVAL_S)
             else:
                 self._has_answered = True
-                return answer
+                return reply
 
 
 class Job:
@@ -344,16 +344,20 @@ class Job:
             text = "the job %s of %s has raised an exception in try %d (call %s)"
             _LOG.exception(text, self.id, self._queue.name, self.tries, self.trace_id)
 
-    def _failure(self, why: object, again_in_s: float | None = None) -> EndedJob:
+    def _failure(self, reason: object, again_in_s: float | None = None) -> EndedJob:
         """Note that this attempt must not count as done, and return its end."""
-        self._attempt.failure = type(why).__name__  # in case that its `__str__` raises
-        text = f"{type(why).__name__}: {why}" if isinstance(why, BaseException) else str(why)
+        self._attempt.failure = type(reason).__name__  # in case that its `__str__` raises
+        text = (
+            f"{type(reason).__name__}: {reason}"
+            if isinstance(reason, BaseException)
+            else str(reason)
+        )
         # An error may quote a file name that is not UTF-8, or be too large for a call.
         text = text[:ERROR_BYTES_MAX].encode(errors="backslashreplace").decode() or "failed"
         self._attempt.failure = text
         traceback = ""
-        if isinstance(why, BaseException) and why.__traceback__ is not None:
-            traceback = traces.shortened(traces.format_error(why)[0], ERROR_BYTES_MAX)
+        if isinstance(reason, BaseException) and reason.__traceback__ is not None:
+            traceback = traces.shortened(traces.format_error(reason)[0], ERROR_BYTES_MAX)
         return self._attempt.ending(why=text, again_in_s=again_in_s, traceback=traceback)
 
     def _end(self, end: EndedJob, outcome: str) -> None:
@@ -365,17 +369,17 @@ class Job:
             return
         renewer = self._queue._client._renewer
         earlier = renewer.finished_before(attempt)
-        answer, *_ = self._queue._call_with_retries(
+        reply, *_ = self._queue._call_with_retries(
             "end", ended=[end, *(each.end for each in earlier)]
         )
         for each in earlier:
             each.is_reported = True
         renewer.ended(attempt, earlier)
-        if answer is not True:
+        if reply is not True:
             attempt.is_lost = True
-            why = answer or "another consumer has it, or it was dropped"  # an earlier release
+            reason = reply or "another consumer has it, or it was dropped"  # an earlier release
             hint = f"muster queue {self._queue.name} shows its state"
-            raise LeaseLost(f"the job {self.id} cannot end this way: {why}", hint)
+            raise LeaseLost(f"the job {self.id} cannot end this way: {reason}", hint)
         attempt.end = end
         attempt.ended_by = outcome
         attempt.has_ended = True
@@ -565,9 +569,7 @@ class _Consumer:
         except CallRefused as error:
             if error.reason != "not-saved":
                 raise
-            self.queue._client._pause(
-                TAKE_TIMEOUT_S
-            )  # the store is full, which the status reports
+            self.queue._client._pause(TAKE_TIMEOUT_S)  # the store is full, which the status reports
             return None
         except UsageError:
             if not prefetch:

@@ -1,7 +1,7 @@
 """Finds nodes in Consul, and registers this one there.
 
 `find` asks for the nodes with a blocking query: Consul answers when something has changed, or after
-a while. Its documentation has four rules for clients, because an index can be wrong and an answer
+a while. Its documentation has four rules for clients, because an index can be wrong and a reply
 can come at once. They are marked below.
 """
 
@@ -36,7 +36,7 @@ again."""
 
 QUERY_INTERVAL_S: Final = 15.0
 BURST: Final = 2
-"""While the answers change all the time, there is one query in `QUERY_INTERVAL_S`, after this many
+"""While the replies change all the time, there is one query in `QUERY_INTERVAL_S`, after this many
 at once."""
 
 
@@ -62,7 +62,7 @@ class ConsulSource:
 
     name = "consul"
     timeout_s = 45.0
-    """`WAIT_S`, `QUERY_INTERVAL_S`, and some time for the answers."""
+    """`WAIT_S`, `QUERY_INTERVAL_S`, and some time for the replies."""
     interval_s = 0.0
 
     def __init__(
@@ -96,7 +96,7 @@ class ConsulSource:
         except ValueError as error:
             raise SourceFailed(f"Consul's answer is not understood: {error}") from error
         # Rule 1: begin anew if the index goes backwards. Rule 2: an index of 0 would never wait.
-        # Rule 3, an answer may bring nothing new, needs no code: each search returns all nodes.
+        # Rule 3, a reply may bring nothing new, needs no code: each search returns all nodes.
         self._index = 0 if newest < index else max(1, newest)
         return _addresses(instances, me.label)
 

@@ -88,11 +88,11 @@ class Responder(Protocol):
 class ZeroconfResponder(ServiceListener):
     """A `Responder` on a network."""
 
-    def __init__(self, me: Presence, label: str, on_news: Callable[[], None]) -> None:
-        """`on_news` is called in a thread of zeroconf when `addresses` may have changed."""
+    def __init__(self, me: Presence, label: str, on_change: Callable[[], None]) -> None:
+        """`on_change` is called in a thread of zeroconf when `addresses` may have changed."""
         self._me = me
         self._label = label
-        self._on_news = on_news
+        self._on_change = on_change
         self._zeroconf: Zeroconf | None = None
         self._is_closed = False
         self._found: dict[str, tuple[Address, ...]] = {}
@@ -141,7 +141,7 @@ class ZeroconfResponder(ServiceListener):
             ServiceInfo(SERVICE, name)
             if len(self._found) < NAMES_MAX:
                 self._found.setdefault(name, ())
-            self._on_news()
+            self._on_change()
 
     def update_service(self, zc: Zeroconf, type_: str, name: str) -> None:
         self.add_service(zc, type_, name)
@@ -203,9 +203,9 @@ class MdnsSource:
     def _wake(self, token: trio.lowlevel.TrioToken) -> None:
         """Wake the search, from another thread."""
         with contextlib.suppress(trio.RunFinishedError):
-            token.run_sync_soon(self._on_news, idempotent=True)
+            token.run_sync_soon(self._on_change, idempotent=True)
 
-    def _on_news(self) -> None:
+    def _on_change(self) -> None:
         self._news.set()
 
     async def _in_thread(self, work: Callable[[], T]) -> T:

@@ -165,11 +165,11 @@ class MulticastSource:
             salt = self._entropy.token_bytes(BOOT_SALT_BYTES)
             sealer = PacketSealer(self._keys(), node_id=me.node, boot_salt=salt)
             deadline = self._clock.now() + timeout_s
-            has_news = False
-            while not has_news and self._clock.now() < deadline:
+            has_changes = False
+            while not has_changes and self._clock.now() < deadline:
                 self._announce(joined, sealer)
                 with self._clock.move_on_at(min(deadline, joined.announcer.deadline)):
-                    has_news = await self._listen(joined, sealer)
+                    has_changes = await self._listen(joined, sealer)
         except OSError:
             await self.close()
             raise
@@ -202,7 +202,7 @@ class MulticastSource:
         """Wait for packets. Returns whether they had a new address."""
         await joined.group.wait()
         await self._clock.sleep(GATHER_S)
-        has_news = False
+        has_changes = False
         for _ in range(PACKETS_MAX):
             received = joined.group.read()
             if received is None:
@@ -215,5 +215,5 @@ class MulticastSource:
                 ):
                     self._refuse(error, received[1])
                 continue
-            has_news = joined.announcer.add(announcement, now=self._clock.now()) or has_news
-        return has_news
+            has_changes = joined.announcer.add(announcement, now=self._clock.now()) or has_changes
+        return has_changes

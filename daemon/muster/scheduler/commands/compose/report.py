@@ -30,9 +30,9 @@ class Report:
         self._decisions: set[str] = set()
         self._work = 0
 
-    def refuse(self, where: str, why: str) -> None:
+    def refuse(self, where: str, reason: str) -> None:
         """`where`: the service and the key, such as "db: ports"."""
-        self._refusals[f"{where}: {why}"] = None
+        self._refusals[f"{where}: {reason}"] = None
 
     @contextlib.contextmanager
     def at(self, where: str) -> Iterator[None]:

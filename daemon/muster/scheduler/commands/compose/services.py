@@ -247,8 +247,8 @@ class Service:
         for name, written in given.items():
             value = self._project.variables.get(name) if written is None else values.typed(written)
             if written not in (None, value):
-                why = "as Compose reads it: quotes would keep it"
-                self._note(f"`environment`: {name} is {value}, not {written}, {why}")
+                reason = "as Compose reads it: quotes would keep it"
+                self._note(f"`environment`: {name} is {value}, not {written}, {reason}")
             if value is None:
                 found.pop(name, None)
             else:

@@ -198,5 +198,5 @@ def _program(name: str, table: dict[str, Any], project: Project, context: Contex
         return completed(fields["program"], name=name, files=(), size=0)
     except UsageError as error:
         names = [member["name"] for member in table["members"]]
-        why = re.sub(r"^member ([0-9]+)", lambda match: names[int(match[1]) - 1], str(error))
-        raise UsageError(why) from error
+        reason = re.sub(r"^member ([0-9]+)", lambda match: names[int(match[1]) - 1], str(error))
+        raise UsageError(reason) from error

@@ -61,8 +61,8 @@ class Storage:
                     service.table.setdefault(key, []).append(entry)
             has_data = any("ro" not in mount.options for mount in service.mounts)
             if DATABASE.fullmatch(service.table["image"]) and not has_data:
-                why = "this database has no volume, so each restart loses its data: add one"
-                self._report.ask(why, service.name)
+                reason = "this database has no volume, so each restart loses its data: add one"
+                self._report.ask(reason, service.name)
 
     def _new_folder(self, name: str) -> str:
         while name in self._folders:
@@ -115,8 +115,8 @@ class Storage:
         if mount.kind == "volume":
             return "volume", f"{self._volume(service, mount)}:{inside}"
         if ENGINE_SOCKET.fullmatch(mount.source):
-            why = "no Docker is there, and containers that are started through it would not move"
-            raise UsageError(f"{mount.source}: {why}")
+            reason = "no Docker is there, and containers that are started through it would not move"
+            raise UsageError(f"{mount.source}: {reason}")
         if self._stays(mount):
             if "ro" not in mount.options:
                 how = "use a named volume or a relative path, or add :ro"

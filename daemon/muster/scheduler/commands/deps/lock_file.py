@@ -28,8 +28,8 @@ def packed_lock(
     files: dict[str, str] = {}
     for package in sorted(dict.fromkeys(packages), key=lambda each: each.name):
         if urllib.parse.urlsplit(package.url).password:
-            why = f"the URL of {package.name} has a password, which all hosts would store"
-            raise UsageError(f"{wanted.file}: {why}: put it into ~/.netrc")
+            reason = f"the URL of {package.name} has a password, which all hosts would store"
+            raise UsageError(f"{wanted.file}: {reason}: put it into ~/.netrc")
         line = package.pin
         if package.path is not None:
             place, its_files = _place(wanted, package.path)
@@ -74,8 +74,12 @@ def _place(wanted: Requirements, path: Path) -> tuple[Path, dict[str, str]]:
         root = wanted.workspace
         place = WORKSPACE_FOLDER / path.relative_to(root)
     else:
-        why = f"{wanted.file} needs {os.path.relpath(path, wanted.file.parent)}, which no host has"
-        raise UsageError(f"{why}: move it into the project's directory, or publish it on an index")
+        reason = (
+            f"{wanted.file} needs {os.path.relpath(path, wanted.file.parent)}, which no host has"
+        )
+        raise UsageError(
+            f"{reason}: move it into the project's directory, or publish it on an index"
+        )
     if path.is_file():
         return place, {str(place): str(path)}
     sent = map(Path, packing.project_files(str(root)).values())

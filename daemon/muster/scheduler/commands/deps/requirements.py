@@ -66,8 +66,8 @@ def of_script(script: Path, root: Path | None = None) -> Requirements:
     if len(headers) > 1:
         raise UsageError(f"{script} has more than one `# /// script` header")
     if not headers and re.search(r"(?m)^# ///( script)?[ \t]+$", _read(script)):
-        why = "a `# ///` line of its header ends with spaces, which PEP 723 does not allow"
-        raise UsageError(f"{script}: {why}: remove them")
+        reason = "a `# ///` line of its header ends with spaces, which PEP 723 does not allow"
+        raise UsageError(f"{script}: {reason}: remove them")
     if not headers and re.search(r"(?m)^# /// script$", _read(script)):
         raise UsageError(f"the header of {script} is not closed: end its comments with `# ///`")
     if not headers:

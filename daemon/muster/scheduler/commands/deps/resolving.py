@@ -69,11 +69,11 @@ class Resolver:
             found = self._locked(added) if self._wanted.has_uv_lock else self._resolved(added)
             found = [built for each in found if (built := self._as_built(each))]
         except UvFailed as error:
-            why = f"{self._wanted.file}: {error}"
+            reason = f"{self._wanted.file}: {error}"
             for name, version in MINIMUM_VERSIONS.items():
                 if f"{name}>={version}" in str(error):
-                    why += f" (muster itself needs {name}>={version})"
-            raise UsageError(why) from error
+                    reason += f" (muster itself needs {name}>={version})"
+            raise UsageError(reason) from error
         return [pip_files.with_listed_hashes(each, self._lines) for each in found]
 
     def _resolved(self, *more: str | Path) -> list[Package]:

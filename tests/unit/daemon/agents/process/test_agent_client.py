@@ -12,7 +12,7 @@ from muster.agents.process.agent_client import (
     MARGIN_S,
     AgentClient,
 )
-from muster_protocol.agents.link import AgentCall, CallAnswer, CallLost, CallOutcome
+from muster_protocol.agents.link import AgentCall, CallLost, CallOutcome, CallReply
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
 
@@ -20,7 +20,7 @@ from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
 async def test_a_call_ends_after_its_time_out(autojump_clock: MockClock) -> None:
     calls: list[AgentCall] = []
 
-    async def never(call: AgentCall) -> CallAnswer:
+    async def never(call: AgentCall) -> CallReply:
         calls.append(call)
         await trio.sleep_forever()
 
@@ -36,9 +36,9 @@ async def test_a_call_ends_after_its_time_out(autojump_clock: MockClock) -> None
 async def test_a_call_goes_on_after_the_daemon_has_restarted() -> None:
     calls: list[AgentCall] = []
 
-    async def ask(call: AgentCall) -> CallAnswer | CallLost:
+    async def ask(call: AgentCall) -> CallReply | CallLost:
         calls.append(call)
-        return CallLost(0) if len(calls) == 1 else CallAnswer(0, encode(CallOutcome(5)))
+        return CallLost(0) if len(calls) == 1 else CallReply(0, encode(CallOutcome(5)))
 
     assert await AgentClient(ask, "id").call("jobs", "Take", {}) == 5
     first, second = calls
@@ -49,9 +49,9 @@ async def test_a_call_goes_on_after_the_daemon_has_restarted() -> None:
 async def test_a_further_try_repeats_the_calls_that_it_makes_again() -> None:
     calls: dict[tuple[str, bytes], list[str]] = {}
 
-    async def ask(call: AgentCall) -> CallAnswer:
+    async def ask(call: AgentCall) -> CallReply:
         calls.setdefault((call.agent, call.params), []).append(call.session)
-        return CallAnswer(0, encode(CallOutcome()))
+        return CallReply(0, encode(CallOutcome()))
 
     others = AgentClient(ask, "id")
     for items in (["tea", "tea", "milk"], ["rice", "milk", "tea"]):
@@ -67,7 +67,7 @@ async def test_a_further_try_repeats_the_calls_that_it_makes_again() -> None:
 async def test_parameters_that_no_message_can_carry_are_refused() -> None:
     """Otherwise, they would end the process with all its agents."""
 
-    async def ask(call: AgentCall) -> CallAnswer:
+    async def ask(call: AgentCall) -> CallReply:
         raise AssertionError("it is sent")
 
     with pytest.raises(UsageError, match="its parameters have 7000"):
@@ -78,7 +78,7 @@ async def test_agents_that_call_in_a_circle_are_stopped_soon() -> None:
     """Otherwise, each of them would do so until it runs no more actions."""
     calls: list[AgentCall] = []
 
-    async def passed_on(call: AgentCall) -> CallAnswer:
+    async def passed_on(call: AgentCall) -> CallReply:
         """The agent calls itself."""
         calls.append(call)
         await AgentClient(passed_on, "id", call.above).call("ring", "Pass", {"on": 1})

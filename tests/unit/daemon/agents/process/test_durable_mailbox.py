@@ -27,7 +27,7 @@ from muster.runtime.directives import (
 )
 from muster.runtime.entries import UnreadableEntry
 from muster_protocol.agents.gate import Gate, Save
-from muster_protocol.agents.link import OUTCOMES, AgentCall, CallAnswer, Ending
+from muster_protocol.agents.link import OUTCOMES, AgentCall, CallReply, Ending
 from muster_protocol.agents.ownership import NotSaved, Saved
 from muster_protocol.agents.planned import ENDED, opened
 from muster_protocol.agents.state import SAVED_STATES, SavedState, SavedTimer
@@ -287,7 +287,7 @@ class Story:
         return Called(call, functools.partial(self._answer, f"{caller}{number}"))
 
     def _answer(self, caller: str, ending: Ending) -> None:
-        if not isinstance(ending, CallAnswer):
+        if not isinstance(ending, CallReply):
             self._said.append(f"{caller}: {type(ending).__name__}")
             return
         outcome = OUTCOMES.decode(ending.outcome)

@@ -19,7 +19,7 @@ from muster_protocol.agents.link import (
     OUTCOMES,
     AgentCall,
     AgentOpened,
-    CallAnswer,
+    CallReply,
     CancelCall,
     Ending,
     Message,
@@ -111,7 +111,7 @@ async def test_a_bug_in_an_action_is_the_answer_and_the_agent_goes_on(name: str,
                 run.receive(StateSaved("speaker", 7, saves[-1].expected, revision))
             await trio.testing.wait_all_tasks_blocked()
             (ending,) = endings
-            assert isinstance(ending, CallAnswer)
+            assert isinstance(ending, CallReply)
             assert OUTCOMES.decode(ending.outcome).refusal
             run.stop()
 
@@ -147,7 +147,7 @@ async def test_a_call_whose_caller_has_left_ends_or_never_begins() -> None:
             assert endings == [NotHere(0)]
             assert run.caller_left(CancelCall("waiter", "s1", 1))
             await save(run, sent)
-            assert isinstance(endings[1], CallAnswer)
+            assert isinstance(endings[1], CallReply)
             assert OUTCOMES.decode(endings[1].outcome).refusal == "unknown-outcome"
             run.stop()
 

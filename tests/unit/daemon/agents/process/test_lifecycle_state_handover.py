@@ -22,7 +22,7 @@ from muster_protocol.agents.link import (
     OUTCOMES,
     AgentCall,
     AgentOpened,
-    CallAnswer,
+    CallReply,
     Ending,
     Message,
     OpenAgent,
@@ -113,7 +113,7 @@ class Cluster:
         answer = await self._ask(
             epoch, AgentCall(0, "counter", action, encode(params), f"c{next(self._numbers)}", 1)
         )
-        return OUTCOMES.decode(answer.outcome).value if isinstance(answer, CallAnswer) else None
+        return OUTCOMES.decode(answer.outcome).value if isinstance(answer, CallReply) else None
 
     async def _ask(self, epoch: int, call: AgentCall) -> Ending:
         endings: list[Ending] = []

@@ -162,7 +162,7 @@ async def test_an_answer_does_not_overtake_a_signal(autojump_clock, kind):
         (save,) = await daemon.exchange(daemon.call("announce"))
         assert not save.answers
         sent = await daemon.exchange(daemon.saved(save))
-        assert [type(each) for each in sent] == [link.PublishSignal, link.CallAnswer]
+        assert [type(each) for each in sent] == [link.PublishSignal, link.CallReply]
 
 
 async def test_large_answers_follow_their_save(autojump_clock):

@@ -23,8 +23,8 @@ from muster.testing import Cluster
 from muster_protocol.agents.link import (
     AgentCall,
     AgentOpened,
-    CallAnswer,
     CallLost,
+    CallReply,
     NotHere,
     OpenAgent,
     SaveState,
@@ -388,7 +388,7 @@ async def test_a_shard_ends_when_its_last_save_is_done_although_an_action_runs(a
             shard.stop()
             await trio.sleep(10.0)
             shard.receive(StateSaved(agent, 7, 1, 2))
-    assert [type(ending) for ending in endings] == [CallAnswer, CallLost]
+    assert [type(ending) for ending in endings] == [CallReply, CallLost]
 
 
 @muster.action(name="Think", timeout_s=HOUR)
@@ -411,7 +411,7 @@ class KeyedThinker(Thinker):
     keyed = True
 
 
-@pytest.mark.parametrize(("stop_within_s", "ending"), [(5.0, CallLost), (120.0, CallAnswer)])
+@pytest.mark.parametrize(("stop_within_s", "ending"), [(5.0, CallLost), (120.0, CallReply)])
 @pytest.mark.parametrize(("kind", "agent"), [(Thinker, "chat"), (KeyedThinker, "chat/17/anna")])
 async def test_running_actions_have_the_time_of_stop_after_and_no_other_begins(
     autojump_clock, caplog, monkeypatch, kind, agent, stop_within_s, ending
@@ -440,7 +440,7 @@ async def test_running_actions_have_the_time_of_stop_after_and_no_other_begins(
             agents.runs[7].receive_call(call, endings.append)
         await trio.sleep(1.0)
         agents.runs[7].stop()
-    assert [type(each) for each in endings] == [CallAnswer, ending]
+    assert [type(each) for each in endings] == [CallReply, ending]
     assert trio.current_time() < min(2.0 + stop_within_s, 62.0)
     assert keys == ["anna" * kind.keyed]
 

@@ -25,7 +25,7 @@ from muster.runtime.directives import (
     Started,
 )
 from muster_protocol.agents.gate import Gate, Save
-from muster_protocol.agents.link import OUTCOMES, AgentCall, CallAnswer
+from muster_protocol.agents.link import OUTCOMES, AgentCall, CallReply
 from muster_protocol.agents.ownership import Saved
 from muster_protocol.agents.planned import planned_in
 from muster_protocol.agents.state import SAVED_STATES, SavedState
@@ -120,7 +120,7 @@ class World:
             self.handle(Called(call, self.hear))
 
     def hear(self, ending):
-        if isinstance(ending, CallAnswer):
+        if isinstance(ending, CallReply):
             self.answer = OUTCOMES.decode(ending.outcome)
 
     def handle(self, event):

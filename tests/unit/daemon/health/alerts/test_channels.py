@@ -17,7 +17,7 @@ from muster.base.world import ThreadOffload, TrioClock
 from muster.health.alerts.channels import channels_of, deliver
 from muster.health.alerts.email import _mail, ehlo_name
 from muster_protocol.health.alert_policy import Sent
-from muster_protocol.health.problems import News, Problem, compose
+from muster_protocol.health.problems import Notice, Problem, compose
 from muster_protocol.types import Severity
 from testkit.authority import Authority
 from testkit.http_stub import Exchange, HttpStub
@@ -25,7 +25,7 @@ from testkit.smtp_stub import SmtpStub
 
 TEXT = "the disk /srv/<ä> of web2 is full in 6 to 9 hours"
 PROBLEM = Problem("disk:/srv", "web2", Severity.WARNING, TEXT, "delete files", 5.0)
-MESSAGE = compose("lan", [News("began", PROBLEM, 60.0)])
+MESSAGE = compose("lan", [Notice("began", PROBLEM, 60.0)])
 
 
 class Inbox(HttpStub):
@@ -166,7 +166,7 @@ async def test_a_server_may_take_a_message_for_some_receivers_later() -> None:
 def test_a_long_subject_stands_on_one_line() -> None:
     """Python would begin it on the next line, and readers show a blank first."""
     problem = replace(PROBLEM, text=f"web1.{'x' * 80} has failed: nothing answers there")
-    message = compose("lan", [News("began", problem, 60.0)])
+    message = compose("lan", [Notice("began", problem, 60.0)])
     settings = AlertsSection(email_to=("a@example.org",))
     assert f"Subject: {message.title}\r\n".encode() in _mail(settings, message).as_bytes()
 

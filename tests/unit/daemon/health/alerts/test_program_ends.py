@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from muster.health.alerts.program_ends import with_ends
 from muster.store.handlers.stored_records import StoredRecords
-from muster_protocol.health.problems import LINES_MAX, News, NewsKind, Problem, compose
+from muster_protocol.health.problems import LINES_MAX, Notice, NoticeKind, Problem, compose
 from muster_protocol.programs.records import PROGRAMS, Program, Task, record_bytes
 from muster_protocol.types import Severity
 from muster_protocol.worker.messages import LogLine
@@ -15,12 +15,12 @@ from testkit.program_cluster import ProgramsDaemon
 
 
 async def alert_lines(
-    daemon: ProgramsDaemon, name: str, word: NewsKind = "began", *, since: float = 0.0
+    daemon: ProgramsDaemon, name: str, word: NoticeKind = "began", *, since: float = 0.0
 ) -> list[str]:
     """The message about a failure of this program."""
     problem = Problem(f"program:{name}", "", Severity.WARNING, f"{name} has failed", "", since)
     read = daemon.cluster.registry.read
-    news = await with_ends([News(word, problem, 2 * 86_400.0)], daemon.node, read)
+    news = await with_ends([Notice(word, problem, 2 * 86_400.0)], daemon.node, read)
     return compose("lan", news).text.splitlines()
 
 
@@ -107,7 +107,7 @@ async def test_a_host_is_back_if_it_is_there(daemon: ProgramsDaemon) -> None:
     for down in (set(), set(daemon.cluster.names)):
         daemon.down = down
         (news,) = await with_ends(
-            [News("over", problem, 120.0)], daemon.node, daemon.cluster.registry.read
+            [Notice("over", problem, 120.0)], daemon.node, daemon.cluster.registry.read
         )
         texts.append(compose("lan", [news]).text)
     assert texts == ["h1 is back, after 2 min", "over after 2 min: h1 has failed"]

@@ -32,7 +32,7 @@ PATH = "/etc/muster/muster.toml"
 def test_whether_a_daemon_runs_is_reported(
     error: MusterError | None, holder: int | None, verdict: str, text: str
 ) -> None:
-    finding = diagnosis.check_daemon(diagnosis.DaemonAnswers(SOCKET, error), holder)
+    finding = diagnosis.check_daemon(diagnosis.DaemonReplies(SOCKET, error), holder)
     assert (finding.verdict, text in finding.what) == (verdict, True)
 
 

@@ -19,7 +19,7 @@ from muster_protocol.programs.records import (
     Health,
     Program,
     Task,
-    place_key,
+    allocation_key,
 )
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.overview import OverviewRequest
@@ -341,11 +341,13 @@ async def gated(daemon):
     await daemon.ask("programs.stop", name="web")
     daemon.run(5.0)
     stored = daemon.cluster.stored()
-    place = stored.places["web", "0"].record
+    allocation = stored.allocations["web", "0"].record
     tried, keeper, _ = (host.node for host in daemon.cluster.hosts)
-    origin = replace(place.origin, kept_on=(keeper,))
-    place = replace(place, node=tried, version=stored.programs["web"].record.version, origin=origin)
-    daemon.cluster.change(Put(place_key("web"), encode(place)))
+    origin = replace(allocation.origin, kept_on=(keeper,))
+    allocation = replace(
+        allocation, node=tried, version=stored.programs["web"].record.version, origin=origin
+    )
+    daemon.cluster.change(Put(allocation_key("web"), encode(allocation)))
     return daemon
 
 

@@ -30,9 +30,9 @@ from muster_protocol.programs.records import (
     STATES,
     UNDO,
     AgentCode,
+    Allocation,
     DataRules,
     Health,
-    Place,
     Program,
     Task,
     entries_of,
@@ -774,7 +774,7 @@ async def test_use_names_the_host_that_may_still_run_a_program(
 ) -> None:
     """After a power cut, its session is open for some seconds, and nobody could stop it there."""
     program = Program(task=Task(command=("wiki",), data="/srv/wiki"), data=DataRules())
-    copies = (InstanceView("wiki", "0", 7, Place(session="1", node="f" * 32)),)
+    copies = (InstanceView("wiki", "0", 7, Allocation(session="1", node="f" * 32)),)
     view = Overview(is_leader=True, programs={"wiki": program}, instances=copies)
 
     async def overview(*_: object, **__: object) -> Overview:

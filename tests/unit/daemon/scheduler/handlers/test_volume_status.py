@@ -10,11 +10,11 @@ from muster_protocol.errors import Refused
 from muster_protocol.programs.exchange import HostData, SentReplica
 from muster_protocol.programs.records import (
     LIVE,
+    Allocation,
     DataRules,
     InstanceEnd,
     NewestReplica,
     Origin,
-    Place,
     Program,
     Task,
     VolumeVersion,
@@ -23,18 +23,20 @@ from muster_protocol.scheduler.overview import DataView, InstanceView, Overview
 from muster_protocol.types import NodeId
 
 A, B = NodeId("a" * 32), NodeId("b" * 32)
-RUNS = Place(session="1", node=A)
-ENDED = Place(ended=InstanceEnd(node=A, epoch=7))
+RUNS = Allocation(session="1", node=A)
+ENDED = Allocation(ended=InstanceEnd(node=A, epoch=7))
 
 
-def overview(place: Place, copy: SentReplica, *, asked: int = 0, **view: object) -> Overview:
+def overview(
+    allocation: Allocation, copy: SentReplica, *, asked: int = 0, **view: object
+) -> Overview:
     """The data of `wiki`, whose host `a` sends this replica, and has answered question 3."""
     program = Program(task=Task(command=("wiki",), data="/srv/wiki"), data=DataRules())
     here = HostData("wiki", VolumeVersion(7, LIVE), 100.0, 50, 2, replicas=(copy,), asked=3)
     data = DataView(
         hosts={A: here, B: HostData("wiki", VolumeVersion(6, 9), 60.0, 40, 2)}, asked=asked
     )
-    copies = (InstanceView("wiki", "0", 7 if place.session else 0, place),)
+    copies = (InstanceView("wiki", "0", 7 if allocation.session else 0, allocation),)
     return Overview(
         is_leader=True,
         programs={"wiki": program},
@@ -58,15 +60,15 @@ def test_a_replica_is_as_new_as_its_sender_says() -> None:
 
 def test_a_volume_with_lost_changes_is_named() -> None:
     """After a failover, the former host has them."""
-    place = replace(RUNS, origin=Origin(lost=((VolumeVersion(6, 5), VolumeVersion(6, LIVE)),)))
-    row = data_row(overview(place, SentReplica(A)), "wiki", {A: "a", B: "b"})
+    allocation = replace(RUNS, origin=Origin(lost=((VolumeVersion(6, 5), VolumeVersion(6, LIVE)),)))
+    row = data_row(overview(allocation, SentReplica(A)), "wiki", {A: "a", B: "b"})
     assert [host.trouble for host in row.hosts] == ["", DIVERGED]
 
 
 @pytest.mark.parametrize(("wall", "was_empty"), [(0.0, True), (5.0, False)])
 def test_a_first_start_without_any_volume_is_reported(wall: float, was_empty: bool) -> None:
-    place = replace(RUNS, origin=Origin(wall=wall))
-    assert data_row(overview(place, SentReplica(B)), "wiki", {}).was_empty == was_empty
+    allocation = replace(RUNS, origin=Origin(wall=wall))
+    assert data_row(overview(allocation, SentReplica(B)), "wiki", {}).was_empty == was_empty
 
 
 def test_a_restored_store_names_the_hosts_that_have_not_reported() -> None:

@@ -43,10 +43,10 @@ class Fake:
     """A `Responder` whose `open` waits for `may_open`, and which then knows one address."""
 
     def __init__(
-        self, me: Presence, on_news: Callable[[], None], may_open: threading.Event
+        self, me: Presence, on_change: Callable[[], None], may_open: threading.Event
     ) -> None:
         self.me = me
-        self.on_news = on_news
+        self.on_change = on_change
         self.may_open = may_open
         self.is_opening = threading.Event()
         self.is_closed = False
@@ -55,7 +55,7 @@ class Fake:
     def open(self) -> None:
         self.is_opening.set()
         self.may_open.wait()
-        self.on_news()
+        self.on_change()
 
     def addresses(self) -> tuple[Address, ...]:
         if self.fault is not None:
@@ -81,8 +81,8 @@ class Lab:
             find_interface=lambda host: self.interface,
         )
 
-    def _respond(self, me: Presence, label: str, on_news: Callable[[], None]) -> Fake:
-        self.made.append(Fake(me, on_news, self.may_open))
+    def _respond(self, me: Presence, label: str, on_change: Callable[[], None]) -> Fake:
+        self.made.append(Fake(me, on_change, self.may_open))
         return self.made[-1]
 
 
@@ -90,7 +90,7 @@ async def test_a_node_is_announced_once_and_anew_when_its_address_or_interface_c
     lab = Lab()
     moved = presence(Address("192.0.2.77", 7411))
     assert await lab.source.find(presence(HERE)) == (THERE,)
-    lab.made[0].on_news()
+    lab.made[0].on_change()
     await lab.source.find(presence(HERE))
     assert len(lab.made) == 1
     await lab.source.find(moved)
@@ -119,7 +119,7 @@ async def test_a_fault_of_the_library_is_one_line_and_the_next_search_begins_ane
     lab = Lab()
     await lab.source.find(presence(HERE))
     lab.made[0].fault = zeroconf.EventLoopBlocked()
-    lab.made[0].on_news()
+    lab.made[0].on_change()
     with pytest.raises(SourceFailed, match="EventLoopBlocked"):
         await lab.source.find(presence(HERE))
     assert await lab.source.find(presence(HERE)) == (THERE,)
