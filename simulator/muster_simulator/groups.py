@@ -12,7 +12,7 @@ from typing import Final
 
 import trio
 
-from muster.worker.group import Group, Member, Shared
+from muster.worker.groups.group import Group, Member, Shared
 from muster.worker.instances import ExitStatus
 from muster_protocol.programs.exchange import HealthChecked, Killed, RunInstance
 from muster_simulator.checkers.violated import Violated

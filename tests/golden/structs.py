@@ -8,10 +8,11 @@ release, and only while that test passes, write the file again to add what is ne
 A line has the name of the class, its form with the tag, and the fields under their encoded names.
 A field with a default ends with `=`, and with the default if that is a plain value:
 
-    Ack array:2 | seq | payload=b''
+    Ack array:2 | sequence | boot='' | uptime_ms=0
 
 The list includes values that are never encoded today, because nothing in a class says whether it
 is. You may edit the line of such a value. If you rename a class, rename it in the file, too.
+The same goes for a field of an array, where only the position is encoded.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ import pytest
 
 from muster.node.commands.local_cluster import wait_for
 from muster.scheduler.commands.declaring import declared, from_table
-from muster.worker.host_command import Accounts, Commands
+from muster.worker.host.host_command import Accounts, Commands
 from testkit.commandline import muster
 
 CRON = shutil.which("cron", path="/usr/local/libexec/muster-tests:/usr/sbin")

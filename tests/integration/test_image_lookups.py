@@ -14,9 +14,9 @@ import trio
 
 from integration.test_containers import CONTAINERS_CONF, STORAGE_CONF
 from muster.base.config.schema import WorkerSection
-from muster.worker.image_lookups import ImageLookups
-from muster.worker.pinned_tags import PinnedTags
-from muster.worker.podman import Podman
+from muster.worker.containers.image_lookups import ImageLookups
+from muster.worker.containers.pinned_tags import PinnedTags
+from muster.worker.containers.podman import Podman
 from muster_protocol.programs.images import ImageLookup
 from testkit.registry import UNDATED, serving
 

@@ -12,9 +12,9 @@ from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 
 from muster.node.commands.setting_up import with_settings
-from muster.worker.containers import run_arguments, split_variables
-from muster.worker.host_command import volume_variables
-from muster.worker.units import environment_file
+from muster.worker.containers.containers import run_arguments, split_variables
+from muster.worker.host.host_command import volume_variables
+from muster.worker.systemd.units import environment_file
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.declare import completed
 from muster_protocol.programs.records import Container, Program, Task

@@ -7,7 +7,7 @@ import random
 import pytest
 import trio
 
-from muster.worker.group import Member
+from muster.worker.groups.group import Member
 from muster_protocol.programs.exchange import RunInstance
 from muster_protocol.programs.records import Task
 from muster_simulator.checkers.violated import Violated

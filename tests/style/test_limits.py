@@ -186,9 +186,9 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "instances of a program": [protocol("programs.records:REPLICAS_MAX")],
         "declaration with its configuration files and secrets": [
             protocol("programs.declare:DECLARATION_BYTES_MAX")],
-        "compose file": [daemon("scheduler.commands.compose.report:FILE_BYTES_MAX"),
-                         daemon("scheduler.commands.compose.report:WORK_MAX"),
-                         daemon("scheduler.commands.compose.stack:SERVICES_MAX")],
+        "compose file": [daemon("compose.report:FILE_BYTES_MAX"),
+                         daemon("compose.report:WORK_MAX"),
+                         daemon("compose.stack:SERVICES_MAX")],
         "entries in each list of `[worker]`": [
             *{field(WorkerSection, name).max_length
               for name in ("users", "units", "images", "data", "addresses")},
@@ -215,21 +215,22 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "wait for a host that keeps the snapshot for a rollback": [
             protocol("scheduler.trials:NO_KEEPER_TIMEOUT_S")],
         "declarations in the history": [protocol("programs.history:DECLARATIONS_MAX")],
-        "unit that was stopped by hand": [daemon("worker.units:RESTART_GRACE_S")],
+        "unit that was stopped by hand": [daemon("worker.systemd.units:RESTART_GRACE_S")],
         "group member that restarts alone": [protocol("scheduler.instances:FAILURES_MAX")],
         "an instance on trial waits for a host that its options allow": [
             protocol("scheduler.trials:MISPLACED_TIMEOUT_S")],
         "a program that is down waits for a second copy of its snapshot": [
             protocol("scheduler.replicas:SECOND_KEEPER_TIMEOUT_S")],
-        "hosts compare images that are not pinned": [daemon("worker.image_lookups:TAG_INTERVAL_S")],
+        "hosts compare images that are not pinned": [
+            daemon("worker.containers.image_lookups:TAG_INTERVAL_S")],
         "hosts check that they have a pinned image": [
-            daemon("worker.image_lookups:PINNED_INTERVAL_S")],
-        "pull of an image": [daemon("worker.podman:PULL_TIMEOUT_S")],
-        "output kept on a host": [TWO_FILES, daemon("worker.logs:FILE_BYTES_MAX"),
-                                  daemon("worker.logs:TOTAL_BYTES_MAX"),
-                                  daemon("worker.logs:RETENTION_S")],
+            daemon("worker.containers.image_lookups:PINNED_INTERVAL_S")],
+        "pull of an image": [daemon("worker.containers.podman:PULL_TIMEOUT_S")],
+        "output kept on a host": [TWO_FILES, daemon("worker.output.logs:FILE_BYTES_MAX"),
+                                  daemon("worker.output.logs:TOTAL_BYTES_MAX"),
+                                  daemon("worker.output.logs:RETENTION_S")],
         "job waits for a lost reader of its output": [
-            daemon("worker.job_output:READER_TIMEOUT_S")],
+            daemon("worker.output.job_output:READER_TIMEOUT_S")],
         "fencing command": [
             CONFIG.fencing.within_s, protocol("scheduler.fencing:RETRY_INTERVAL_S")],
         "TTL of DNS answers": [daemon("scheduler.names.server:TTL_S")],
@@ -246,7 +247,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "freeze for a snapshot": [daemon("volumes.freeze:PAUSE_MAX_S")],
         "changes read during a freeze": [daemon("volumes.snapshot:BUFFERED_BYTES_MAX")],
         "time between snapshots": [DataRules().every_s,
-                                   100 * daemon("worker.snapshots:FROZEN_FRACTION_MAX")],
+                                   100 * daemon("worker.volumes.snapshots:FROZEN_FRACTION_MAX")],
         "time between scrubs": [CONFIG.worker.scrub_every_s],
         "rate of a scrub": [CONFIG.worker.scrub_mb_per_s * 1e6],
         "time to read a volume when verifying a move": [daemon("volumes.scrub:REUSE_THRESHOLD_S")],
@@ -269,9 +270,9 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "key of an agent or an entry": [protocol("programs.agent_names:KEY_BYTES_MAX")],
         "code": [limits.VALUE_BYTES_MAX, daemon("agents.process.loading:CODE_BYTES_MAX")],
         "import of the code": [protocol("programs.records:IMPORT_TIMEOUT_S")],
-        "failed import is tried again": [daemon("worker.agent_checks:RETRY_INTERVAL_S")],
+        "failed import is tried again": [daemon("worker.python.agent_checks:RETRY_INTERVAL_S")],
         "processes of restarted agents with the same code": [
-            daemon("worker.agent_processes:RESTARTED_MAX")],
+            daemon("worker.python.agent_processes:RESTARTED_MAX")],
         "parameters of a call, or its result": [limits.LARGE_CALL_BYTES_MAX - 4096],  # for names
         "parameters or result over HTTP or with `call_all`": [limits.CALL_BYTES_MAX],
         "one item of a stream": [protocol("agents.streams:ITEM_BYTES_MAX")],
@@ -298,7 +299,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "timeout of an action": [daemon("runtime.actions:ACTION_TIMEOUT_S"),
                                  daemon("agents.process.last_step:WATCHDOG_INTERVAL_S")],
         "thread that outlasts its action is reported": [daemon("runtime._slots:STUCK_AFTER_S")],
-        "blocked action is reported": [daemon("worker.agent_process:UNRESPONSIVE_AFTER_S")],
+        "blocked action is reported": [daemon("worker.python.agent_process:UNRESPONSIVE_AFTER_S")],
         "`async` actions may finish at a stop": [
             daemon("scheduler.commands.declaring:STOP_TIMEOUT_S"),
             daemon("agents.process.lifecycle:LAST_SAVE_RESERVE_S")],

@@ -136,7 +136,7 @@ def test_the_page_names_every_file_that_unpacks_or_starts_a_shell() -> None:
 @pytest.mark.slow
 def test_nothing_evaluates_text() -> None:
     """PyYAML's loaders can make objects. The one module that imports it only takes its events."""
-    reader = "scheduler/commands/compose/yaml_files.py"
+    reader = "compose/yaml_files.py"
     assert files_that(evaluates) == {reader, UNPICKLES}
     text = (ROOT / "daemon/muster" / reader).read_text(encoding="utf-8")
     assert [ast.unparse(node) for node in ast.walk(ast.parse(text)) if evaluates(node)] == [

@@ -11,10 +11,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from muster.api.connections import ClientConnection, ClientConnections, TooMany
 from muster.api.http.errors import ApiError, Error
 from muster.api.http.reading import token_of
 from muster.api.logins import REQUEST_BYTES, Login, Logins
-from muster.api.visitors import ClientConnection, ClientConnections, TooMany
 from muster.base.world import Clock
 
 BODY_TIMEOUT_S: Final = 30.0

@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 import trio
 
-from muster.api.visitors import ClientConnection, TooMany
+from muster.api.connections import ClientConnection, TooMany
 from muster.base.world import Clock
 from muster_protocol.control.connection import UNAUTHENTICATED, Failure, ServerHello
 from muster_protocol.limits import TOKEN_CHARACTERS_MAX

@@ -12,8 +12,8 @@ from typing import Final
 import msgspec
 import trio
 
+from muster.api.connections import ClientConnection, ClientConnections, TooMany
 from muster.api.logins import CONNECTION_COST, REQUEST_BYTES, Greeting, Login, Logins
-from muster.api.visitors import ClientConnection, ClientConnections, TooMany
 from muster.base.net.tcp import SocketStream, dial_unix
 from muster.base.world import Clock
 from muster_protocol.base.wire.framing import Decoder, FrameDecoder, frame

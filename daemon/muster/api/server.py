@@ -26,11 +26,11 @@ from hypercorn.trio.worker_context import WorkerContext
 from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from muster.api.connections import ClientConnection, ClientConnections
 from muster.api.exchange import Exchange
 from muster.api.logins import Logins
 from muster.api.prepared import RELAY_PROTOCOL, Prepared, tls_context
 from muster.api.relay import LOST, RECEIVE_BYTES, Relay, greet
-from muster.api.visitors import ClientConnection, ClientConnections
 from muster.base.logs import Logger, log_notify
 from muster.base.net.tcp import KEEP_ALIVE_OPTIONS
 from muster.base.notices import NOTIFY_PERIOD_S, RateLimitedNotices

@@ -16,12 +16,12 @@ from muster.base.host_load import if_available
 from muster.base.mounts import mounts
 from muster.base.subreaper_start import ENV
 from muster.base.world import Clock, Offload
-from muster.worker.addresses import Addresses
 from muster.worker.health import RunCommand, try_once
-from muster.worker.host_command import Commands
+from muster.worker.host.addresses import Addresses
+from muster.worker.host.host_command import Commands
+from muster.worker.host.processes import Processes
 from muster.worker.instances import CannotStart, CommandTimedOut
-from muster.worker.processes import Processes
-from muster.worker.units import runs_unasked, why_not_unit, why_not_volume
+from muster.worker.systemd.units import runs_unasked, why_not_unit, why_not_volume
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.exchange import CheckProgram, Fit
 from muster_protocol.programs.reasons import Code, Reason, with_text

@@ -26,8 +26,8 @@ import msgspec
 import muster_protocol
 from muster.base import libc
 from muster.base.uv import OWN_PYTHON, UvFailed, run_uv
-from muster.worker.environment_files import COMPLETE, FILES, VENV
 from muster.worker.environment_packages import Installer, local_packages
+from muster.worker.host.environment_files import COMPLETE, FILES, VENV
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.dependencies import MINIMUM_VERSIONS, PYTHON_FILE
 

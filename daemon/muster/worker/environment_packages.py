@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from muster.base.uv import PackageSources, UvFailed, run_uv, single_sources
-from muster.worker.environment_files import FILES
+from muster.worker.host.environment_files import FILES
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.dependencies import (
     HASHED_FILE,

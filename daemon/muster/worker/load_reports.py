@@ -11,12 +11,12 @@ import trio
 from muster.base.host_load import HostVitals
 from muster.base.process_tree import Source
 from muster.base.world import Clock
-from muster.worker.group import Group
+from muster.worker.groups.group import Group
+from muster.worker.host.usage import Meter, totals
 from muster.worker.instances import (
     OrderedInstance,
     RunningInstance,
 )
-from muster.worker.usage import Meter, totals
 from muster_protocol.programs.exchange import (
     IDLE_RENEW_INTERVAL_S,
     HostLoad,

@@ -26,15 +26,15 @@ from muster.base.logs import Logger, make_logger
 from muster.base.systemd import Notifier
 from muster.base.world import BootClock, Clock
 from muster.version import __version__
-from muster.worker.cgroups import Cgroups, own_cgroup
-from muster.worker.gpus import Gpus
-from muster.worker.host_command import Accounts
+from muster.worker.host.cgroups import Cgroups, own_cgroup
+from muster.worker.host.gpus import Gpus
+from muster.worker.host.host_command import Accounts
+from muster.worker.host.process_tags import ProcessTags
 from muster.worker.lease import Lease
 from muster.worker.leftovers import remove_containers
-from muster.worker.process_tags import ProcessTags
 from muster.worker.server import listen
 from muster.worker.sessions import SessionFile, runtime_directory
-from muster.worker.units import guard_starts
+from muster.worker.systemd.units import guard_starts
 from muster.worker.worker import Worker
 from muster_protocol.errors import ConfigError, LocalError, MusterError, first_of
 

@@ -24,7 +24,7 @@ from muster.base.installation import read_stamp
 from muster.base.logs import Logger
 from muster.base.world import Clock, Offload
 from muster.runtime.lines import Frames
-from muster.worker.logs import Logs, Tail
+from muster.worker.output.logs import Logs, Tail
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import LocalError, RemoteError, first_of
 from muster_protocol.programs.exchange import (

@@ -23,25 +23,22 @@ from muster.base.logs import Logger, log_notify
 from muster.base.world import Clock, SystemEntropy, ThreadOffload
 from muster.runtime.driver import Driver
 from muster.worker import health
-from muster.worker.addresses import Addresses
 from muster.worker.admission import Admission
-from muster.worker.agent_checks import AgentChecks
-from muster.worker.agent_process import AgentInstance
-from muster.worker.agent_processes import AgentProcesses
-from muster.worker.archives import Archives
-from muster.worker.cgroups import Cgroups
-from muster.worker.code_requests import CodeRequests
-from muster.worker.config_files import ConfigFiles
-from muster.worker.container_options import container_name
-from muster.worker.containers import Containers
-from muster.worker.environments import Environments
-from muster.worker.gpus import Gpus
-from muster.worker.group import Group, Member
-from muster.worker.group_setup import GroupSetup
-from muster.worker.held_addresses import HeldAddresses
-from muster.worker.host_command import Accounts, Commands, ProcessSpec
-from muster.worker.host_facts import host_facts
-from muster.worker.image_lookups import ImageLookups
+from muster.worker.containers.containers import Containers
+from muster.worker.containers.image_lookups import ImageLookups
+from muster.worker.containers.options import container_name
+from muster.worker.containers.pinned_tags import PinnedTags
+from muster.worker.containers.podman import Podman
+from muster.worker.groups.group import Group, Member
+from muster.worker.groups.group_setup import GroupSetup
+from muster.worker.host.addresses import Addresses
+from muster.worker.host.cgroups import Cgroups
+from muster.worker.host.config_files import ConfigFiles
+from muster.worker.host.gpus import Gpus
+from muster.worker.host.held_addresses import HeldAddresses
+from muster.worker.host.host_command import Accounts, Commands, ProcessSpec
+from muster.worker.host.host_facts import host_facts
+from muster.worker.host.processes import Processes, RunningCommand
 from muster.worker.instances import (
     NOT_STARTED,
     STOPPED_EARLY,
@@ -51,18 +48,21 @@ from muster.worker.instances import (
     OrderedInstance,
     RunningInstance,
 )
-from muster.worker.journal import UnitJournal
 from muster.worker.lease import Lease
 from muster.worker.leftovers import FILES, PODMAN_USED
 from muster.worker.load_reports import report_usage
-from muster.worker.logs import InstanceLog, Logs
-from muster.worker.pinned_tags import PinnedTags
-from muster.worker.podman import Podman
-from muster.worker.processes import Processes, RunningCommand
+from muster.worker.output.logs import InstanceLog, Logs
+from muster.worker.python.agent_checks import AgentChecks
+from muster.worker.python.agent_process import AgentInstance
+from muster.worker.python.agent_processes import AgentProcesses
+from muster.worker.python.code_requests import CodeRequests
+from muster.worker.python.environments import Environments
 from muster.worker.server import Server
 from muster.worker.sessions import SessionFile
-from muster.worker.units import start_unit
-from muster.worker.volumes import Volumes
+from muster.worker.systemd.journal import UnitJournal
+from muster.worker.systemd.units import start_unit
+from muster.worker.volumes.archives import Archives
+from muster.worker.volumes.volumes import Volumes
 from muster_protocol.effects import Effect, Notify
 from muster_protocol.programs.exchange import (
     AskToStop,

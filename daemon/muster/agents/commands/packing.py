@@ -261,7 +261,7 @@ def _private_files(path: str, files: dict[str, str]) -> str:
     none. They are sent all the same: agents may rely on them. Errors: UsageError."""
     from pathlib import Path
 
-    from muster.agents.commands.ignoring import IgnoreFiles
+    from muster.agents.commands.ignore_files import IgnoreFiles
     from muster.agents.commands.project_tree import IGNORE_FILE
 
     top = Path(os.path.abspath(path))

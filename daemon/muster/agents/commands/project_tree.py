@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from muster.agents.commands.ignoring import IgnoreFiles
+from muster.agents.commands.ignore_files import IgnoreFiles
 from muster_protocol.limits import VALUE_BYTES_MAX
 
 IGNORE_FILE: Final = ".musterignore"

@@ -43,7 +43,7 @@ GROUPS = {
         ),
         "import-cron": ("scheduler.import_cron", "convert a crontab to a file for muster apply"),
         "import-compose": (
-            "scheduler.import_compose",
+            "compose.import_compose",
             "convert a Docker Compose file to a file for muster apply",
         ),
         "address": (

@@ -100,7 +100,7 @@ def run(args: argparse.Namespace, context: Context) -> int:
 
 def _with_pull(file: str, wanted: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
     """The programs for which `--pull` has an effect. Errors: UsageError if there is none."""
-    from muster.scheduler.commands.repeats import with_pull
+    from muster.scheduler.commands.retries import with_pull
     from muster_protocol.programs.images import containers, is_pullable_tag
 
     pulled = {
@@ -135,7 +135,7 @@ def _change(context: Context, wanted: list[dict[str, Any]], removed: list[str]) 
     """Declare and remove these programs. If the daemon fails meanwhile, a note names those that
     are missing. Returns the number of each declaration. Errors: as `Client.call`."""
     from muster.client.errors import Forbidden
-    from muster.scheduler.commands import repeats
+    from muster.scheduler.commands import retries
     from muster_protocol.programs.pools import queue_name
 
     numbers = {}
@@ -144,10 +144,10 @@ def _change(context: Context, wanted: list[dict[str, Any]], removed: list[str]) 
     missing = [fields["name"] for fields in wanted] + removed
     try:
         for fields in wanted:
-            numbers[missing[0]] = repeats.put(context, replace=True, **fields).number
+            numbers[missing[0]] = retries.put(context, replace=True, **fields).number
             del missing[0]
         for name in removed:
-            repeats.end(context, "programs.remove", name)
+            retries.end(context, "programs.remove", name)
             del missing[0]
     except MusterError as error:
         advice = "" if isinstance(error, Forbidden) else "; repeat this command"
@@ -247,7 +247,7 @@ def _plan(
 ) -> ApplyResult:
     """Plan the changes, and check that the cluster can have all these programs together. Errors:
     UsageError if it refuses one."""
-    from muster.scheduler.commands import repeats
+    from muster.scheduler.commands import retries
     from muster_protocol.control.programs import ApplyResult
     from muster_protocol.programs.addresses import address_conflicts, check_address
     from muster_protocol.programs.declare import check_no_overlap
@@ -267,7 +267,7 @@ def _plan(
         with faults.of(name), _refused_for(f"{args.file}: [{name}]"):
             if name in address_conflicts({**running, name: fields["program"]}):
                 fields["takes_address"] = True
-            step = repeats.put(context, replace=True, dry_run=True, **fields)
+            step = retries.put(context, replace=True, dry_run=True, **fields)
             is_new = step.outcome == "created"
             programs.append(replace(step, after=fields["program"]) if is_new else step)
     after = {name: running[name] for name in retained}

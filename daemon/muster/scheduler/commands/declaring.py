@@ -93,7 +93,7 @@ def _with_code(
     if args.pool or args.processes:
         return pool_task(name, task, args, context, directory)
     if args.deps or args.project:
-        from muster.scheduler.commands.deps.bundle import bundled
+        from muster.deps.bundle import bundled
 
         return bundled(name, task, args, context, directory)
     beside = [] if args.image else [os.path.join(directory, word) for word in task.command]

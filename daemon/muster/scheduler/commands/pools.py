@@ -40,7 +40,7 @@ def pool_task(
     if args.deps:
         from pathlib import Path
 
-        from muster.scheduler.commands.deps.bundle import locked
+        from muster.deps.bundle import locked
 
         files["lock"] = locked(Path(path), None, args.python, context, more=[REQUIREMENT])
     files["code"] = packing.zipped(path, packing.project_files(path))

@@ -62,7 +62,7 @@ def _run_arguments(parser: Parser) -> None:
 
 def _run(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.job_streams import refuse_input
-    from muster.scheduler.commands.repeats import with_pull
+    from muster.scheduler.commands.retries import with_pull
 
     if _names_agent(args):
         _take_late_options(args, context)
@@ -84,7 +84,7 @@ def _names_agent(args: argparse.Namespace) -> bool:
         return False
     if not args.deps:
         return True
-    from muster.scheduler.commands.deps.bundle import is_script
+    from muster.deps.bundle import is_script
 
     return not is_script(args.command[0])
 
@@ -179,7 +179,7 @@ def _address(args: argparse.Namespace, context: Context) -> int:
 def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any]) -> int:
     """Store a program, and wait until it runs. `args`: `replace` and `detach`."""
     from muster.client.errors import Conflict
-    from muster.scheduler.commands import repeats
+    from muster.scheduler.commands import retries
     from muster.scheduler.commands.pools import queues_of
     from muster.scheduler.commands.verdicts import until_up
     from muster.scheduler.commands.waiting import ask_hosts, call_with_retry
@@ -190,12 +190,12 @@ def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any])
     restart = program.task.once or program.task.agent is not None
     queues = queues_of(fields, context)
     try:
-        result = repeats.put(context, replace=args.replace, restart=restart, **fields)
+        result = retries.put(context, replace=args.replace, restart=restart, **fields)
     except Conflict as error:
         error.hint = f"muster explain {name} shows it; --replace changes it"
         raise
     for queue, declaration in queues.items():
-        stored = repeats.put(context, replace=True, **declaration)
+        stored = retries.put(context, replace=True, **declaration)
         if not args.detach:
             until_up(context, queue, number=stored.number)
     if result.note:

@@ -21,7 +21,7 @@ from muster.client.errors import (
 )
 from muster.control.cli import render
 from muster.control.cli.context import Exit, exit_of, hint_of
-from muster.scheduler.commands import repeats
+from muster.scheduler.commands import retries
 from muster.scheduler.commands.progress import Activity, Reporter, activities, activity_of
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import LocalError
@@ -260,7 +260,7 @@ def end_each(
     makes. Returns the exit code."""
 
     def end(name: str) -> int:
-        repeats.end(context, method, name)
+        retries.end(context, method, name)
         until_gone(context, name)
         context.show(DoneResult(message=done(name)), render.done)
         return Exit.OK

@@ -12,9 +12,9 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
+from muster.api.connections import ClientConnection, ClientConnections, TooMany, peer_of
 from muster.api.exchange import Exchange
 from muster.api.logins import Greeting, Login, Logins
-from muster.api.visitors import ClientConnection, ClientConnections, TooMany, peer_of
 from muster.base.config.schema import ApiSection
 from muster.base.world import TrioClock
 from muster_protocol.control.connection import UNAUTHENTICATED, Code, Failure, ServerHello

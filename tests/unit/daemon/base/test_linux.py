@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from muster.base import linux
-from muster.worker import processes
+from muster.worker.host import processes
 
 ROOT = Path(__file__).parents[4]
 SCRIPTS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"]

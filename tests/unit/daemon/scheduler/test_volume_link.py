@@ -16,7 +16,7 @@ from muster.base.net.network import RealNetwork
 from muster.base.world import TrioClock
 from muster.runtime.lines import Frames
 from muster.scheduler.volume_link import NO_WORKER, OLD_DAEMON, VolumeLink
-from muster.worker.volumes import receive_socket
+from muster.worker.volumes.volumes import receive_socket
 from muster_protocol.base.crypto.keyring import Keyring
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose

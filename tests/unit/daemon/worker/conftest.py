@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from muster.base.world import BootClock
-from muster.worker.cgroups import GUARD, Cgroups
-from muster.worker.host_command import Account, Accounts, ProcessSpec
-from muster.worker.process_tags import ProcessTags
-from muster.worker.processes import Processes
+from muster.worker.host.cgroups import GUARD, Cgroups
+from muster.worker.host.host_command import Account, Accounts, ProcessSpec
+from muster.worker.host.process_tags import ProcessTags
+from muster.worker.host.processes import Processes
 from testkit.control_groups import delegated
 
 ME = pwd.getpwuid(os.geteuid()).pw_name

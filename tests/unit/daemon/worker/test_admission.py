@@ -17,12 +17,12 @@ from trio.testing import MockClock
 from muster.base.config.schema import WorkerSection
 from muster.base.world import BootClock, Clock, ThreadOffload, TrioClock
 from muster.worker import admission as module
-from muster.worker.addresses import Addresses
 from muster.worker.admission import CHECK_TIMEOUT_S, REASON_CHARS_MAX, Admission
-from muster.worker.cgroups import Cgroups
-from muster.worker.host_command import Accounts, Commands, ProcessSpec
+from muster.worker.host.addresses import Addresses
+from muster.worker.host.cgroups import Cgroups
+from muster.worker.host.host_command import Accounts, Commands, ProcessSpec
+from muster.worker.host.processes import Processes
 from muster.worker.instances import CommandTimedOut
-from muster.worker.processes import Processes
 from muster_protocol.programs.exchange import CheckProgram, Fit
 from muster_protocol.programs.records import AgentCode, Health, Task
 from muster_protocol.scheduler.placement import is_refusal

@@ -17,7 +17,7 @@ import trio.testing
 from muster.base.logs import make_logger
 from muster.base.world import ThreadOffload, TrioClock
 from muster.runtime.lines import Frames
-from muster.worker.logs import Logs
+from muster.worker.output.logs import Logs
 from muster.worker.server import SOCKET_POLL_INTERVAL_S, Server, listen
 from muster_protocol.base.wire.framing import encode, frame
 from muster_protocol.errors import LocalError

@@ -1,0 +1,356 @@
+"""Turns one service into the table of a member. Each of its keys is mapped, noted or refused."""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+from collections.abc import Callable, Mapping
+from decimal import Decimal
+from typing import Any, Final
+
+from muster.compose import values
+from muster.compose.mounts import Mount
+from muster.compose.project import Project
+from muster.compose.report import Report
+from muster.compose.variables import read_env_file
+from muster_protocol.errors import UsageError
+from muster_protocol.programs.ports import PORTS, published
+from muster_protocol.programs.records import START_GRACE_S
+
+STARTED: Final = "service_started"
+HEALTHY: Final = "service_healthy"
+COMPLETED: Final = "service_completed_successfully"
+
+OF_ONE_HOST: Final = "it depends on one host: write a systemd unit for this service"
+REFUSED: Final = {
+    **dict.fromkeys(("network_mode", "devices", "gpus", "sysctls", "mac_address"), OF_ONE_HOST),
+    **dict.fromkeys(("pid", "ipc", "uts", "userns_mode", "cgroup_parent"), OF_ONE_HOST),
+    "extends": "it is not supported: import the output of `docker compose config`",
+    "volumes_from": "it is not supported: name the volumes themselves",
+    "external_links": "only the members of the group are in its network",
+}
+
+NO_SCHEDULING: Final = "muster has only hard limits"
+IGNORED: Final = {
+    "labels": "tools that read labels, such as Traefik, do not find the container",
+    "annotations": "tools that read them do not find the container",
+    "logging": "`muster logs` shows the output",
+    "pull_policy": "a host pulls an image only if it lacks it",
+    "platform": "each host runs the image for its own processor",
+    **dict.fromkeys(("tty", "stdin_open", "attach"), "a member has no terminal and no input"),
+    **dict.fromkeys(("mem_reservation", "cpu_shares"), NO_SCHEDULING),
+    "develop": "it is for `docker compose watch`",
+}
+NO_EFFECT: Final = ("expose", "profiles")
+"""Members reach all ports of each other, as under Compose. Profiles have chosen the services."""
+
+UNENCRYPTED: Final = (
+    "`secrets` become entries of `file`, which are NOT secret: the cluster stores them "
+    "unencrypted, `--json` shows them, and each user in the container may read them. Instead, "
+    'give the group `secret.NAME = "FILE"`: that is encrypted, and is /run/secrets/NAME inside'
+)
+
+HEALTH_KEYS: Final = ("test", "interval", "timeout", "retries", "start_period", "start_interval")
+
+
+def image_name(value: Any) -> str:
+    """With its registry: Podman searches none by default. Errors: UsageError."""
+    name = values.text(value)
+    first, slash, rest = name.partition("/")
+    if first in ("docker.io", "index.docker.io"):
+        name = rest
+    elif slash and (set(first) & set(".:") or first == "localhost"):
+        return name
+    return f"docker.io/{name}" if "/" in name else f"docker.io/library/{name}"
+
+
+def _time(value: Any) -> str:
+    return f"{values.seconds(value):.9f}".rstrip("0").rstrip(".") + "s"
+
+
+def _size(value: Any) -> str:
+    """In the largest unit that keeps it exact; "" for no limit."""
+    size = values.size(value)
+    power = next((power for power in (3, 2) if size % 1024**power == 0), 1)
+    return f"{Decimal(size) / 1024**power:f}{' KMG'[power]}" if size else ""
+
+
+def _unique(value: Any) -> list[str]:
+    return list(dict.fromkeys(values.texts(value)))
+
+
+def _pids(value: Any) -> int:
+    if (limit := values.integer(value)) < 0:
+        raise UsageError("a container always has a limit: write a large number")
+    return limit
+
+
+def _ulimits(value: Any) -> list[str]:
+    limits = []
+    for name, limit in values.mapping(value).items():
+        both = {"soft": limit, "hard": limit} if isinstance(limit, str) else limit
+        given = values.fields(both, ("soft", "hard"))
+        soft, hard = (values.integer(given.get(key)) for key in ("soft", "hard"))
+        limits.append(f"{name}={soft}:{hard}")
+    return limits
+
+
+def _security_options(value: Any) -> list[str]:
+    options = [each for each in _unique(value) if not re.fullmatch("no-new-privileges.false", each)]
+    if any(re.match(r"seccomp[:=](?!unconfined$)", each) for each in options):
+        raise UsageError("a seccomp profile is a file of one host: leave it out")
+    return options
+
+
+MAPPED: Final[Mapping[str, tuple[str, Callable[[Any], Any]]]] = {
+    "command": ("command", values.words),
+    "user": ("user", values.text),
+    "working_dir": ("directory", values.text),
+    "hostname": ("hostname", values.text),
+    "init": ("init", values.flag),
+    "read_only": ("read-only", values.flag),
+    "stop_signal": ("stop-signal", values.text),
+    "stop_grace_period": ("stop-after", _time),
+    "shm_size": ("shm-size", _size),
+    "mem_limit": ("memory", _size),
+    "cpus": ("cpus", values.number),
+    "pids_limit": ("pids-limit", _pids),
+    "tmpfs": ("tmpfs", _unique),
+    "cap_add": ("cap-add", _unique),
+    "cap_drop": ("cap-drop", _unique),
+    "security_opt": ("security-opt", _security_options),
+    "ulimits": ("ulimit", _ulimits),
+}
+"""Keys that become one key of a member. An empty value is the default of both."""
+
+
+def ports_of(value: Any) -> str:
+    """One entry of `ports`, as a member has it. Errors: UsageError."""
+    if not isinstance(value, str):
+        known = ("target", "published", "host_ip", "protocol", "mode", "name", "app_protocol")
+        given = {key: values.text(each) for key, each in values.fields(value, known).items()}
+        value = ":".join(given.get(key, "") for key in ("host_ip", "published", "target"))
+        value += f"/{given.get('protocol', 'tcp')}"
+    match = re.fullmatch(rf"(?:(?:(.*):)?({PORTS})?:)?({PORTS})(?:/(\w+))?", value)
+    if match is None:
+        raise UsageError(f"{value!r} is no port such as 8080:80")
+    address, outside, inside, protocol = match.groups("")
+    if protocol.lower() not in ("", "tcp", "udp"):
+        raise UsageError(f"{value}: only TCP and UDP are supported")
+    if not outside.strip("0") or ("-" in outside and "-" not in inside):
+        raise UsageError(f"Docker would choose the host's port for {inside}: name one")
+    address = address.strip("[]")
+    address = f"[{address}]:" if ":" in address else address and f"{address}:"
+    port = f"{address}{outside}:{inside}{'/udp' if protocol.lower() == 'udp' else ''}"
+    if published(port) is None:
+        raise UsageError(f"{value!r} is no port such as 8080:80")
+    return port
+
+
+class Service:
+    """`table` lacks what depends on the other services: mounts, names of ports, and the order.
+    `needs`: the conditions of `depends_on`, by service. `links`: pairs of a service and an
+    alias."""
+
+    def __init__(self, name: str, project: Project, report: Report) -> None:
+        self.name = name
+        self.table: dict[str, Any] = {"name": name, "image": "", "stop-after": "10s"}
+        self.mounts: list[Mount] = []
+        self.ports: list[str] = []
+        self.aliases: list[str] = []
+        self.networks = ["default"]
+        self.needs: dict[str, str] = {}
+        self.optional_needs: list[str] = []
+        self.links: list[tuple[str, str]] = []
+        self.restart = ""
+        self._project = project
+        self._report = report
+        given = project.model["services"][name]
+        self._given = {
+            key: value
+            for key, value in given.items()
+            if value not in (None, {}) and (value != [] or key == "entrypoint")
+        }
+        self._read()
+        if not self.table.get("env"):
+            self.table.pop("env", None)
+
+    def _read(self) -> None:
+        readers: dict[str, Callable[[Any], None]] = {
+            "image": self._image,
+            "build": self._build,
+            "entrypoint": self._entrypoint,
+            "env_file": self._env_files,
+            "environment": self._environment,
+            "healthcheck": self._health,
+            "ports": self._ports,
+            "volumes": lambda value: self.mounts.extend(value.values()),
+            "secrets": lambda value: self._granted("secrets", value),
+            "configs": lambda value: self._granted("configs", value),
+            "networks": self._networks,
+            "container_name": lambda value: self.aliases.append(values.text(value)),
+            "depends_on": self._dependencies,
+            "links": self._links,
+            "restart": self._restart,
+            "deploy": self._deploy,
+            "scale": self._replicas,
+            "privileged": self._privileged,
+        }
+        if not self._given.get("image") and not {"build", "extends"} & self._given.keys():
+            self._report.refuse(f"{self.name}: image", "it is missing")
+        # `environment` wins over `env_file`, and `deploy` is compared with the other limits.
+        for key in sorted(self._given, key=lambda key: key in ("environment", "deploy")):
+            with self._report.at(f"{self.name}: {key}"):
+                if key in readers:
+                    readers[key](self._given[key])
+                elif key in MAPPED:
+                    self._map(key, self._given[key])
+                elif key in IGNORED:
+                    self._note(f"`{key}` is ignored: {IGNORED[key]}")
+                elif key not in NO_EFFECT and not key.startswith("x-"):
+                    known = [*readers, *MAPPED, *IGNORED, *NO_EFFECT]
+                    raise UsageError(REFUSED.get(key) or values.unsupported(key, known))
+
+    def _note(self, text: str) -> None:
+        self._report.note(text, self.name)
+
+    def _map(self, key: str, value: Any) -> None:
+        name, convert = MAPPED[key]
+        if converted := convert(value):
+            self.table[name] = converted
+
+    def _image(self, value: Any) -> None:
+        self.table["image"] = image_name(value)
+
+    def _build(self, _value: Any) -> None:
+        if not self._given.get("image"):
+            raise UsageError("each host must pull the same image: build and push it, and name it")
+        self._report.ask("`build` is ignored: each host pulls `image`, so push it first", self.name)
+
+    def _entrypoint(self, value: Any) -> None:
+        self.table["entrypoint"] = values.words(value)
+
+    def _env_files(self, entries: list[dict[str, Any]]) -> None:
+        own = self._given.get("environment", {})
+        outer = {name: values.typed(value) for name, value in own.items() if value is not None}
+        outer |= self._project.variables
+        found = self.table.setdefault("env", {})
+        for entry in {each["path"]: each for each in entries}.values():  # at its first place
+            if entry.get("format") not in (None, "raw"):
+                raise UsageError("format: expected raw")
+            if values.flag(entry.get("required", "true")) or os.path.exists(entry["path"]):
+                read_env_file(entry["path"], found, outer, self._report, is_raw="format" in entry)
+
+    def _environment(self, given: dict[str, Any]) -> None:
+        found = self.table.setdefault("env", {})
+        for name, written in given.items():
+            value = self._project.variables.get(name) if written is None else values.typed(written)
+            if written not in (None, value):
+                reason = "as Compose reads it: quotes would keep it"
+                self._note(f"`environment`: {name} is {value}, not {written}, {reason}")
+            if value is None:
+                found.pop(name, None)
+            else:
+                found[name] = value
+
+    def _health(self, value: Any) -> None:
+        given = values.fields(value, (*HEALTH_KEYS, "disable"))
+        test = given.get("test", [])
+        kind, *words = (
+            ["CMD-SHELL", str(test)] if isinstance(test, str) else values.texts(test) or [""]
+        )
+        if values.flag(given.get("disable", "false")) or kind == "NONE":
+            return
+        if not kind:
+            self._note("`healthcheck` is ignored: it has no `test`, and the image's is not run")
+            return
+        if kind not in ("CMD", "CMD-SHELL") or not words:
+            raise UsageError("test: a list is CMD or CMD-SHELL with a command, or NONE")
+        shell = ["/bin/sh", "-c"] if kind == "CMD-SHELL" else []
+        self.table["health"] = {"command": [*shell, *words]}
+        for key in ("interval", "timeout"):  # to Docker, 0 is the default
+            time = _time(given.get(key, "0"))
+            self.table[f"health-{key}"] = "30s" if time == "0s" else time
+        self.table["health-failures"] = values.integer(given.get("retries", "0")) or 3
+        if values.seconds(given.get("start_period", "0")) > START_GRACE_S:
+            self.table["health-start-period"] = _time(given["start_period"])
+        if "start_interval" in given:
+            self._note("`healthcheck.start_interval` is ignored")
+
+    def _ports(self, value: Any) -> None:
+        for entry in values.sequence(value):
+            with self._report.at(f"{self.name}: ports"):
+                self.ports.append(ports_of(entry))
+        self.ports = list(dict.fromkeys(self.ports))
+        for port in filter(None, map(published, self.ports)):
+            address = ipaddress.ip_address(port.address or "::")
+            if not (address.is_loopback or address.is_unspecified):
+                what = f"`ports` needs the address {address}: let it move, with `address`"
+                self._report.ask(what, self.name)
+
+    def _granted(self, section: str, sources: dict[str, str]) -> None:
+        for target, source in sources.items():
+            entry = self._project.model[section].get(source)
+            if entry is None:
+                raise UsageError(f"{source} is not among the top-level {section}")
+            if "file" not in entry or not entry.keys().isdisjoint(("external", "template_driver")):
+                raise UsageError(f"{source} is no `file`: write it into one")
+            if not os.path.exists(entry["file"]):
+                raise UsageError(f"{entry['file']} does not exist")
+            self.mounts.append(Mount("file", entry["file"], os.path.normpath(target), ("ro",)))
+        if section == "secrets":
+            self._report.ask(UNENCRYPTED, self.name)
+        else:
+            self._note("`configs` are plain files that each user in the container may read")
+
+    def _networks(self, given: dict[str, Any]) -> None:
+        self.networks = sorted(given)
+        for name, options in given.items():
+            if not values.mapping(options).keys().isdisjoint(("ipv4_address", "ipv6_address")):
+                raise UsageError(f"{name}: a member has no fixed address: let others use its name")
+            self.aliases += values.texts(values.fields(options, ("aliases",)).get("aliases"))
+
+    def _dependencies(self, given: dict[str, Any]) -> None:
+        for name, options in given.items():
+            fields = values.fields(options, ("condition", "required", "restart"))
+            if fields.get("condition") not in (STARTED, HEALTHY, COMPLETED):
+                raise UsageError(f"{name}: expected a condition such as {HEALTHY}")
+            self.needs[name] = fields["condition"]
+            if not values.flag(fields.get("required", "true")):
+                self.optional_needs.append(name)
+
+    def _links(self, value: Any) -> None:
+        for link in values.texts(value):
+            name, _, alias = link.partition(":")
+            self.needs.setdefault(name, STARTED)
+            self.links.append((name, alias or name))
+
+    def _restart(self, value: Any) -> None:
+        self.restart = {"false": "no"}.get(values.text(value), value)
+        if not re.fullmatch(r"|no|always|unless-stopped|on-failure(:[0-9]+)?", self.restart):
+            raise UsageError("expected no, always, on-failure or unless-stopped")
+
+    def _replicas(self, value: Any) -> None:
+        if values.integer(value) != 1:
+            raise UsageError("a member has one instance: declare it as a program with `replicas`")
+
+    def _privileged(self, value: Any) -> None:
+        if values.flag(value):
+            raise UsageError(OF_ONE_HOST)
+
+    def _deploy(self, value: Any) -> None:
+        ignored = ("mode", "labels", "restart_policy", "placement", "update_config")
+        given = values.fields(value, ("resources", "replicas", "rollback_config", *ignored))
+        self._replicas(given.pop("replicas", "1"))
+        resources = values.fields(given.pop("resources", None), ("limits", "reservations"))
+        if values.fields(resources.get("reservations"), ("memory", "cpus")):
+            self._note(f"`deploy.resources.reservations` is ignored: {NO_SCHEDULING}")
+        for key in given:
+            self._note(f"`deploy.{key}` is ignored")
+        same = {"memory": "mem_limit", "cpus": "cpus", "pids": "pids_limit"}
+        for key, limit in values.fields(resources.get("limits"), same).items():
+            name, convert = MAPPED[same[key]]
+            if self.table.get(name) not in (None, convert(limit)):
+                raise UsageError(f"its limit of {key} differs from `{same[key]}`: keep one")
+            self._map(same[key], limit)

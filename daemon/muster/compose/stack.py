@@ -1,0 +1,202 @@
+"""Joins the services of a project into one group, and checks it as `muster apply` would."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from muster.compose import values
+from muster.compose.order import in_start_order
+from muster.compose.project import Project
+from muster.compose.report import Report
+from muster.compose.services import Service
+from muster.compose.storage import Storage
+from muster.scheduler.commands.declaring import declared, from_table
+from muster_protocol.errors import UsageError
+from muster_protocol.programs.declare import DECLARATION_BYTES_MAX, completed
+from muster_protocol.programs.ports import published
+from muster_protocol.programs.records import Program
+from muster_protocol.programs.rules.stricter import check_no_new_fault
+
+if TYPE_CHECKING:
+    from muster.control.cli.context import Context
+
+SERVICES_MAX: Final = 100
+"""The order compares all pairs. The largest real projects have some 50."""
+
+MEMBER_COST: Final = 256
+"""A stored member has at most so many bytes more than its table as JSON."""
+
+MOUNT_COST: Final = 32
+"""The same for a mount and its paths."""
+
+
+class Stack(msgspec.Struct, frozen=True):
+    """`table`: as `muster apply` reads it. `commands`: those that bring the existing data."""
+
+    name: str
+    table: dict[str, Any]
+    program: Program
+    commands: list[str]
+
+
+def stack_of(
+    project: Project,
+    context: Context,
+    report: Report,
+    *,
+    name: str,
+    data: str,
+    profiles: Sequence[str],
+) -> Stack:
+    """Errors: UsageError with all refusals; TooLarge."""
+    services = [Service(each, project, report) for each in _enabled(project, profiles, report)]
+    _check_dependencies(services, project, report)
+    _check_networks(services, project, report)
+    _set_aliases(services, report)
+    services = in_start_order(services, report)
+    _name_ports(services)
+    storage = Storage(project, data, report)
+    storage.place(services, file_bytes_max=_free_bytes(services, data))
+    for service in services:
+        _check_member(service, project, context, report)
+    report.end_if_refused()
+    table: dict[str, Any] = {"data": data} if storage.is_used else {}
+    table |= {"network": "private", "members": [service.table for service in services]}
+    commands = [f"{storage.compose} stop"]
+    if storage.is_used:
+        commands += [f"mkdir -p {shlex.quote(data)}", *storage.commands]
+    return Stack(name, table, _program(name, table, project, context), commands)
+
+
+def _enabled(project: Project, profiles: Sequence[str], report: Report) -> list[str]:
+    """The services that `docker compose up` would start. Errors: UsageError."""
+    services = project.model["services"]
+    if len(services) > SERVICES_MAX:
+        raise UsageError(f"a group has at most {SERVICES_MAX} services, not {len(services)}")
+    active = profiles or project.variables.get("COMPOSE_PROFILES", "").replace(" ", "").split(",")
+    enabled = []
+    known = {"*"}
+    for name, service in services.items():
+        with report.at(f"{name}: profiles"):
+            own = values.texts(service.get("profiles"))
+            known.update(own)
+            if not own or "*" in active or not set(own).isdisjoint(active):
+                enabled.append(name)
+            else:
+                report.note(f"left out by `profiles`: add --profile {own[0]} to run it", name)
+    for profile in profiles:
+        if profile not in known:
+            report.refuse(f"--profile {profile}", "no service has it")
+    if not enabled:
+        report.refuse(project.files[0], "it has no services, or only some with `profiles`")
+    return enabled
+
+
+def _check_dependencies(services: list[Service], project: Project, report: Report) -> None:
+    names = {service.name for service in services}
+    for service in services:
+        for name in [name for name in service.needs if name not in names]:
+            del service.needs[name]
+            if name not in project.model["services"]:
+                report.refuse(f"{service.name}: depends_on", f"there is no service {name}")
+            elif name not in service.optional_needs:
+                report.refuse(f"{service.name}: depends_on", f"{name} needs its --profile")
+
+
+def _check_networks(services: list[Service], project: Project, report: Report) -> None:
+    networks = {"default": {}, **project.model["networks"]}
+    ignored = ("internal", "ipam", "enable_ipv4", "enable_ipv6", "driver_opts", "attachable")
+    for service in services:
+        for name in service.networks:
+            with report.at(f"{service.name}: networks: {name}"):
+                if name not in networks:
+                    raise UsageError("it is not among the top-level networks")
+                given = values.fields(
+                    networks[name], ("name", "labels", "driver", "external", *ignored)
+                )
+                if values.is_set(given.get("external")):
+                    raise UsageError("it is external, but only members are in a group's network")
+                if given.get("driver", "bridge") != "bridge":
+                    raise UsageError("the network of a group is a bridge")
+                for key in [key for key in ignored if values.is_set(given.get(key))]:
+                    what = "the group has a plain IPv4 network, with access to the outside"
+                    report.note(f"`networks`: `{key}` of {name} is ignored: {what}")
+    used = sorted({name for service in services for name in service.networks})
+    if len(used) > 1:
+        report.note(f"`networks`: {', '.join(used)} are one now: each member reaches all others")
+
+
+def _set_aliases(services: list[Service], report: Report) -> None:
+    """Docker's DNS also knows a container by its hostname."""
+    by_name = {service.name: service for service in services}
+    for name, alias in [link for service in services for link in service.links]:
+        if name in by_name:
+            by_name[name].aliases.append(alias)
+    owners = {service.name.lower(): service.name for service in services}
+    for service in services:
+        for alias in filter(None, service.aliases):
+            if alias.lower() not in owners:
+                service.table.setdefault("alias", []).append(alias)
+            if (owner := owners.setdefault(alias.lower(), service.name)) != service.name:
+                report.refuse(f"{service.name}: aliases", f"{alias} is also a name of {owner}")
+    for service in services:
+        hostname = service.table.get("hostname", service.name)
+        if hostname.lower() not in owners:
+            service.table.setdefault("alias", []).append(hostname)
+        if (owner := owners.setdefault(hostname.lower(), service.name)) != service.name:
+            report.note(f"`hostname`: in DNS, {hostname} is only {owner}", service.name)
+
+
+def _name_ports(services: list[Service]) -> None:
+    taken: dict[str, int] = {}
+    for service in services:
+        for text in service.ports:
+            port = published(text)
+            assert port is not None  # `ports_of` has checked it
+            name = f"{port.protocol}-{port.outside[0]}"
+            taken[name] = taken.get(name, 0) + 1
+            name += f"-{taken[name]}" if taken[name] > 1 else ""
+            service.table.setdefault("port", {})[name] = text
+
+
+def _free_bytes(services: list[Service], data: str) -> int:
+    """The bytes that are left for files, or fewer. Errors: UsageError if it is far too large,
+    because checking that would take long."""
+    used = sum(
+        MEMBER_COST + len(json.dumps(each.table, ensure_ascii=False).encode(errors="replace"))
+        for each in services
+    )
+    for service in services:
+        used += sum(MOUNT_COST + len(data + each.source + each.target) for each in service.mounts)
+    if used > 4 * DECLARATION_BYTES_MAX:
+        raise UsageError(f"it has some {used} bytes, and {DECLARATION_BYTES_MAX} fit into a group")
+    return DECLARATION_BYTES_MAX - used
+
+
+def _check_member(service: Service, project: Project, context: Context, report: Report) -> None:
+    """By itself, so that the refusal names the service. `stack_of` then checks the whole group."""
+    of_the_group = ("once", "await-health", "file")
+    table = {key: value for key, value in service.table.items() if key not in of_the_group}
+    table["image"] = table["image"] or "refused"
+    try:
+        group = {"network": "private", "members": [table]}
+        check_no_new_fault(_program("member", group, project, context))
+    except UsageError as error:
+        report.refuse(service.name, str(error).removeprefix(f"{service.name}: "))
+
+
+def _program(name: str, table: dict[str, Any], project: Project, context: Context) -> Program:
+    """Errors: UsageError if `muster apply` would refuse it."""
+    try:
+        fields = declared(name, from_table(table), context, directory=project.directory)
+        return completed(fields["program"], name=name, files=(), size=0)
+    except UsageError as error:
+        names = [member["name"] for member in table["members"]]
+        reason = re.sub(r"^member ([0-9]+)", lambda match: names[int(match[1]) - 1], str(error))
+        raise UsageError(reason) from error

@@ -1,0 +1,231 @@
+"""Decides where each mount of a project goes.
+
+    a named or anonymous volume            DATA/NAME
+    a file, or a read-only directory       a `file` of the declaration, as long as that has capacity
+    another path in the project            DATA/project/PATH
+    another path that begins with .. or ~  DATA/host/ITS/WHOLE/PATH
+    an absolute path elsewhere             stays if it is read-only, and is refused otherwise
+
+Paths keep their structure, so a mount within another one still shows the same files.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import shlex
+import stat
+from typing import Any, Final
+
+from muster.compose import values
+from muster.compose.mounts import Mount
+from muster.compose.project import Project
+from muster.compose.report import Report
+from muster.compose.services import Service
+from muster_protocol.errors import UsageError
+from muster_protocol.programs.declare import DECLARATION_BYTES_MAX
+from muster_protocol.programs.rules.paths import is_in, overlap
+
+ENGINE_SOCKET: Final = re.compile(r".*/(docker|podman|containerd)\.sock")
+DATABASE: Final = re.compile(
+    r".*/(postgres(ql)?|postgis|mysql|mariadb|mongo(db)?|clickhouse-server|influxdb)([:@].*)?"
+)
+FILE_COST: Final = 64
+"""The bytes that a file adds to a declaration, besides its path and its content."""
+
+
+class Storage:
+    """`commands`: those that bring the existing data into the directory `data`. `is_used`: a member
+    mounts something of it."""
+
+    def __init__(self, project: Project, data: str, report: Report) -> None:
+        self.data = data
+        self.commands: dict[str, None] = {}
+        self.is_used = False
+        self._project = project
+        self._report = report
+        self._too_large: set[str] = set()
+        """The sources that only their size keeps out of the declaration."""
+        self._folders = set(project.model["volumes"])
+        self._of_project = self._new_folder("project")
+        self._of_host = self._new_folder("host")
+
+    def place(self, services: list[Service], *, file_bytes_max: int) -> None:
+        """Add `volume`, `file` and `tmpfs` to the tables of the services."""
+        files = self._travelling(services, file_bytes_max)
+        for service in services:
+            for mount in service.mounts:
+                with self._report.at(f"{service.name}: volumes"):
+                    key, entry = self._entry(service.name, mount, files)
+                    service.table.setdefault(key, []).append(entry)
+            has_data = any("ro" not in mount.options for mount in service.mounts)
+            if DATABASE.fullmatch(service.table["image"]) and not has_data:
+                reason = "this database has no volume, so each restart loses its data: add one"
+                self._report.ask(reason, service.name)
+
+    def _new_folder(self, name: str) -> str:
+        while name in self._folders:
+            name += "_"
+        self._folders.add(name)
+        return name
+
+    def _stays(self, mount: Mount) -> bool:
+        is_elsewhere = not is_in(mount.source, self._project.directory)
+        return mount.kind == "bind" and mount.is_of_host and is_elsewhere
+
+    def _travelling(self, services: list[Service], bytes_max: int) -> set[str]:
+        """The sources that become files of the declaration, the smallest first."""
+        mounts = [
+            (mount, service)
+            for service in services
+            for mount in service.mounts
+            if mount.kind in ("bind", "file") and not self._stays(mount)
+        ]
+        written = [
+            mount.source
+            for mount, _ in mounts
+            if "ro" not in mount.options and not os.path.isfile(mount.source)
+        ]
+        costs: dict[str, float] = {}
+        for mount, service in mounts:
+            self._report.spend(16 * len(mounts))
+            # Two files could then get one path.
+            has_inner = sum(is_in(each.target, mount.target) for each in service.mounts) > 1
+            is_shared = any(overlap(mount.source, each) for each in written)
+            cost = math.inf if is_shared or has_inner else _cost(mount, bytes_max)
+            costs[mount.source] = costs.get(mount.source, 0) + cost
+        chosen = set()
+        left: float = bytes_max
+        for source in sorted(costs, key=costs.__getitem__):
+            if (left := left - costs[source]) >= 0:
+                chosen.add(source)
+            elif costs[source] < math.inf:
+                self._too_large.add(source)
+        return chosen
+
+    def _entry(self, service: str, mount: Mount, files: set[str]) -> tuple[str, str]:
+        """A key of the member, and one more entry of it. Errors: UsageError."""
+        options = ",".join(option for option in mount.options if option != "nocopy")
+        inside = f"{mount.target}:{options}" if options else mount.target
+        if mount.kind == "tmpfs":
+            return "tmpfs", inside
+        if ":" in mount.source + mount.target:
+            raise UsageError(f"{mount.target}: Podman cannot mount a path with a colon")
+        if mount.kind == "volume":
+            return "volume", f"{self._volume(service, mount)}:{inside}"
+        if ENGINE_SOCKET.fullmatch(mount.source):
+            reason = "no Docker is there, and containers that are started through it would not move"
+            raise UsageError(f"{mount.source}: {reason}")
+        if self._stays(mount):
+            if "ro" not in mount.options:
+                how = "use a named volume or a relative path, or add :ro"
+                raise UsageError(f"{mount.source} is writable, but would not move: {how}")
+            self._report.note(f"`volumes`: {mount.source} is that of each host", service)
+            return "volume", f"{mount.source}:{inside}"
+        if mount.source in files:
+            return "file", f"{self._file(service, mount)}:{mount.target}"
+        return "volume", f"{self._path(service, mount)}:{inside}"
+
+    def _volume(self, service: str, mount: Mount) -> str:
+        self.is_used = True
+        folder = mount.source
+        if folder:
+            name = shlex.quote(self._docker_name(folder))
+            source = f"\"$(docker volume inspect -f '{{{{.Mountpoint}}}}' {name})\""
+        else:
+            folder = self._new_folder(re.sub(r"[^A-Za-z0-9_.-]", "-", service + mount.target))
+            self._report.note(f"`volumes`: the anonymous {mount.target} is now {folder}", service)
+            condition = f'{{{{if eq .Destination "{mount.target}"}}}}'
+            template = shlex.quote(
+                f"{{{{range .Mounts}}}}{condition}{{{{.Source}}}}{{{{end}}}}{{{{end}}}}"
+            )
+            container = f"$({self.compose} ps -aq {shlex.quote(service)})"
+            source = f'"$(docker inspect -f {template} {container})"'
+        path = f"{self.data}/{folder}"
+        self.commands[f"cp -aT {source} {shlex.quote(path)}"] = None
+        return path if "nocopy" in mount.options else folder
+
+    @property
+    def compose(self) -> str:
+        """The command that finds the project's containers from any directory."""
+        return f"docker compose -p {shlex.quote(self._project.name)}"
+
+    def _docker_name(self, volume: str) -> str:
+        """Errors: UsageError if it is no plain local volume."""
+        entry: dict[str, Any] | None = self._project.model["volumes"].get(volume)
+        if entry is None:
+            raise UsageError(f"{volume} is not among the top-level volumes")
+        given = values.fields(entry, ("name", "labels", "driver", "driver_opts", "external"))
+        if values.is_set(given.get("external")):
+            raise UsageError(f"{volume} is external, and would not move: make it a plain volume")
+        if given.get("driver", "local") != "local" or given.get("driver_opts"):
+            raise UsageError(f"{volume} has a driver or its options: make it a plain volume")
+        return values.text(given.get("name") or f"{self._project.name}_{volume}")
+
+    def _file(self, service: str, mount: Mount) -> str:
+        source = self._shown(mount.source)
+        if "ro" not in mount.options:
+            how = "if the service writes it, move it into a directory, and mount that instead"
+            self._report.ask(f"`volumes`: {source} is read-only now: {how}", service)
+        if os.path.isdir(mount.source):
+            self._report.note(f"`volumes`: {source} has only the files of the last apply", service)
+        return source
+
+    def _shown(self, path: str) -> str:
+        """Relative to the project, where the declaration is saved."""
+        directory = self._project.directory
+        return f"./{os.path.relpath(path, directory)}" if is_in(path, directory) else path
+
+    def _path(self, service: str, mount: Mount) -> str:
+        """Errors: UsageError if it cannot be copied."""
+        source = mount.source
+        directory = self._project.directory
+        if is_in(source, directory):
+            below = f"{self._of_project}/{os.path.relpath(source, directory)}"
+        elif is_in(directory, source):
+            raise UsageError(f"{source} holds the whole project: mount a directory of its own")
+        else:
+            below = self._of_host + source
+        if is_in(self.data, source):
+            raise UsageError(f"{source} holds the data directory: name another one with --data")
+        self.is_used = True
+        path = os.path.normpath(f"{self.data}/{below}")
+        shown = self._shown(source)
+        if not os.path.exists(source):
+            what = f"counts as an empty directory: if the old host has it, copy it to {path}"
+            self._report.ask(f"`volumes`: {shown} is not here, and {what}", service)
+            self.commands[f"mkdir -p {shlex.quote(path)}"] = None
+            return path
+        what = "is now in the data directory: copy it there, also for a new installation"
+        if source in self._too_large:
+            what = (
+                f"is too large for the declaration's {DECLARATION_BYTES_MAX >> 10} KiB, and {what}"
+            )
+        self._report.ask(f"`volumes`: {shown} {what}", service)
+        parent, real, target = map(
+            shlex.quote, (os.path.dirname(path), os.path.realpath(source), path)
+        )
+        self.commands[f"mkdir -p {parent} && cp -aT {real} {target}"] = None
+        return path
+
+
+def _cost(mount: Mount, bytes_max: int) -> float:
+    """The bytes that a file or directory adds to a declaration. The count ends above `bytes_max`.
+    Infinite if it has more than readable files: `file` keeps no links and no empty directories."""
+    cost = 0
+    paths = [mount.source]
+    while paths and cost <= bytes_max:
+        path = paths.pop()
+        try:
+            status = os.stat(path, follow_symlinks=path == mount.source)
+            names = os.listdir(path) if stat.S_ISDIR(status.st_mode) else []
+        except OSError:
+            return math.inf
+        is_file = stat.S_ISREG(status.st_mode) and os.access(path, os.R_OK)
+        if not (names or is_file) or not path.isprintable():
+            return math.inf
+        cost += FILE_COST + len((mount.target + path.removeprefix(mount.source)).encode())
+        cost += status.st_size if is_file else 0
+        paths += [os.path.join(path, name) for name in names]
+    return cost

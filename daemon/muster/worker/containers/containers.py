@@ -1,0 +1,208 @@
+"""Containers, which Podman runs in the foreground as the commands of their instances.
+
+`--cgroups split` keeps Podman, its monitor and the container in groups below that of the instance.
+So the kernel limits, freezes and kills all of them together, and Podman is not needed for that.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Iterator
+from functools import partial
+from typing import Final
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from muster.base.config.schema import WorkerSection
+from muster.base.linux import memfd_create
+from muster.worker.containers.image_lookups import ImageLookups
+from muster.worker.containers.mounts import Mounts, prepare_member_mounts, prepare_mounts
+from muster.worker.containers.networks import Networks
+from muster.worker.containers.options import (
+    image_of,
+    run_arguments,
+    split_variables,
+    stop_signal,
+    why_not_allowed,
+)
+from muster.worker.containers.podman import Podman
+from muster.worker.host.gpus import why_no_cdi
+from muster.worker.host.host_command import (
+    Accounts,
+    Commands,
+    ProcessSpec,
+    token_variables,
+    volume_variables,
+)
+from muster.worker.instances import NOT_STARTED, CannotStart
+from muster.worker.leftovers import LABEL
+from muster_protocol.programs.exchange import RunInstance
+from muster_protocol.programs.reasons import Code, Reason
+from muster_protocol.programs.records import Task
+from muster_protocol.programs.wording import say
+
+SECRETS: Final = "/run/secrets"
+"""As Podman and Docker have them."""
+
+TOKEN_MOUNT: Final = "/run/muster-token"  # noqa: S105 (a path)
+SOCKET_MOUNT: Final = "/run/muster-socket"
+"""For a program with grants: the directories of its token, and of the daemon's tokens socket. A
+mount of the socket itself would be dead after a restart of the daemon."""
+
+RUN: Final = (
+    "run",
+    "--replace",
+    "--cgroups=split",
+    "--log-driver=none",  # the worker has the output
+    "--sdnotify=ignore",  # the worker's socket is not for programs
+    "--http-proxy=false",  # nor is its proxy, whose address may have a password
+)
+
+PAYLOAD: Final = "libpod-payload-*"
+"""The control group of the container itself."""
+
+INSPECT: Final = (
+    "signal={{.Config.StopSignal}};\nuser={{.Config.User}};\n"
+    "{{range $path, $_ := .Config.Volumes}}volume={{$path}};\n{{end}}"
+)
+"""Each fact is a line with an end: Podman's warnings come with them, and the output may be
+truncated."""
+
+
+class Image(msgspec.Struct, frozen=True):
+    """What an image says about its containers."""
+
+    stop_signal: int
+    user: str
+    volumes: tuple[str, ...]
+
+
+class Containers:
+    """The containers of this host, and their images."""
+
+    def __init__(self, commands: Commands, podman: Podman, lookups: ImageLookups) -> None:
+        self.lookups = lookups
+        self.podman = podman
+        self.networks = Networks(podman)
+        self._commands = commands
+        self._images: dict[str, Image] = {}
+        """By name, for those that are here."""
+        self._pulls: dict[str, str] = {}
+        """Why the last attempt to pull an image has failed; "" at first."""
+        self._pulling: set[str] = set()
+
+    # --- images -------------------------------------------------------------------------------
+
+    async def why_not(self, task: Task, section: WorkerSection) -> Reason:
+        """Why this host cannot run a container, or give a group its network; "" if it can. If an
+        image is missing, Podman pulls it meanwhile."""
+        if task.container is None:
+            return await self.networks.why_not()
+        reason = why_not_allowed(task.container, section.images, section.privileges)
+        reason = reason or self.podman.why_not()
+        if task.gpus and not reason:
+            reason = await trio.to_thread.run_sync(why_no_cdi, abandon_on_cancel=True)
+        if task.container.resolve:
+            return reason or self.lookups.why_unresolved(task.container.image) or say(Code.PULLING)
+        return reason or await self._why_no_image(image_of(task.container))
+
+    async def _why_no_image(self, image: str) -> Reason:
+        code, output = await self.podman.ask("image", "inspect", "--format", INSPECT, image)
+        if code == NOT_STARTED:
+            return output
+        if not code:
+            self._images[image] = _image(output)
+            return ""
+        if image not in self._pulling:
+            self._pulling.add(image)
+            self.podman.nursery.start_soon(self._pull, image)
+        return self._pulls.get(image) or say(Code.PULLING)
+
+    async def _pull(self, image: str) -> None:
+        try:
+            await self.podman.pull(image)
+            self._pulls[image] = ""
+        except CannotStart as error:
+            self._pulls[image] = str(error)
+        self._pulling.discard(image)
+
+    # --- containers ---------------------------------------------------------------------------
+
+    async def prepare(
+        self, task: Task, name: str, section: WorkerSection, *, group_volume: tuple[str, ...] = ()
+    ) -> Mounts:
+        """Wait until the container `name` can start. `group_volume`: for a member, the directories
+        of its group. Errors: CannotStart."""
+        assert task.container is not None
+        if reason := await self.why_not(task, section):
+            raise CannotStart(reason)
+        await self.podman.removed(name)
+        image = self._images[image_of(task.container)]
+        mount = partial(prepare_member_mounts, group_volume) if group_volume else prepare_mounts
+        below = self._commands.data_below
+        prepare = partial(mount, task, image.volumes, user=image.user, below=below)
+        return await trio.to_thread.run_sync(prepare, abandon_on_cancel=True)
+
+    @contextlib.contextmanager
+    def of_instance(self, run: RunInstance, name: str, *more: str) -> Iterator[ProcessSpec]:
+        """The command that runs the container `name`. `more`: options. Errors: CannotStart."""
+        container = run.task.container
+        assert container is not None
+        account = Accounts(["root"]).find("")
+        socket = self._commands.tokens_socket
+        with (
+            self._commands.secrets_of(run, account) as secrets,
+            self._commands.token_of(run, account) as token,
+            os.fdopen(memfd_create("environment"), "w", encoding="utf-8") as file,
+        ):
+            variables = {
+                **run.task.environment,
+                "MUSTER_PROGRAM": run.name,
+                "MUSTER_NODE": self._commands.node,
+                "MUSTER_EPOCH": str(run.epoch),
+                "MUSTER_SLOT": run.slot,
+                **volume_variables(run.task),
+                **({"MUSTER_SECRETS": SECRETS} if secrets else {}),
+                **(token_variables(TOKEN_MOUNT, f"{SOCKET_MOUNT}/{socket.name}") if token else {}),
+            }
+            lines, others = split_variables(variables)
+            file.write(lines)
+            file.flush()
+            options = [
+                f"--name={name}",
+                f"--label={LABEL}={run.name}",
+                # Other users can read the arguments of a command.
+                f"--env-file=/dev/fd/{file.fileno()}",
+                *others,
+                *([f"--volume={secrets}:{SECRETS}:ro,U"] if secrets else []),
+                *([f"--volume={token}:{TOKEN_MOUNT}:ro,U"] if token else []),
+                *([f"--volume={socket.parent}:{SOCKET_MOUNT}:ro"] if token else []),
+                *more,
+            ]
+            chosen = stop_signal(container.stop_signal) if container.stop_signal else 0
+            try:
+                yield replace(
+                    self.podman.command(*RUN, *options, *run_arguments(run.task)),
+                    name=run.name,
+                    memory_bytes_max=run.task.memory_bytes_max,
+                    cpus_max=run.task.cpus_max,
+                    pass_fds=(file.fileno(),),
+                    stop_signal=chosen or self._images[image_of(container)].stop_signal,
+                    payload=PAYLOAD,
+                )
+            finally:
+                self.podman.remove_soon(name)
+
+
+def _image(output: str) -> Image:
+    """Parse the output of `INSPECT`."""
+    facts = re.findall(r"^(signal|user|volume)=(.*);$", output, re.MULTILINE)
+    return Image(
+        stop_signal=stop_signal(dict(facts).get("signal", "")),
+        user=dict(facts).get("user", ""),
+        volumes=tuple(value for key, value in facts if key == "volume"),
+    )

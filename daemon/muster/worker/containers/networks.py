@@ -1,0 +1,133 @@
+"""The Podman network of a group, in which its containers find each other by name.
+
+Each member has a fixed IP address and MAC address while its group runs. So one that restarts alone
+is found again by those that have resolved its name once, as nginx does. All names are in
+/etc/hosts, also of members that start later. DNS serves the programs with a resolver of their own.
+
+Each start of a group has a network with a new name. If Podman is killed while it connects a
+container, it keeps that address allocated under the network's name until the next boot.
+
+Rejected: a pod, because equal ports collide, and its infra process is outside the worker's control
+group; and CNI, which starts the containers even if it has no DNS.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import itertools
+import os
+import re
+import shutil
+from collections.abc import AsyncIterator, Sequence
+from typing import Final
+
+import trio
+
+from muster.worker.containers.options import container_name
+from muster.worker.containers.podman import Podman, last_line
+from muster.worker.instances import CannotStart
+from muster.worker.leftovers import LABEL
+from muster.worker.network_removal import remove_networks
+from muster_protocol.programs.exchange import RunInstance
+from muster_protocol.programs.records import Task
+
+HELPERS: Final = (
+    "/usr/local/libexec/podman",
+    "/usr/local/lib/podman",
+    "/usr/libexec/podman",
+    "/usr/lib/podman",
+)
+"""Where Podman looks for aardvark-dns. Before version 4.6, it does not say whether it finds it."""
+
+INSTALL: Final = "apt install netavark aardvark-dns (on Debian 13 also nftables)"
+INSPECT: Final = "dns={{.DNSEnabled}} subnet={{(index .Subnets 0).Subnet}};"
+
+LOW_PORTS: Final = "--sysctl=net.ipv4.ip_unprivileged_port_start=0"
+"""Any user may bind port 80, as under Docker."""
+
+
+class Networks:
+    """The networks of this host's groups."""
+
+    def __init__(self, podman: Podman) -> None:
+        self._podman = podman
+        self._numbers = itertools.count(1)
+        self._has_netavark = False
+        """Only success is cached: `podman info` is slow, and each group is checked often."""
+
+    async def why_not(self) -> str:
+        """Why this host cannot give a group a network; "" if it can."""
+        if reason := self._podman.why_not():
+            return reason
+        if not self._has_netavark:
+            code, output = await self._podman.ask("info", "--format={{.Host.NetworkBackend}}")
+            backend = last_line(code, output)
+            if code:
+                return f"podman info fails: {backend}"
+            if backend != "netavark":
+                setting = 'network_backend = "netavark" in /etc/containers/containers.conf'
+                return f"its network needs netavark, not {backend}: {INSTALL}, and set {setting}"
+            self._has_netavark = True
+        own = self._podman.environment.get("CONTAINERS_HELPER_BINARY_DIR")
+        if shutil.which("aardvark-dns", path=os.pathsep.join(filter(None, (own, *HELPERS)))):
+            return ""
+        return f"its network needs DNS: {INSTALL}"
+
+    @contextlib.asynccontextmanager
+    async def of(self, run: RunInstance) -> AsyncIterator[list[tuple[str, ...]]]:
+        """A new network for a group, which is removed after this block. Gives the options of
+        `podman run` for each member. Errors: CannotStart."""
+        if reason := await self.why_not():
+            raise CannotStart(reason)
+        name = container_name(run.name, run.slot, f"{run.epoch}_{next(self._numbers)}")
+        try:
+            yield member_options(run.task, name, await self._create(name, run.name))
+        finally:
+            self._podman.nursery.start_soon(self._remove, name, run)
+
+    async def _create(self, name: str, program: str) -> ipaddress.IPv4Network:
+        """Errors: CannotStart."""
+        create = ("network", "create", "--opt=isolate=true", f"--label={LABEL}={program}", name)
+        await self._podman.demand(*create, what="create its network")
+        inspect = ("network", "inspect", f"--format={INSPECT}", name)
+        output = await self._podman.demand(*inspect, what="inspect its network")
+        found = re.search(r"dns=true subnet=([0-9./]+);", output)
+        if found is None:
+            raise CannotStart(f"its network has no DNS, or no IPv4 subnet: {last_line(0, output)}")
+        return ipaddress.IPv4Network(found[1])
+
+    async def _remove(self, name: str, run: RunInstance) -> None:
+        for member in run.task.member_names:
+            await self._podman.removed(container_name(run.name, run.slot, member))
+        await trio.to_thread.run_sync(remove_networks, f"label={LABEL}", f"name=^{name}$")
+
+
+def member_options(
+    group: Task, network: str, subnet: ipaddress.IPv4Network
+) -> list[tuple[str, ...]]:
+    """The options of `podman run` for each member; none for one that is not in the network. Errors:
+    CannotStart."""
+    names = [_names(*each) for each in zip(group.member_names, group.members, strict=True)]
+    if len(names) > subnet.num_addresses - 3:
+        raise CannotStart(f"its network {subnet} has too few addresses for {len(names)} members")
+    addresses = [subnet[number + 2] for number in range(len(names))]  # the first is the gateway's
+    members = list(zip(names, addresses, strict=True))
+    hosts = [f"--add-host={name}:{address}" for own, address in members for name in own]
+    return [
+        (_join(network, own, address), LOW_PORTS, *hosts) if own else () for own, address in members
+    ]
+
+
+def _names(name: str, member: Task) -> list[str]:
+    """The host names of a member; none for a command."""
+    container = member.container
+    if container is None:
+        return []
+    names = (name, *container.aliases, container.hostname)
+    return list(dict.fromkeys(filter(None, names)))
+
+
+def _join(network: str, names: Sequence[str], address: ipaddress.IPv4Address) -> str:
+    aliases = ",".join(f"alias={name}" for name in names)
+    return f"--network={network}:ip={address},mac=02:6d:{address.packed.hex(':')},{aliases}"

@@ -1,0 +1,1 @@
+"""Processes, control groups, GPUs and addresses of this host."""

@@ -1,0 +1,92 @@
+"""When an instance has its floating address. `addresses` speaks to the kernel."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+
+from muster.base.logs import Logger
+from muster.base.world import Clock
+from muster.worker.host.addresses import Addresses
+from muster.worker.instances import CannotStart, OrderedInstance
+from muster.worker.output.logs import InstanceLog
+
+
+class HeldAddresses:
+    """The addresses of this host's instances. Programs of an earlier release may share one."""
+
+    def __init__(self, addresses: Addresses, *, clock: Clock, logger: Logger) -> None:
+        self._addresses = addresses
+        self._clock = clock
+        self._logger = logger
+        self._leased_until = 0.0
+        self._holders: list[OrderedInstance] = []
+        """The instances that have their address now. One with a volume outlives its processes."""
+
+    def renew(self, until: float) -> None:
+        """The kernel deletes all addresses at this time, unless another renewal comes before."""
+        self._leased_until = until
+        for instance in self._holders:
+            try:
+                self._hold(instance.run.task.address)
+            except CannotStart as error:  # the kernel deletes the address at the old time
+                self._logger.warning("address.not-renewed", name=instance.run.name, why=str(error))
+
+    @contextlib.contextmanager
+    def of(self, instance: OrderedInstance, allowed: Sequence[str]) -> Iterator[None]:
+        """Hold the address of an instance from before its start until its processes have ended. One
+        on trial gets it later, from `watch`. Errors: CannotStart."""
+        address = instance.run.task.address
+        if address and (reason := self._addresses.why_not(address, allowed)):
+            raise CannotStart(reason)
+        try:
+            if address and instance.may_serve.is_set():
+                self._take(instance)
+            yield
+        finally:
+            if instance in self._holders:
+                self._holders.remove(instance)
+                if all(other.run.task.address != address for other in self._holders):
+                    self._addresses.drop(address)
+
+    async def watch(
+        self,
+        instance: OrderedInstance,
+        log: InstanceLog,
+        report_health: Callable[[str, bool], None],
+    ) -> None:
+        """Give a running instance its address after its trial. Then report address conflicts:
+        another machine has it, too."""
+        task = instance.run.task
+        address = task.address
+        if instance not in self._holders:
+            log.note(f"it gets the address {address} once it is healthy")
+            await instance.may_serve.wait()
+            try:
+                self._take(instance)
+            except CannotStart as error:
+                report_health(str(error), False)
+                return
+
+        def on_conflict(other: str) -> None:
+            reason = f"another machine has its address {address}, too: {other}" if other else ""
+            log.note(reason or f"no other machine has the address {address} any more")
+            if task.health is None:  # else the next check would replace this
+                report_health(reason, True)
+
+        try:
+            await self._addresses.watch_conflicts(address, on_conflict, self._clock)
+        except OSError as error:
+            log.note(f"cannot ask for other owners of {address}: {error.strerror}")
+
+    def _take(self, instance: OrderedInstance) -> None:
+        """Errors: CannotStart."""
+        self._holders.append(instance)
+        self._hold(instance.run.task.address)
+
+    def _hold(self, address: str) -> None:
+        """Errors: CannotStart."""
+        try:
+            self._addresses.hold(address, self._leased_until)
+        except OSError as error:
+            raise CannotStart(f"cannot get address {address}: {error.strerror}") from error

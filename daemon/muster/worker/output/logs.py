@@ -1,0 +1,441 @@
+"""The output of programs, stored on this host within a bound.
+
+Each program has two files, NAME and the older NAME~, of `FILE_BYTES_MAX` each. The files of all
+programs have `TOTAL_BYTES_MAX`. The worker does not learn that a program was removed, so it deletes
+the oldest files first. A line has its time, the instance that wrote it, and a marker, `>` for the
+program's own lines and `!` for notes of this worker:
+
+    1734567890.123456 42 0 > GET /index.html 200
+    1734567893.456789 42 0 ! ended with exit code 1
+
+No two lines have the same time, so that a reader can go on after any of them.
+
+**A slow disk must not cost the lease, and must not hold up a program.** So a thread writes the
+lines of all programs together, `FLUSH_DELAY_S` after the first of them. If too much waits for the
+disk, the oldest lines are dropped, and a note says how much is missing. `job_output` passes on
+every byte.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections import deque
+from collections.abc import Iterator, Mapping
+from functools import partial
+from pathlib import Path
+from typing import BinaryIO, Final, NamedTuple
+
+import trio
+from msgspec.structs import replace
+from trio.abc import ReceiveStream
+
+from muster.base.logs import Logger
+from muster.base.world import Clock, Offload
+from muster.worker.output.job_output import JobOutput
+from muster_protocol.agents.log_labels import unlabelled
+from muster_protocol.agents.traces import STORED_LABEL
+from muster_protocol.programs.exchange import RunInstance
+from muster_protocol.worker.messages import LogLine
+
+FILE_BYTES_MAX: Final = 10_000_000
+FLUSH_DELAY_S: Final = 0.1
+DISK_BYTES_PER_S: Final = 10_000_000
+"""After a large write comes a longer delay: a program that writes without end must wear out neither
+the disk nor this process."""
+
+FLUSH_DELAY_S_MAX: Final = 1.0
+"""A reader waits for two writes."""
+
+BUFFER_BYTES_MAX: Final = 64_000_000
+"""Output of all programs that may wait for the disk. They share it, and one program gets no more
+than its file holds."""
+
+LINE_BYTES: Final = 64
+"""The bytes of a line besides its text: its time and its instance."""
+
+LINE_BYTES_MAX: Final = 8_192
+"""Longer lines are split."""
+
+REPEATED_LINES: Final = 5
+"""So many lines of the member that has failed its group come last. `muster run` shows the last
+lines of a program that fails, and the other members write while they stop."""
+
+BLOCK_BYTES: Final = 64 * 1024
+TOTAL_BYTES_MAX: Final = 1_000_000_000
+RETENTION_S: Final = 30 * 86_400.0
+"""When a program has written nothing for this time, its output is deleted."""
+
+CLOCK_GRACE_S: Final = 86_400.0
+"""Output must have been old for so long by the worker's own clock, too: the wall clock may be ahead
+for a moment."""
+
+CLEANUP_INTERVAL_S: Final = 60.0
+"""How often the worker deletes old output."""
+
+OUTPUT: Final = b">"
+NOTE: Final = b"!"
+
+
+class Logs:
+    """The output of all programs on this host."""
+
+    def __init__(self, directory: Path, *, clock: Clock, offload: Offload, logger: Logger) -> None:
+        """Errors: OSError if the directory cannot be made."""
+        directory.mkdir(exist_ok=True)
+        self.directory = directory
+        self.written = trio.Event()
+        """Set after the next write, and then replaced."""
+        self._clock = clock
+        self._offload = offload
+        self._logger = logger
+        self.jobs: dict[tuple[str, int], JobOutput] = {}
+        """The output of jobs for those who wait for them, by program and epoch."""
+        self.noted: dict[str, str] = {}
+        """The newest note about each class with keys."""
+        self._waiting: dict[str, _Buffer] = {}
+        self._has_lines = trio.Event()
+        """Set until all lines are written."""
+        self._is_losing = False
+        self._flush_delay_s = FLUSH_DELAY_S
+        self._old_since: dict[Path, float] = {}
+        """The files that look old, and since when."""
+
+    def add(self, name: str, chunk: _Chunk) -> None:
+        """Add lines to a program's file."""
+        waiting = self._waiting.setdefault(name, _Buffer())
+        quota = BUFFER_BYTES_MAX // len(self._waiting)
+        waiting.add(chunk, bytes_max=min(quota, FILE_BYTES_MAX))
+        self._has_lines.set()
+
+    async def flushed(self) -> None:
+        """Wait until all lines that were added so far can be read: after the write that is under
+        way, and the next one."""
+        for _ in range(2):
+            if self._has_lines.is_set():
+                await self.written.wait()
+
+    async def run(self) -> None:
+        """Write lines, and delete old files, until cancelled."""
+        cleanup_at = self._clock.now()
+        while True:
+            with self._clock.move_on_at(cleanup_at):
+                await self._has_lines.wait()
+            if self._clock.now() >= cleanup_at:  # before writing, because the disk may be full
+                wall = self._clock.wall()
+                now = self._clock.now()
+                delete_old = partial(
+                    _delete_old, self.directory, self._old_since, wall=wall, now=now
+                )
+                self._old_since = await self._offload.run(delete_old, kind="log")
+                self.jobs = {key: job for key, job in self.jobs.items() if not job.is_expired}
+                cleanup_at = self._clock.now() + CLEANUP_INTERVAL_S
+            if self._has_lines.is_set():
+                await self._write()
+
+    async def _write(self) -> None:
+        await self._clock.sleep(self._flush_delay_s)
+        waiting = self._waiting
+        self._waiting = {}
+        size = sum(buffer.size for buffer in waiting.values())
+        self._flush_delay_s = min(max(FLUSH_DELAY_S, size / DISK_BYTES_PER_S), FLUSH_DELAY_S_MAX)
+        try:
+            await self._offload.run(partial(_write, self.directory, waiting), kind="log")
+            self._is_losing = False
+        except OSError as error:
+            if not self._is_losing:
+                self._logger.error("output.lost", programs=sorted(waiting), why=str(error))
+            self._is_losing = True
+        if not self._waiting:
+            self._has_lines = trio.Event()
+        self.written.set()
+        self.written = trio.Event()
+
+
+class InstanceLog:
+    """The output of one instance."""
+
+    def __init__(
+        self,
+        logs: Logs,
+        run: RunInstance,
+        clock: Clock,
+        group: InstanceLog | None = None,
+        member: str = "",
+    ) -> None:
+        """`group`: the log of all members, if this is the one of `member`."""
+        self.is_complete = trio.Event()
+        """Set when `capture` has ended."""
+        self.job: JobOutput | None = None
+        """For the command that waits for this job."""
+        if run.task.once and run.task.command:
+            self.job = JobOutput(clock)
+            logs.jobs[run.name, run.epoch] = self.job
+        self._logs = logs
+        self._run = run
+        self._clock = clock
+        self._group = group or self
+        self._prefix = f"{member}: ".encode() if member else b""
+        self.recent: dict[bytes, deque[bytes]] = {} if group is None else group.recent
+        """The last lines of each member, by its prefix. The one that wrote last comes last."""
+        self._next = 0.0
+        """The earliest time for the next line."""
+
+    def of_member(self, member: str) -> InstanceLog:
+        """The same log for one member of a group. Each line begins with its name."""
+        return InstanceLog(self._logs, self._run, self._clock, self, member)
+
+    def note(self, text: str) -> None:
+        """Add a note of the worker. Of equal ones about the shards of a class, the first counts."""
+        if self._run.task.keyed:
+            before = self._logs.noted.get(self._run.name)
+            self._logs.noted[self._run.name] = text
+            if before == text:
+                return
+        self._add(text.encode(), NOTE)
+
+    def write(self, lines: bytes) -> None:
+        """Add lines of the program, without the last line feed."""
+        self._add(lines, OUTPUT)
+        if self._prefix:
+            recent = self.recent.pop(self._prefix, None) or deque(maxlen=REPEATED_LINES)
+            last = lines.rsplit(b"\n", REPEATED_LINES)[-REPEATED_LINES:]
+            recent.extend(line[:LINE_BYTES_MAX] for line in last)
+            self.recent[self._prefix] = recent
+
+    def repeat(self, member: str) -> None:
+        """Repeat the last lines of a member as notes, if other members have written since."""
+        prefix = f"{member}: ".encode()
+        if prefix in list(self.recent)[:-1]:
+            self.note(f"the last lines of {member} were:")
+            self._add(b"\n".join(prefix + line for line in self.recent[prefix]), NOTE)
+
+    async def capture(self, output: ReceiveStream, errors: ReceiveStream | None = None) -> None:
+        """Add the output of the instance, until none of its processes can write any more."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._capture, output, False)
+            if errors is not None:
+                nursery.start_soon(self._capture, errors, True)
+        self.is_complete.set()
+
+    async def _capture(self, output: ReceiveStream, is_error: bool) -> None:
+        rest = b""
+        try:
+            async for chunk in output:
+                lines, end, new = chunk.rpartition(b"\n")
+                if end:
+                    self.write(rest + lines)
+                    rest = b""
+                rest += new
+                if len(rest) > LINE_BYTES_MAX:
+                    self.write(rest)
+                    rest = b""
+                if self.job is not None:
+                    await self.job.write(chunk, is_error=is_error)
+        finally:
+            if rest:
+                self.write(rest)
+
+    def end(self, how: str) -> None:
+        """The instance has ended."""
+        self.note(how)
+        if self.job is not None:
+            self.job.end()
+
+    def _add(self, lines: bytes, marker: bytes) -> None:
+        if self._prefix:
+            lines = b"\n".join(self._prefix + line for line in lines.split(b"\n"))
+        self._logs.add(self._run.name, _Chunk(self._group, self._clock.wall(), marker, lines))
+
+    def stamped(self, wall: float, marker: bytes, lines: bytes) -> bytes:
+        """These lines as the file has them. Runs in the thread that writes."""
+        origin = b"%d %s %s" % (self._run.epoch, self._run.slot.encode(), marker)
+        parts = [part for line in lines.split(b"\n") for part in _split_long(line)]
+        first = self._next if 0.0 < self._next - wall < 1.0 else wall  # the clock may go back
+        self._next = first + len(parts) / 1e6
+        return b"".join(
+            b"%.6f %s %s\n" % (first + n / 1e6, origin, part) for n, part in enumerate(parts)
+        )
+
+
+class _Chunk(NamedTuple):
+    """Lines that came at the same time."""
+
+    log: InstanceLog
+    wall: float
+    marker: bytes
+    lines: bytes
+
+    @property
+    def size(self) -> int:
+        return len(self.lines) + LINE_BYTES * (1 + self.lines.count(b"\n"))
+
+
+class _Buffer:
+    """The lines of one program that wait for the disk."""
+
+    def __init__(self) -> None:
+        self.size = 0
+        self._chunks: deque[tuple[int, _Chunk]] = deque()
+        """With the size of each."""
+        self._lost = 0
+
+    def add(self, chunk: _Chunk, *, bytes_max: int) -> None:
+        """Add lines. If that is too much, drop the oldest ones: the newest say why it ended."""
+        size = chunk.size
+        self._chunks.append((size, chunk))
+        self.size += size
+        while self.size > bytes_max and len(self._chunks) > 1:
+            size, oldest = self._chunks.popleft()
+            self.size -= size
+            self._lost += len(oldest.lines) + 1
+
+    def stamped(self) -> bytes:
+        """All lines as the file has them."""
+        chunks = [chunk for _, chunk in self._chunks]
+        if self._lost:
+            text = f"{self._lost} bytes are missing here: they came faster than the disk took them"
+            chunks.insert(0, chunks[0]._replace(marker=NOTE, lines=text.encode()))
+        return b"".join(log.stamped(wall, marker, lines) for log, wall, marker, lines in chunks)
+
+
+def _split_long(line: bytes) -> list[bytes]:
+    """The line in pieces that are not too long. Each has the line's label."""
+    if len(line) <= LINE_BYTES_MAX:
+        return [line]
+    label = found[0] if (found := STORED_LABEL.match(line)) else b""
+    starts = range(len(label), len(line), LINE_BYTES_MAX)
+    return [label + line[at : at + LINE_BYTES_MAX] for at in starts]
+
+
+def _write(directory: Path, waiting: Mapping[str, _Buffer]) -> None:
+    """Runs in a thread. Errors: OSError; some lines are lost then."""
+    for name, buffer in waiting.items():
+        path = directory / name
+        lines = buffer.stamped()
+        if path.exists() and path.stat().st_size + len(lines) > FILE_BYTES_MAX:
+            path.replace(_older(path))
+        with path.open("ab") as file:
+            file.write(lines)
+
+
+def _delete_old(
+    directory: Path, old_since: Mapping[Path, float], *, wall: float, now: float
+) -> dict[Path, float]:
+    """Delete old files. Returns those that look old, with the time since when they do. Runs in a
+    thread."""
+    total = 0
+    old = {}
+    with contextlib.suppress(OSError):  # a disk with errors: the next write reports it
+        files = [(path.stat(), path) for path in directory.iterdir()]
+        for stat, path in sorted(files, key=lambda file: file[0].st_mtime, reverse=True):
+            total += stat.st_size
+            if stat.st_mtime < wall - RETENTION_S:
+                old[path] = old_since.get(path, now)
+            if total > TOTAL_BYTES_MAX or now - old.get(path, now) >= CLOCK_GRACE_S:
+                path.unlink()
+    return old
+
+
+def _older(path: Path) -> Path:
+    """The file with the lines before those in `path`. No program's name has this character."""
+    return path.with_name(f"{path.name}~")
+
+
+class Tail:
+    """Reads a program's lines, from the newest ones on. All methods block."""
+
+    def __init__(self, directory: Path, name: str, last: int, containing: str = "") -> None:
+        """Begin with the newest `last` lines, or read all that contain a text."""
+        self._containing = containing.encode()
+        self._path = directory / name
+        self._file: BinaryIO | None = None
+        missing = sys.maxsize if containing else last
+        for path in (self._path, _older(self._path)):
+            with contextlib.suppress(FileNotFoundError):
+                file = path.open("rb")
+                missing = _seek_lines(file, missing)
+                if self._file is not None:
+                    self._file.close()
+                self._file = file
+            if not missing:
+                return
+
+    def more(self) -> list[LogLine] | None:
+        """Some more lines; None at the end, for now."""
+        is_rotated = self._file is None or self._has_older_name(self._file)
+        lines = self._next_block()
+        if lines is None and is_rotated:
+            # If another file has the older name by now, nobody has read that one.
+            is_late = self._file is not None and not _is_at(self._file, _older(self._path))
+            self.close()
+            with contextlib.suppress(FileNotFoundError):
+                self._file = self._path.open("rb")
+            lines = self._next_block()
+            if lines and is_late:
+                note = "lines are missing here: they came faster than they were read"
+                lines.insert(0, replace(lines[0], text=note, is_note=True, key="", trace_id=""))
+        return lines
+
+    def close(self) -> None:
+        """Close the file."""
+        if self._file is not None:
+            self._file.close()
+            self._file = None
+
+    def _has_older_name(self, file: BinaryIO) -> bool:
+        """Whether no more lines come to this file, because there is a newer one."""
+        return self._path.exists() and not _is_at(file, self._path)
+
+    def _next_block(self) -> list[LogLine] | None:
+        if self._file is None:
+            return None
+        data = self._file.read(BLOCK_BYTES)
+        complete_bytes = data.rfind(b"\n") + 1
+        self._file.seek(complete_bytes - len(data), os.SEEK_CUR)
+        if not complete_bytes:
+            return None
+        parts = data[:complete_bytes].split(b"\n") if self._containing in data else []
+        return [line for part in parts if self._containing in part for line in _parsed(part)]
+
+
+def _is_at(file: BinaryIO, path: Path) -> bool:
+    """Whether the file still has this name."""
+    try:
+        return os.path.samestat(os.fstat(file.fileno()), path.stat())
+    except FileNotFoundError:
+        return False
+
+
+def _seek_lines(file: BinaryIO, count: int) -> int:
+    """Go to where the last `count` lines begin. Returns how many lines the file has too few."""
+    start = file.seek(0, os.SEEK_END)
+    while start:
+        size = min(start, BLOCK_BYTES)
+        start = file.seek(start - size)
+        block = file.read(size)
+        surplus = block.count(b"\n") - count
+        if surplus > 0:
+            at = 0
+            for _ in range(surplus):
+                at = block.index(b"\n", at) + 1
+            file.seek(start + at)
+            return 0
+        count = -surplus
+    file.seek(0)
+    return count
+
+
+def _parsed(line: bytes) -> Iterator[LogLine]:
+    """One line of a file. Nothing if it is damaged, as after a power failure."""
+    with contextlib.suppress(ValueError):
+        wall, epoch, slot, marker, text = line.split(b" ", 4)
+        parsed = LogLine(
+            wall=float(wall),
+            slot=slot.decode(),
+            epoch=int(epoch),
+            text=text.decode(errors="replace"),
+            is_note=marker == NOTE,
+        )
+        yield unlabelled(parsed)

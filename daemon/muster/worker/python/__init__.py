@@ -1,0 +1,1 @@
+"""Runs the processes of agents, and provides their code and environments."""

@@ -1,0 +1,1 @@
+"""Runs existing systemd services and mounts."""

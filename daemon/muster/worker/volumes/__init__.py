@@ -1,0 +1,1 @@
+"""Starts the children that replicate, export and import volumes."""

@@ -1,0 +1,399 @@
+"""The volumes of programs: what this host has of them, and who may use them.
+
+Processes of `muster.volumes` do the work, so a large volume does not hold up the worker, whose
+lease must be renewed. While a program runs here, `Replicator` sends its volume to other hosts.
+While it does not, one process receives it. That one ends before the program starts.
+"""
+
+from __future__ import annotations
+
+import array
+import contextlib
+import functools
+import math
+import os
+import socket
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+import trio
+from msgspec.structs import replace
+
+from muster.base.config.schema import WorkerSection
+from muster.base.process_tree import Source
+from muster.base.world import Clock
+from muster.runtime.lines import Frames
+from muster.volumes.messages import Begin, Report
+from muster.worker import systemctl
+from muster.worker.instances import NOT_STARTED, ExitStatus, OrderedInstance, not_allowed
+from muster.worker.volumes.snapshots import PROGRESS_TIMEOUT_S, Connected, Replicator, started
+from muster_protocol.base.wire.framing import encode
+from muster_protocol.errors import LocalError
+from muster_protocol.programs.exchange import (
+    CheckProgram,
+    DataKnown,
+    DataOrder,
+    DataStreamWanted,
+    HostData,
+)
+from muster_protocol.programs.records import LIVE, Task
+from muster_protocol.types import NodeId
+from muster_protocol.worker.machine import FIT_INTERVAL_S
+from muster_protocol.worker.messages import DATA_STREAMS, DataStream
+
+CONNECT_TIMEOUT_S: Final = 15.0
+"""How long to wait for a connection. The daemon says after 13 s why there is none."""
+
+
+class Volumes:
+    """The volumes of this host, by program."""
+
+    def __init__(
+        self,
+        section: WorkerSection,
+        *,
+        clock: Clock,
+        report: Callable[[DataKnown], object],
+        request_stream: Callable[[DataStreamWanted], bool],
+    ) -> None:
+        """`report` gets what this host has, for the leader. `request_stream` asks the daemon for a
+        connection to another host, and returns False if there is no daemon."""
+        self.section = section
+        """Replaced when the settings are reloaded."""
+        self._clock = clock
+        self._report = report
+        self._request_stream = request_stream
+        self._known: dict[str, HostData] = {}
+        self._checks: dict[str, CheckProgram] = {}
+        """The newest one of each program whose volume was inspected."""
+        self._checked_at: dict[str, float] = {}
+        self._progress_at: dict[str, float] = {}
+        """The last heartbeat of the process that inspects a volume."""
+        self._running: dict[str, Replicator] = {}
+        self._receiving: dict[str, trio.CancelScope] = {}
+        self._sending: dict[str, tuple[CheckProgram, trio.CancelScope]] = {}
+        """The volumes of programs that do not run, on their way to other hosts."""
+        self._readers: dict[trio.CancelScope, str] = {}
+        self._awaited_streams: dict[tuple[NodeId, str], trio.MemorySendChannel[Connected]] = {}
+
+    def _update(self, name: str, data: HostData | None) -> None:
+        """Record what this host has of a program's volume, and report it to the leader."""
+        self._known.pop(name, None)
+        if data is not None:
+            self._known[name] = data
+        self._report(DataKnown(tuple(self._known.values())))
+
+    def _apply_report(self, name: str, report: Report) -> None:
+        data = self._known.get(name)
+        if report.why_not:  # the volume is unchanged
+            if data is not None:
+                data = replace(data, problem=report.why_not)
+        else:
+            data = HostData(
+                name,
+                report.mark,
+                report.wall,
+                report.size_bytes,
+                aside=report.aside,
+                verified=report.verified,
+                edits=report.edits,
+                is_original=report.is_original,
+                is_changed=report.is_changed,
+                outside=report.outside,
+            )
+        self._update(name, data if report.exists else None)
+
+    # --- checks -------------------------------------------------------------------------------
+
+    async def inspect(self, check: CheckProgram) -> str:
+        """Find out what this host has, unless that is known. Returns why it takes no replica."""
+        name = check.name
+        previous = self._checks.get(name)
+        check = replace(check, send=None)
+        if previous and previous.task.volume != check.task.volume and name not in self._running:
+            self._end_transfers(name)
+            self._update(name, None)
+            del self._checks[name]
+        if reason := self._why_not_here(check.task):
+            return reason
+        exists = any([await trio.Path(each).exists() for each in self.paths(check.task)])
+        known = self._known.get(name)
+        has_changed = previous != check or exists != (known is not None)
+        if known is not None:  # somebody may have fixed its problem, or deleted what was set aside
+            aside_exists = [await trio.Path(each.path).exists() for each in known.aside]
+            has_changed |= bool(known.problem) or not all(aside_exists)
+            # The leader has paused its checks, as between two runs of a job. Check for edits.
+            paused_s = self._clock.now() - self._checked_at.get(name, 0.0)
+            has_changed |= known.mark.number == LIVE and paused_s > 1.5 * FIT_INTERVAL_S
+        # The process takes 0.15 s of CPU.
+        if has_changed and not self._has_reporter(name):
+            report = await self._run_process(
+                "look",
+                name,
+                check.task,
+                Begin(more=self.paths(check.task)[1:], takes_progress=True),
+            )
+            if report.why_not:
+                return report.why_not
+            if not self._has_reporter(name):
+                self._apply_report(name, report)
+        self._checks[name] = check
+        self._checked_at[name] = self._clock.now()
+        return ""
+
+    def is_inspecting(self, name: str) -> bool:
+        """Whether the inspection of a large volume makes progress. Until it ends, this host may
+        have edits."""
+        return self._clock.now() - self._progress_at.get(name, -math.inf) < PROGRESS_TIMEOUT_S
+
+    def _has_reporter(self, name: str) -> bool:
+        """Whether another process reports what this host has."""
+        return name in self._known and name in (*self._receiving, *self._running, *self._sending)
+
+    def _why_not_here(self, task: Task) -> str:
+        """Why the administrator does not allow a program's volume; "" if it is allowed."""
+        for directory in task.volume:
+            path = Path(os.path.normpath(directory))  # without ..
+            if not any(path.is_relative_to(allowed) for allowed in self.section.data):
+                return not_allowed(directory, "data", self.section.data)
+        return ""
+
+    def paths(self, task: Task) -> tuple[str, ...]:
+        """The directories of a program on this host. Errors: LocalError if one is not allowed."""
+        if reason := self._why_not_here(task):
+            raise LocalError(reason)
+        return tuple(self.section.data_below + directory for directory in task.volume)
+
+    def is_running(self, name: str) -> bool:
+        """Whether the program runs here, or sends its final snapshot."""
+        return name in self._running
+
+    def source(self, name: str) -> Source | None:
+        """The processes of a program, unless it starts, stops or does not run here."""
+        return self._running[name].source() if name in self._running else None
+
+    @contextlib.contextmanager
+    def reading(self, name: str) -> Iterator[trio.CancelScope]:
+        """For an export. It is cancelled when the program has to wait for these files."""
+        with trio.CancelScope() as scope:
+            self._readers[scope] = name
+            try:
+                yield scope
+            finally:
+                del self._readers[scope]
+
+    def _end_readers(self, name: str) -> None:
+        for scope, read in self._readers.items():
+            if read == name:
+                scope.cancel()
+
+    def _directory(self, task: Task) -> str:
+        return self.section.data_below + task.data
+
+    async def _run_process(self, kind: str, name: str, task: Task, begin: Begin) -> Report:
+        """Run a process that sends one report besides its heartbeats, and return that."""
+        try:
+            async with started(kind, self._directory(task), begin) as process:
+                while (report := await process.receive()).is_busy:
+                    self._progress_at[name] = self._clock.now()
+                return report
+        except OSError as error:
+            return Report(why_not=f"cannot inspect {task.data}: {error}")
+
+    async def begin(self, task: Task) -> Begin:
+        """The first message for a process. Errors: LocalError with systemd's message."""
+        section = self.section
+        users = tuple[str, ...]()
+        tasks = (task, *task.members)
+        containers = [each.container for each in tasks if each.container is not None]
+        is_numeric = bool(containers)
+        # Without root, everything belongs to the worker's user. A container has users of its own.
+        if not os.geteuid() and not is_numeric:
+            owner = task.members[0] if task.members else task
+            users = (owner.user or next(iter(section.users), ""), *section.users)
+        if users and task.unit:
+            properties = await trio.to_thread.run_sync(systemctl.show, task.unit)
+            users = (properties["User"] or "root", *section.users)
+            # Its user exists only while it runs, and systemd gives it the files at each start.
+            is_numeric = properties.get("DynamicUser") == "yes"
+            if task.unit in section.units:
+                # A unit of root may give its files to anybody, as web servers do. Other packages
+                # have files of root beside those of their user.
+                users = () if is_numeric or users[0] == "root" else (*users, "root")
+        volumes = [volume for container in containers for volume in container.volumes]
+        return Begin(
+            users=users,
+            more=tuple(section.data_below + directory for directory in task.more_data),
+            is_numeric=is_numeric,
+            below=section.data_below,
+            shared=(*task.mounts, *(each.split(":")[1] for each in volumes if ":" in each)),
+            scrub_every_s=section.scrub_every_s,
+            scrub_bytes_per_s=section.scrub_mb_per_s * 1e6,
+        )
+
+    # --- connections --------------------------------------------------------------------------
+
+    async def connect(self, node: NodeId, name: str) -> Connected:
+        """A connection to another host's worker."""
+        send, receive = trio.open_memory_channel[Connected](1)
+        self._awaited_streams[node, name] = send
+        if self._request_stream(DataStreamWanted(node, name)):
+            with self._clock.move_on_after(CONNECT_TIMEOUT_S):
+                return await receive.receive()
+        return DataStream(node, name, why_not="musterd does not answer on this host"), None
+
+    async def take_connection(self, frames: Frames) -> None:
+        """Take a connection to another host from the daemon. If that host sends a volume, use it
+        to the end. Errors: RemoteError, trio.BrokenResourceError."""
+        stream = DATA_STREAMS.decode(await frames.receive() or b"")
+        begin = Begin()
+        name = stream.name
+        reason = stream.why_not
+        if not stream.is_sender:
+            try:
+                begin = await self._begin_receiving(stream)
+            except LocalError as error:
+                reason = str(error)
+        await frames.send(encode(replace(stream, key=b"", why_not=reason)))
+        connection = None if reason else await receive_socket(frames.stream)
+        if stream.is_sender and (waiter := self._awaited_streams.pop((stream.node, name), None)):
+            waiter.send_nowait((stream, connection))
+        elif connection is not None:
+            await self._receive(name, begin, connection)
+
+    async def _begin_receiving(self, stream: DataStream) -> Begin:
+        """Errors: LocalError if this host takes no snapshots of that program now."""
+        check = self._checks.get(stream.name)
+        if stream.name in self._running:
+            raise LocalError(f"{stream.name} runs there")
+        if check is None:
+            raise LocalError("it has not inspected its volume yet")
+        if reason := self._why_not_here(check.task):
+            raise LocalError(reason)
+        return replace(await self.begin(check.task), key=stream.key)
+
+    async def _receive(self, name: str, begin: Begin, connection: socket.socket) -> None:
+        """Take snapshots until the connection ends, or the program is about to start here."""
+        task = self._checks[name].task
+        self._end_transfers(name)
+        if not task.once:  # nobody waits for the final snapshot of a job
+            self._end_readers(name)
+        with trio.CancelScope() as scope:
+            self._receiving[name] = scope
+            try:
+                async with started("receive", self._directory(task), begin, connection) as process:
+                    while True:
+                        report = await process.receive()
+                        if not report.is_awaited:
+                            self._apply_report(name, report)
+                        elif not task.once:
+                            self._end_readers(name)
+            except OSError:
+                pass  # the process has ended, and said why
+            finally:
+                if self._receiving.get(name) is scope:
+                    del self._receiving[name]
+
+    def _end_transfers(self, name: str) -> None:
+        """The next process waits for the volume's lock until a receiver has ended."""
+        if name in self._receiving:
+            self._receiving.pop(name).cancel()
+        if name in self._sending:
+            self._sending.pop(name)[1].cancel()
+
+    # --- programs that do not run -------------------------------------------------------------
+
+    def send(self, checks: Sequence[CheckProgram], nursery: trio.Nursery) -> None:
+        """See `SendVolumes`."""
+        for name, (check, _) in list(self._sending.items()):
+            if check not in checks:
+                self._sending.pop(name)[1].cancel()
+        for check in checks:
+            if check.name in self._known and check.name not in (*self._sending, *self._running):
+                self._end_transfers(check.name)
+                scope = trio.CancelScope()
+                self._sending[check.name] = check, scope
+                nursery.start_soon(self._hand_over, check, scope)
+
+    async def _hand_over(self, check: CheckProgram, scope: trio.CancelScope) -> None:
+        assert check.send is not None
+        with scope:
+            await trio.lowlevel.checkpoint()
+            data = self._known[check.name]
+            update = functools.partial(self._update, check.name)
+            replicator = Replicator(
+                data, check.send, clock=self._clock, connect=self.connect, on_change=update
+            )
+            try:
+                directory = self.paths(check.task)[0]
+                base = check.send.base
+                begin = replace(await self.begin(check.task), term=base.term, base=base)
+            except LocalError as error:
+                update(replace(data, problem=str(error)))
+            else:
+                await replicator.hand_over(directory, begin)
+
+    # --- instances -------------------------------------------------------------------------------
+
+    async def run(
+        self,
+        instance: OrderedInstance,
+        run_processes: Callable[[], Awaitable[ExitStatus]],
+        *,
+        killed: Callable[[], object],
+    ) -> ExitStatus:
+        """Run an instance, and replicate its volume to other hosts until they have all that it
+        wrote. `run_processes` runs it until none of its processes is left, and `killed` is called
+        then."""
+        run = instance.run
+        name = run.name
+        order = run.data or DataOrder()
+        replicator = Replicator(
+            HostData(name),
+            order,
+            source=lambda: instance.source,
+            clock=self._clock,
+            connect=self.connect,
+            on_change=functools.partial(self._update, name),
+        )
+        self._running[name] = replicator
+        try:
+            self._end_transfers(name)
+            self._end_readers(name)
+            try:
+                begin = replace(await self.begin(run.task), term=run.epoch)
+            except LocalError as error:
+                return ExitStatus(NOT_STARTED, str(error))
+            report = await self._run_process(
+                "prepare", name, run.task, replace(begin, base=order.base)
+            )
+            self._apply_report(name, replace(report, edits=0))
+            if report.why_not:
+                return ExitStatus(NOT_STARTED, report.why_not)
+            begin = replace(begin, base=order.base, base_edits=report.edits, base_wall=report.wall)
+            async with trio.open_nursery() as nursery:
+                directory = self._directory(run.task)
+                nursery.start_soon(replicator.run, self._known[name], directory, begin)
+                status = await run_processes()
+                killed()
+                replicator.end()
+            return status
+        finally:
+            del self._running[name]
+
+    def follow(self, name: str, order: DataOrder | None) -> None:
+        """See `InstanceVolume`."""
+        if name in self._running:
+            self._running[name].follow(order)
+
+
+async def receive_socket(stream: trio.SocketStream) -> socket.socket:
+    """The socket that comes with the next byte. Errors: trio.BrokenResourceError if none comes."""
+    descriptors = array.array("i")
+    size = socket.CMSG_SPACE(descriptors.itemsize)
+    _, ancillary, _, _ = await stream.socket.recvmsg(1, size, socket.MSG_CMSG_CLOEXEC)
+    if not ancillary:
+        raise trio.BrokenResourceError("the daemon has sent no socket")
+    descriptors.frombytes(ancillary[0][2])
+    return socket.socket(fileno=descriptors[0])

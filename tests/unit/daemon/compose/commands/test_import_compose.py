@@ -1,0 +1,312 @@
+"""`muster import-compose`. tests/integration/test_compose.py compares it with Compose itself."""
+
+from __future__ import annotations
+
+import os
+import random
+import re
+import subprocess
+import tomllib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from muster.compose.report import Report
+from muster.compose.values import Plain, typed
+from muster.compose.variables import interpolated
+from testkit.commandline import Outcome, muster
+from testkit.compose_projects import write_project
+
+Importer = Callable[..., Outcome]
+ROOT = Path(__file__).parents[5]
+
+
+@pytest.fixture
+def imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Importer:
+    """Imports a text as shop/compose.yaml. `files`: others in that directory."""
+    (tmp_path / "shop").mkdir()
+    monkeypatch.chdir(tmp_path / "shop")
+
+    def run(text: str, *options: str, files: dict[str, str] | None = None) -> Outcome:
+        for name, content in {"compose.yaml": text, **(files or {})}.items():
+            Path(name).parent.mkdir(parents=True, exist_ok=True)
+            Path(name).write_text(content, encoding="utf-8")
+        return muster("import-compose", "compose.yaml", *options, environ={"SHELLS": "shell"})
+
+    return run
+
+
+def members(outcome: Outcome) -> dict[str, dict[str, Any]]:
+    assert outcome.code == 0, outcome.stderr
+    (group,) = tomllib.loads(outcome.out).values()
+    return {member["name"]: member for member in group["members"]}
+
+
+def refusals(outcome: Outcome) -> list[str]:
+    assert (outcome.code, outcome.out) == (2, "")
+    return [line.removeprefix("muster: ") for line in outcome.stderr.splitlines()]
+
+
+def test_the_example_of_the_manual_becomes_what_it_shows(imported: Importer) -> None:
+    page = (ROOT / "docs/programs/compose-files.md").read_text(encoding="utf-8")
+    source, shown = (re.findall(rf"(?s)```{kind}\n(.*?)```", page)[0] for kind in ("yaml", "toml"))
+    outcome = imported(source, files={".env": "DB_PASSWORD=secret\n", "Caddyfile": ":80"})
+    assert tomllib.loads(outcome.out) == tomllib.loads(shown)
+    head = outcome.out.partition("\n\n")[0]
+    assert "passwords" in head
+    assert f"Save it in {Path.cwd()}" in head
+    assert all(line in head for line in page.splitlines() if line.startswith("#   "))
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        ("$A ${A}x $$A $ $1", "a ax $A $ $1"),
+        ("${E-d}|${E:-d}|${U-d}|${E+r}|${E:+r}|${U+r}|${E?no}", "|d|d|r|||"),
+        ("${U:-${U:-${A}}}|${U-{a}b}|${A:-a}b}", "a|{a}b|ab}"),
+    ],
+)
+def test_variables_are_interpolated_as_by_compose(text: str, value: str) -> None:
+    assert interpolated(text, {"A": "a", "E": ""}, Report()) == value
+
+
+def test_a_number_gets_composes_value_and_a_note(imported: Importer) -> None:
+    assert [typed(Plain(each)) for each in ("22:22", "no", "1e3", "089")] == [
+        "22:22",
+        "no",
+        "1000",
+        "89",
+    ]
+    outcome = imported("services: {a: {image: a, environment: {M: 0755, Q: '0755', U: $U}}}")
+    assert members(outcome)["a"]["env"] == {"M": "493", "Q": "0755", "U": ""}
+    for note in ("a: `environment`: M is 493, not 0755", "$U: this variable is not set"):
+        assert note in outcome.stderr
+        assert f"# - {note}" in outcome.out
+
+
+def test_an_env_file_that_is_named_twice_counts_at_its_first_place(imported: Importer) -> None:
+    text = "services: {a: {image: a, env_file: [one, two, one]}}"
+    assert members(imported(text, files={"one": "V=1", "two": "V=2"}))["a"]["env"] == {"V": "2"}
+
+
+def test_only_a_list_takes_variables_from_an_included_env_file(imported: Importer) -> None:
+    part = "services: {a: {image: a, environment: [V]}, b: {image: b, environment: {V: }}}"
+    files = {"part/compose.yaml": part, "part/.env": "V=1"}
+    found = members(imported("include: [part/compose.yaml]", files=files))
+    assert [member.get("env") for member in found.values()] == [{"V": "1"}, None]
+
+
+def test_options_choose_files_variables_profiles_and_names(imported: Importer) -> None:
+    text = """
+    services:
+      a: {image: "a:${TAG}", ports: ["80:80"], volumes: [vol:/v], environment: [SHELLS]}
+      b: {image: b, profiles: [debug], cap_add: [CAP_NET_ADMIN, CHOWN]}
+      c: {image: c, profiles: [tools]}
+    volumes: {vol: }
+    """
+    files = {".env": "TAG=1", "prod.env": "TAG=2\nSHELLS=file", "compose.override.yaml": "wrong"}
+    files["prod.yaml"] = "services: {a: {ports: !override ['81:80']}}"
+    options = "prod.yaml --env-file prod.env --profile debug --name store --data /data/x/"
+    outcome = imported(text, *options.split(), files=files)
+    a, _ = members(outcome).values()
+    assert (a["image"], a["port"]) == ("docker.io/library/a:2", {"tcp-81": "81:80"})
+    assert a["env"] == {"SHELLS": "shell"}
+    assert tomllib.loads(outcome.out)["store"]["data"] == "/data/x"
+    assert '#   privileges = ["NET_ADMIN"]\n' in outcome.out
+    assert ' shop_vol)" /data/x/vol\n' in outcome.out
+    assert "compose.override.yaml is not read" in outcome.stderr
+    assert "c: left out by `profiles`" in outcome.stderr
+
+
+def test_a_member_that_is_waited_for_starts_after_those_that_it_may_need(
+    imported: Importer,
+) -> None:
+    text = """
+    x-check: &check {image: a, healthcheck: {test: [CMD, a-check-with-a-name, %s]}}
+    services:
+      web:
+        image: a
+        depends_on:
+          migrate: {condition: service_completed_successfully}
+          api: {condition: service_healthy}
+          db: {condition: service_healthy}
+      migrate: {image: a}
+      api: {<<: *check, environment: {URL: "postgres://db:5432"}}
+      db: *check
+      cache: *check
+    """
+    found = members(imported(text % ("long" * 20)))
+    assert list(found) == ["cache", "db", "api", "migrate", "web"]
+    assert [name for name in found if "await-health" in found[name]] == ["cache"]
+    assert [name for name in found if "once" in found[name]] == ["migrate"]
+
+
+def test_restart_no_is_refused_if_nothing_tells_whether_the_service_ends(
+    imported: Importer,
+) -> None:
+    text = "services: {worker: {image: a, restart: 'no'}, web: {image: a, restart: no, %s}}"
+    (line,) = refusals(imported(text % "ports: ['1:1']"))
+    assert re.match("worker: restart: .*restart: always.*service_completed_successfully", line)
+    awaits = "ports: ['1:1'], depends_on: {worker: {condition: service_completed_successfully}}"
+    found = members(imported(text % awaits))
+    assert [(name, "once" in found[name]) for name in found] == [("worker", True), ("web", False)]
+
+
+def test_the_head_begins_with_what_needs_a_decision(imported: Importer) -> None:
+    text = """
+    services:
+      a:
+        image: a
+        restart: always
+        tty: true
+        secrets: [key]
+        volumes: [./acme.json:/acme.json, ./absent:/absent, ./large:/large:ro]
+    secrets: {key: {file: key}}
+    """
+    outcome = imported(text, files={"key": "k", "acme.json": "{}", "large/f": "x" * 70_000})
+    expected = (
+        "unencrypted, `--json` shows them.*`secret.NAME",
+        "acme.json is read-only now: .*directory",
+        "absent is not here",
+        "large is too large for the declaration",
+        "`tty` is ignored",
+    )
+    assert all(map(re.search, expected, outcome.stderr.splitlines())), outcome.stderr
+    assert "#   mkdir -p /srv/shop/project/absent\n" in outcome.out
+    assert not re.search("cp -aT.*absent", outcome.out)
+
+
+def test_the_suggested_rollback_has_all_that_it_needs(imported: Importer) -> None:
+    check = "healthcheck: {test: [CMD, a], start_period: 10m}"
+    out = imported(f"services: {{a: {{image: a, volumes: [/v], {check}}}}}").out
+    block = out.partition("uncomment these lines together:\n")[2].partition("\n\n")[0]
+    assert tomllib.loads(re.sub("(?m)^# ", "", block)) == {
+        "on-failure": "rollback",
+        "healthy-within": "840s",
+        "max-loss": "840s",
+    }
+
+
+def test_the_printed_commands_bring_the_data_to_where_it_is_mounted(
+    imported: Importer, tmp_path: Path
+) -> None:
+    text = """
+    services:
+      a: {image: a, volumes: [db:/db, "./it's here:/up", ./large:/large:ro, ./small:/small:ro]}
+    volumes: {db: }
+    """
+    files = {"it's here/.f": "upload", "large": "x" * 70_000, "small": "s", "shop_db/f": "rows"}
+    files["bin/docker"] = '#!/bin/sh\n[ "$1" = compose ] || echo "$PWD/$5"'
+    outcome = imported(text, "--data", str(tmp_path / "data"), files=files)
+    Path("bin/docker").chmod(0o755)
+    Path("shop_db").chmod(0o700)
+    commands = re.findall(r"(?m)^#   ((?:docker|mkdir|cp) .*)", outcome.out)
+    path = f"{Path.cwd()}/bin:{os.defpath}"
+    subprocess.run(["/bin/sh", "-ec", "\n".join(commands)], env={"PATH": path}, check=True)
+    member = members(outcome)["a"]
+    db, uploads, large = (tmp_path / "data" / each.split(":")[0] for each in member["volume"])
+    assert ((db / "f").read_text(), db.stat().st_mode & 0o777) == ("rows", 0o700)
+    assert ((uploads / ".f").read_text(), large.read_text()) == ("upload", files["large"])
+    assert member["file"] == ["./small:/small"]
+
+
+def test_all_refusals_come_at_once_with_service_and_key(imported: Importer) -> None:
+    text = """
+    services:
+      a: {build: ., privileged: true, ports: [80], imgae: a, command: a && b}
+      b: {image: b, volumes: [/var/run/docker.sock:/s:ro, /mnt/b:/b, out:/o], user: "${U:?name it}"}
+      c: {image: c, depends_on: [d, e], deploy: {replicas: 2}, cap_add: [FLY], env_file: no.env}
+      d: {image: d, depends_on: [c], networks: {default: {ipv4_address: 10.0.0.2}}}
+    volumes: {out: {external: true}}
+    """
+    expected = (
+        *("b: user: the variable U needs a value: name it", "a: build: each host must pull"),
+        *("a: privileged: it depends on one host", "a: ports: Docker would choose"),
+        *(
+            "a: imgae: muster has nothing like this key (did you mean image?)",
+            "a: command: no shell",
+        ),
+        *(
+            "c: env_file: /",
+            "c: deploy: a member has one instance",
+            "d: networks: default: a member",
+        ),
+        *("c: depends_on: there is no service e", "c, d: depends_on: they wait for a cycle"),
+        *("b: volumes: /var/run/docker.sock: no Docker", "b: volumes: /mnt/b is writable"),
+        *("b: volumes: out is external", "c: 'FLY' is no capability"),
+    )
+    lines = refusals(imported(text))
+    assert len(lines) == len(expected)
+    assert all(map(str.startswith, lines, expected)), lines
+
+
+LAUGHS = "x-0: &0 [ha]\n" + "".join(f"x-{n + 1}: &{n + 1} [{f'*{n}, ' * 9}]\n" for n in range(12))
+CHAIN = "x-0: &0 a\n" + "".join(f"x-{n + 1}: &{n + 1} [*{n}]\n" for n in range(99))
+SERVICE = "services: {a: {image: a}}\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "env", "why"),
+    [
+        (LAUGHS, "", "expand to over 8 MiB"),
+        (SERVICE, "A=ha\n" + "A=$A$A$A$A\n" * 40, "expand to over 8 MiB"),
+        ("x-a: " + "[" * 50, "", "compose.yaml:1: it is nested more than 40 deep"),
+        (CHAIN, "", "nested more than 40 deep"),
+        (SERVICE, f"A={'${U:-' * 50}{'}' * 50}", ".env:1: variables are nested"),
+        ("x-a: &a [*a]", "", "no complete anchor &a"),
+        (f"{SERVICE}include: [compose.yaml]", "", "compose.yaml includes itself"),
+        (SERVICE * 2, "", "compose.yaml:2: the key services is there twice"),
+        ("a: b\n\tc: d", "", "compose.yaml:2: not valid YAML"),
+        ("a: !!python/object b", "", "the tag !!python/object is not supported"),
+        (SERVICE, "A=1\nB='open", ".env:2: its ' is not closed"),
+        (SERVICE, "# old\rA=1\r", "its lines end with carriage returns"),
+        ("", "", "it has no services"),
+    ],
+    ids=lambda value: value[:12],
+)
+def test_a_broken_or_boundless_file_gets_one_line(
+    imported: Importer, text: str, env: str, why: str
+) -> None:
+    (line,) = refusals(imported(text, files={".env": env}))
+    assert why in line
+
+
+ODD = (
+    None,
+    "",
+    "x",
+    "-1",
+    "a\0b",
+    "a\nb",
+    "/",
+    "..",
+    "$",
+    "9" * 5000,
+    [],
+    [None],
+    [[]],
+    [{}],
+    {},
+    {"x": []},
+)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", range(100))
+def test_a_value_of_the_wrong_kind_is_taken_or_refused(tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
+    file = write_project(tmp_path, seed) / "compose.yaml"
+    document = yaml.load(file.read_text(encoding="utf-8"), Loader=yaml.BaseLoader)
+    containers = [document]
+    for each in containers:  # it grows
+        children = each.values() if isinstance(each, dict) else each
+        containers += [child for child in children if child and not isinstance(child, str)]
+    for container in rng.sample(containers, 3):
+        keys = list(container) if isinstance(container, dict) else range(len(container))
+        container[rng.choice(keys)] = rng.choice(ODD)
+    file.write_text(yaml.safe_dump(document), encoding="utf-8")
+    outcome = muster("import-compose", str(file), environ={"HOME": "/home/a", "FROM_SHELL": "x"})
+    assert refusals(outcome) if outcome.code else members(outcome)
