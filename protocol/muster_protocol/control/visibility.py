@@ -98,10 +98,13 @@ def _history(result: HistoryResult, rights: Rights) -> HistoryResult:
 
 
 def _moves(result: p.MovesResult, rights: Rights) -> p.MovesResult:
-    waiting = {
-        name: reason for name, reason in result.waiting.items() if rights.covers("view", name)
-    }
-    return replace(result, moves=_covered(result.moves, rights), waiting=waiting)
+    names = [name for name in result.waiting if rights.covers("view", name)]
+    return replace(
+        result,
+        moves=_covered(result.moves, rights),
+        waiting={name: result.waiting[name] for name in names},
+        waiting_causes={name: result.waiting_causes.get(name) for name in names},
+    )
 
 
 def _balance(result: p.BalanceResult, rights: Rights) -> p.BalanceResult:
