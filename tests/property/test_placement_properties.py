@@ -57,7 +57,7 @@ def test_the_best_host_is_the_first_that_would_be_found_fit(
     found = Hosts(
         workers=workers,
         counts={NODES[0]: 2},
-        places=(),
+        allocations=(),
         drains=drains,
         names=NAMES,
         memory=lambda: memory,

@@ -19,7 +19,7 @@ from muster.backups.commands.open_rollouts import predates_trial
 from muster.client.blocking import Client
 from muster.client.errors import Failed, Unsupported
 from muster.control.cli.context import Context
-from muster.scheduler.handlers.volume_status import place_of
+from muster.scheduler.handlers.volume_status import allocation_of
 from muster.store.commands.contents import contents_of
 from muster_protocol.control.backups import VolumeHostRow
 from muster_protocol.errors import Refused
@@ -171,7 +171,7 @@ class Deployments:
 
     def _export(self, state):
         overview = trio.run(functools.partial(self.daemon.overview, deadline=0.0))
-        facts = overview.programs["web"].data, place_of(overview, "web"), overview.data["web"]
+        facts = overview.programs["web"].data, allocation_of(overview, "web"), overview.data["web"]
         names = self.hosts.names
         gated = is_gated(overview, "web")
         node = sources("web", *facts, name_of=names.get, stale=True, is_gated=gated).nodes[0]

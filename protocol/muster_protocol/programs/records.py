@@ -6,7 +6,7 @@ snapshots of their own, this costs nothing: every release replicates, backs up a
 also one that does not know them.
 
     programs/NAME        `Program`: what a user wants to run, written by `muster run`
-    places/NAME/SLOT     `Allocation`: which worker holds one instance of it, written by the leader alone
+    places/NAME/SLOT     `Allocation`: which worker holds one instance, written by the leader alone
     sessions/ID          `WorkerSession`: one lease of one worker, written by the leader alone
     drains/NODE          `Drain`: an operator wants this host to be empty
     moves/NAME/SLOT      the name of the node to which an operator moves an instance

@@ -1,8 +1,8 @@
 """The input and the output of a job, as the shell connects them with `muster`.
 
-The output arrives byte for byte while the job runs (`worker.output.job_output`). If some of it is missing,
-the command says how much, and fails: its output may be a backup. A program runs on any host and
-reads no input, so a file for it is refused.
+The output arrives byte for byte while the job runs (`worker.output.job_output`). If some of it is
+missing, the command says how much, and fails: its output may be a backup. A program runs on any
+host and reads no input, so a file for it is refused.
 """
 
 from __future__ import annotations

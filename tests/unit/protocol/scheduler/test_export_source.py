@@ -45,7 +45,9 @@ def test_a_running_program_is_exported_from_its_newest_replica() -> None:
     assert found(running, a=VolumeVersion(9, LIVE), b=NO_MARK) == Sources(("a",))
 
 
-@pytest.mark.parametrize("place", [ENDED, Allocation(session="s", node="a", origin=ENDED.origin)])
+@pytest.mark.parametrize(
+    "allocation", [ENDED, Allocation(session="s", node="a", origin=ENDED.origin)]
+)
 def test_a_version_on_trial_is_exported_from_the_kept_snapshot_alone(allocation) -> None:
     def of(**marks):
         view = DataView(hosts={node: HostData("wiki", mark) for node, mark in marks.items()})

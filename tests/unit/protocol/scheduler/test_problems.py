@@ -122,7 +122,7 @@ def test_a_service_is_a_problem_if_its_health_check_fails_after_a_restart() -> N
 
 
 @pytest.mark.parametrize(
-    ("place", "found"),
+    ("allocation", "found"),
     [
         ({"ended": FAILED}, ["warning: the last run of wiki has failed"]),
         ({"ended": FAILED, "failures": 3}, ["error: wiki has failed 3 times in a row"]),

@@ -17,7 +17,8 @@ from muster_protocol.store.votes import VOTES
 
 LIMIT = 64 * 1024
 OF_SCHEDULER = (
-    records.ALLOCATIONS, records.SESSIONS, records.DRAINS, records.MOVES, records.DATA, records.REMOVED,
+    records.ALLOCATIONS, records.SESSIONS, records.DRAINS, records.MOVES, records.DATA,
+    records.REMOVED,
     records.FENCES, records.CLUSTER, records.RESUME, RESTORED,
 )  # fmt: skip
 OF_CLIENTS = (leases.LEASES, leases.LEASED, leases.LOCKS, PROBLEMS, SILENCES, VOTES, ACCESS)

@@ -569,7 +569,9 @@ class _Consumer:
         except CallRefused as error:
             if error.reason != "not-saved":
                 raise
-            self.queue._client._pause(TAKE_TIMEOUT_S)  # the store is full, which the status reports
+            self.queue._client._pause(
+                TAKE_TIMEOUT_S
+            )  # the store is full, which the status reports
             return None
         except UsageError:
             if not prefetch:
