@@ -55,6 +55,8 @@ def table_of(name: str, program: Program) -> dict[str, Any]:
         "stopped": not program.is_wanted,
         "members": [_table(Program(task=each), {"port": ports}) for each, ports in members],
     }
+    if task.command[:1] == ("--",):  # `declared` takes the first one for the end of the options
+        computed["command"] = ["--", *task.command]
     if task.has_network:
         computed["network"] = GROUP_NETWORK
     if program.at_boot:  # it implies `everywhere`, but not what that key implies

@@ -35,6 +35,9 @@ def from_table(table: Mapping[str, Any]) -> argparse.Namespace:
     kept = []
     if isinstance(secrets := table.get("secret"), dict):
         kept = [name for name in secrets if secrets[name] == STORED]
+        for name, value in secrets.items():
+            if isinstance(value, dict) and "stored" in value and name not in kept:
+                raise UsageError(f"secret.{name}: name its file, or write `stored = true`")
         table = {**table, "secret": {name: secrets[name] for name in secrets if name not in kept}}
     options = _options({key: table[key] for key in table if key not in ("units", "members")})
     options.kept_secrets = tuple(kept)

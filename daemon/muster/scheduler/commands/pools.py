@@ -75,10 +75,14 @@ def _check(name: str, path: str, args: argparse.Namespace) -> None:
 
 def queues_of(fields: dict[str, Any], context: Context) -> dict[str, dict[str, Any]]:
     """If these parameters of `programs.put` declare a pool: those of its queue, by its name.
-    Errors: UsageError if another program has that name."""
+    Errors: UsageError if another program has that name, or if the pool names another queue."""
     if not pools.is_pool(fields["program"].task):
         return {}
-    name = pools.queue_name(fields["name"])
+    pool = fields["name"]
+    if fields["program"].task.environment.get(pools.NAME_VARIABLE) != pool:  # a renamed export
+        advice = f'write env.{pools.NAME_VARIABLE} = "{pool}"'
+        raise UsageError(f"this pool would not take its jobs from its own queue: {advice}")
+    name = pools.queue_name(pool)
     context.require("programs.put", name)
     for row in context.client.programs.list().programs:
         if row.name == name and row.program and not pools.is_pool_queue(row.program.task):
