@@ -186,6 +186,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "instances of a program": [protocol("programs.records:REPLICAS_MAX")],
         "declaration with its configuration files and secrets": [
             protocol("programs.declare:DECLARATION_BYTES_MAX")],
+        "list of all programs": [protocol("limits:CONTROL_FRAME_BYTES_MAX")],
         "compose file": [daemon("compose.report:FILE_BYTES_MAX"),
                          daemon("compose.report:WORK_MAX"),
                          daemon("compose.stack:SERVICES_MAX")],

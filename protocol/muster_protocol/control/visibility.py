@@ -12,8 +12,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from muster_protocol.access.rights import Rights
+from muster_protocol.access.rights import Rights, rights_of
 from muster_protocol.agents.link import is_reserved_signal
+from muster_protocol.base.wire.framing import encode
 from muster_protocol.control import programs as p
 from muster_protocol.control.alerts import AlertsResult
 from muster_protocol.control.bases import Result
@@ -21,6 +22,7 @@ from muster_protocol.control.methods import EventItem, StatusResult
 from muster_protocol.control.rollouts import HistoryResult
 from muster_protocol.control.signals import SignalItem
 from muster_protocol.control.store import KvWatchItem, LocksResult
+from muster_protocol.limits import CALL_BYTES_MAX
 from muster_protocol.programs.records import Program, Task
 
 HIDDEN: Final = "(hidden)"
@@ -51,6 +53,21 @@ def visible(result: Result, rights: Rights) -> Result | None:
 
 
 # --- programs -------------------------------------------------------------------------------------
+
+
+def within_one_reply(result: p.ProgramsResult, rights: Rights) -> p.ProgramsResult:
+    """Hide the values of all variables and files if this caller's list is too large with them.
+    Most commands need the list, including the one that removes programs."""
+    if len(encode(visible(result, rights))) <= CALL_BYTES_MAX:
+        return result
+    rows = [_program_row(row, rights_of(())) for row in result.programs]
+    return replace(result, programs=rows)
+
+
+def has_hidden_values(task: Task) -> bool:
+    """Whether this task comes from a result that has hidden its variables and files."""
+    has_values = any(each.environment or each.files for each in (task, *task.members))
+    return has_values and task == _without_values(task)
 
 
 def _without_values(task: Task) -> Task:

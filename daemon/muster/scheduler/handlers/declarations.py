@@ -21,6 +21,7 @@ from muster_protocol.control import programs as p
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.declarations import DeclarationItem, DeclarationsParams
 from muster_protocol.control.rollouts import DeclarationRow, HistoryResult, RollbackParams
+from muster_protocol.control.visibility import HIDDEN, has_hidden_values
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs import declare, history, pools, rollouts
 from muster_protocol.programs.addresses import check_address
@@ -137,6 +138,9 @@ class DeclarationHandlers(LeaderHandlers):
     async def _completed(self, params: p.PutParams) -> Program:
         """The declaration of a request. Errors: UsageError or Refused if it cannot be stored."""
         name = params.name
+        if has_hidden_values(params.program.task):
+            reason = f"all its variables and files have the placeholder {HIDDEN}"
+            raise UsageError(f"{reason}: muster export {name} prints their values")
         await self._check_requirements(params.program)
         if self._node.config.cluster.on_failure == "rollback":
             with contextlib.suppress(Refused):  # with an older member, the setting cannot apply

@@ -32,6 +32,7 @@ from muster.store.handlers.stored_records import NEW, StoredRecords, until_clust
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.control import programs as p
 from muster_protocol.control.bases import DoneResult, NoParams
+from muster_protocol.control.visibility import within_one_reply
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.membership.member import resolve_member
 from muster_protocol.programs import declare
@@ -99,9 +100,10 @@ class ProgramHandlers(LeaderHandlers):
 
     # --- queries ----------------------------------------------------------------------------
 
-    async def programs_list(self, params: p.ProgramsParams, _caller: Caller) -> p.ProgramsResult:
+    async def programs_list(self, params: p.ProgramsParams, caller: Caller) -> p.ProgramsResult:
         overview = instances_here(self._node) if params.here else await self._overview()
-        return ProgramRows(self._node, overview).result(params.name)
+        result = ProgramRows(self._node, overview).result(params.name)
+        return within_one_reply(result, caller.usable)
 
     async def programs_explain(self, params: p.ProgramParams, _caller: Caller) -> p.ExplainResult:
         overview = await self._explained(params.name)

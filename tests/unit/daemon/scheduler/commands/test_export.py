@@ -232,7 +232,8 @@ def test_a_marker_keeps_a_secret_while_another_changes_and_omitting_it_removes_i
         ("web", "secret.b.stored = true", "there is no stored secret 'b'"),
         ("web", 'secret.".token".stored = true', "no name for a secret"),
         ("web", 'secret."../bank/a".stored = true', "no name for a secret"),
-        ("web", "secret.a.stored = false", "secret.a: "),
+        ("web", "secret.a.stored = false", "secret.a: name its file, or write"),
+        ("web", 'secret.a.stored = "true"', "secret.a: name its file, or write"),
         ("web", "stopped = true", "it is not stopped"),
         ("web", f'stored-deps = "{"a" * 64}"', "there is no stored code"),
         ("web", f'stored-code = "{"a" * 64}"', "needs a `module`"),
@@ -295,3 +296,33 @@ def test_what_no_file_can_express_is_reported(site, daemon, task, reason):
     daemon.answers("programs.export", Stream([item]))
     done = site.muster("export")
     assert (done.code, reason in done.stderr, reason in done.out) == (1, True, True)
+
+
+def test_a_command_that_begins_with_two_dashes_keeps_them(site):
+    site.put("web", {"image": "example.org/tini:1", "command": ["--", "--", "serve"]})
+    assert site.stored()["web"].task.command == ("--", "serve")
+    assert site.put("web", tomllib.loads(site.export())["web"]).outcome == "unchanged"
+
+
+def test_a_copy_of_an_exported_pool_cannot_take_the_jobs_of_the_original(site):
+    site.put("a", {"pool": "cart.py"})
+    text = site.export().replace("[a]", "[b]").replace("a.queue", "b.queue")
+    assert 'write env.MUSTER_POOL = "b"' in site.apply(text).stderr
+    assert "create b: pool" in site.apply(text.replace('"a"', '"b"')).out
+
+
+@pytest.mark.slow
+def test_commands_work_when_the_declarations_do_not_fit_one_reply(site):
+    Path("large").write_text("x" * 60_000)
+    for n in range(19):
+        site.put(f"p{n}", {"command": "a", "file": "large", "stopped": True})
+    site.model.run(5.0)
+    for done in (site.muster("ps"), site.apply(site.export()), site.muster("rm", "p0")):
+        assert done.code == 0, done.stderr
+    whole = site.stored()["p1"]
+    assert site.ask("programs.list", name="p1").programs[0].program == whole
+    limited = replace(ME, rights=rights_of(["deploy:p1"]))
+    assert site.ask("programs.list", caller=limited).programs[0].program == whole
+    hidden = site.ask("programs.list").programs[0].program
+    with pytest.raises(UsageError, match="hidden"):
+        site.ask("programs.put", name="p1", program=hidden, replace=True)
