@@ -64,7 +64,8 @@ def test_every_wait_goes_through_the_clock() -> None:
 @pytest.mark.slow
 def test_what_others_write_is_split_at_line_feeds_only() -> None:
     """A mount point, a process or a host may have U+2028 in its name."""
-    for_people = ("/cli/", "/commands/", "base/logs.py", "health/problems.py", "worker/health.py")
+    commands = ("/cli/", "/commands/", "/compose/", "/deps/")
+    for_people = (*commands, "base/logs.py", "health/problems.py", "worker/health.py")
     split = [
         f"{relative(path)}:{node.lineno}"
         for path, _, tree in parsed()
