@@ -64,13 +64,6 @@ def _move(args: argparse.Namespace, context: Context) -> int:
     volumes = volume_status.data_of(context, context.client.programs.list(args.name))
     before = next((row for row in volumes if row.name == args.name), None)
     host = context.client.info(args.to).member.name if args.to else ""
-    try:
-        result = _begin_move(context, args.name, to=host, slot=args.instance)
-        host = host or result.message.rpartition(" ")[2]
-    except BadRequest as error:
-        if before is None:
-            error.hint = f"muster ps {args.name} shows its instances, and --instance N chooses one"
-        raise
     if before is not None:
         for warning in before.warnings:
             context.terminal.note(f"{args.name}: {warning}")
@@ -78,6 +71,13 @@ def _move(args: argparse.Namespace, context: Context) -> int:
         question = f"Move {args.name} without these files?"
         if outside and context.may_prompt and not context.is_confirmed(question):
             return Exit.FAILED
+    try:
+        result = _begin_move(context, args.name, to=host, slot=args.instance)
+        host = host or result.message.rpartition(" ")[2]
+    except BadRequest as error:
+        if before is None:
+            error.hint = f"muster ps {args.name} shows its instances, and --instance N chooses one"
+        raise
     if before is not None and not before.node:
         volume_status.until_volume_moved(context, args.name, host)
         context.show(DoneResult(message=f"the volume of {args.name} is on {host}"), render.done)

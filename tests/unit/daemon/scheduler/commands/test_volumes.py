@@ -156,6 +156,7 @@ def test_move_asks_about_a_link_that_leads_outside(at, daemon, monkeypatch, warn
     row = replace(row, warnings=[warning], outside=outside)
     daemon.answers("programs.data", DataResult(programs=[row]))
     assert ("without these files?" in at("move", "wiki").stderr) is asks
+    assert len(daemon.params("programs.move")) == (0 if asks else 1), "an empty reply means no"
 
 
 def test_data_shows_why_a_program_waits(at: Muster, daemon: FakeDaemon) -> None:
