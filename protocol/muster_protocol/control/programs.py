@@ -426,6 +426,12 @@ class MoveRow(Result, frozen=True, kw_only=True):
     cause: Cause | None = None
 
 
+class MoveResult(DoneResult, frozen=True, kw_only=True):
+    """A move has begun. `host` is its target, or "" from a daemon up to release 0.4.0."""
+
+    host: str = ""
+
+
 class MovesResult(Result, frozen=True, kw_only=True):
     """The moves that are under way, then the last hundred, the newest first. `waiting`: programs
     that should leave their host, and why they cannot."""
@@ -782,7 +788,7 @@ PROGRAM_METHODS: Final[Mapping[str, Method]] = {
     "programs.stop": Method("command", DEPLOY_ALL, ProgramParams, DoneResult),
     "programs.start": Method("command", DEPLOY_NAME, ProgramParams, DoneResult),
     "programs.restart": Method("command", DEPLOY_NAME, ProgramParams, DoneResult),
-    "programs.move": Method("command", DEPLOY_ALL, MoveParams, DoneResult),
+    "programs.move": Method("command", DEPLOY_ALL, MoveParams, MoveResult),
     "programs.call": Method("change", USE_NAME, AgentCallParams, CallResult),
     "programs.agents": Method("read", USE_NAME, AgentsParams, AgentsResult),
     "programs.state": Method("read", USE_NAME, ProgramParams, StateResult),

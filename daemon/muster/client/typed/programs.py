@@ -12,6 +12,7 @@ from muster_protocol.control.programs import (
     DataResult,
     EntriesResult,
     ExplainResult,
+    MoveResult,
     MovesResult,
     NamesResult,
     OutputResult,
@@ -118,7 +119,7 @@ class AsyncPrograms:
 
     async def move(
         self, name: str, *, to: str = "", instance: str = "", copy: str = ""
-    ) -> DoneResult:
+    ) -> MoveResult:
         """Move a program to the host `to`, by default to the best other one. If it has several
         instances, `instance` says which. `copy` is an earlier name of `instance`."""
         return await self._client.call("programs.move", name=name, to=to, copy=instance or copy)

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
         BalanceResult,
         DataRow,
         FencesResult,
+        MoveResult,
         MovesResult,
         ProgramRow,
     )
@@ -73,7 +74,7 @@ def _move(args: argparse.Namespace, context: Context) -> int:
             return Exit.FAILED
     try:
         result = _begin_move(context, args.name, to=host, slot=args.instance)
-        host = host or result.message.rpartition(" ")[2]
+        host = host or result.host or result.message.rpartition(" ")[2]  # from an earlier release
     except BadRequest as error:
         if before is None:
             error.hint = f"muster ps {args.name} shows its instances, and --instance N chooses one"
@@ -96,7 +97,7 @@ def _move(args: argparse.Namespace, context: Context) -> int:
     return Exit.OK
 
 
-def _begin_move(context: Context, name: str, *, to: str, slot: str) -> DoneResult:
+def _begin_move(context: Context, name: str, *, to: str, slot: str) -> MoveResult:
     """Ask for a move. A daemon of an earlier release refuses it while that host gets ready, so this
     repeats the request. Errors: as `Client.call`; NotDone if the host does not get ready."""
     from muster.client.errors import Conflict

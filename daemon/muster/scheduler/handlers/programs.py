@@ -247,7 +247,7 @@ class ProgramHandlers(LeaderHandlers):
             await records.write(move.key, None)
         return DoneResult(message=f"{name} is removed")
 
-    async def programs_move(self, params: p.MoveParams, caller: Caller) -> DoneResult:
+    async def programs_move(self, params: p.MoveParams, caller: Caller) -> p.MoveResult:
         name = params.name
         overview = await self._explained(params.name, params.to)
         program = overview.programs[name]
@@ -283,11 +283,11 @@ class ProgramHandlers(LeaderHandlers):
             raise Refused("conflict", f"{choice.name} cannot run {name}: {choice.why_not}")
         self._audit.command(caller, "move", {"program": name, "to": choice.name})
         await StoredRecords(self._node).write(f"{MOVES}{name}/{slot}", record_bytes(choice.name))
-        return DoneResult(message=f"{name} moves to {choice.name}")
+        return p.MoveResult(message=f"{name} moves to {choice.name}", host=choice.name)
 
     async def _move_volume(
         self, overview: Overview, params: p.MoveParams, caller: Caller
-    ) -> DoneResult:
+    ) -> p.MoveResult:
         """Move a program with a volume that does not run. The leader reports what hinders that."""
         name = params.name
         if not params.to:
@@ -300,7 +300,7 @@ class ProgramHandlers(LeaderHandlers):
             raise Refused("conflict", "all programs are on hold: muster resume")
         self._audit.command(caller, "move", {"program": name, "to": to})
         await StoredRecords(self._node).write(f"{MOVES}{name}/0", record_bytes(to))
-        return DoneResult(message=f"{name} moves to {to}")
+        return p.MoveResult(message=f"{name} moves to {to}", host=to)
 
     def _best_host(self, overview: Overview, instance: InstanceView) -> str:
         """The host to which this instance should move. Errors: Refused if there is none."""

@@ -13,6 +13,7 @@ from muster_protocol.control.programs import (
     DataResult,
     EntriesResult,
     ExplainResult,
+    MoveResult,
     MovesResult,
     NamesResult,
     OutputResult,
@@ -119,7 +120,7 @@ class Programs:
 
     def move(
         self, name: str, *, to: str = "", instance: str = "", copy: str = ""
-    ) -> DoneResult:
+    ) -> MoveResult:
         """Move a program to the host `to`, by default to the best other one. If it has several
         instances, `instance` says which. `copy` is an earlier name of `instance`."""
         return self._client.call("programs.move", name=name, to=to, copy=instance or copy)

@@ -792,4 +792,5 @@ async def test_a_move_waits_until_a_new_leader_has_heard_of_its_target(daemon: P
     target = "h1" if instance.node != "h1" else "h2"
     daemon.cluster.elect()
     result = await daemon.ask("programs.move", name="web", to=target)
+    assert result.host == target
     assert result.message == f"web moves to {target}"
