@@ -46,6 +46,10 @@ class Code(enum.StrEnum):
     OTHER_DIRECTORIES = "other-directories"
     UNRESPONSIVE = "unresponsive"
     # Why an instance waits, or does not work.
+    NO_HOST = "no-host"
+    NO_OTHER_HOST = "no-other-host"
+    BACKOFF = "backoff"
+    GAVE_UP = "gave-up"
     CHECKING = "checking"
     NEW_LEADER = "new-leader"
     FORMER_CLUSTER = "former-cluster"
@@ -67,6 +71,7 @@ class Code(enum.StrEnum):
     HOST_LOST = "host-lost"
     LEASE_EXPIRED = "lease-expired"
     SESSION_CLOSED = "session-closed"
+    TIME_LIMIT = "time-limit"
     LOAD_FAILED = "load-failed"
     LOAD_CRASHED = "load-crashed"
     MOVED_BY_OPERATOR = "moved-by-operator"

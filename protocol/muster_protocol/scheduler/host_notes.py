@@ -26,7 +26,7 @@ def no_host_notes(
         if code_of(note) is Code.NOT_DUE and entry is not None and not entry.record.everywhere:
             unwanted = hosts.unwanted(entry.record)
             if unwanted is not None:
-                notes[instance] = explained("no host can run it", unwanted)
+                notes[instance] = explained(say(Code.NO_HOST), unwanted)
     return notes
 
 
@@ -41,7 +41,7 @@ def no_other_host_notes(stored: StoredPrograms, hosts: Hosts) -> dict[InstanceKe
             continue  # its user does not expect another host to take over
         unwanted = hosts.unwanted(entry.record, but=allocation.record.node)
         if unwanted is not None:
-            notes[instance] = explained("no other host can run it", unwanted)
+            notes[instance] = explained(say(Code.NO_OTHER_HOST), unwanted)
     return notes
 
 

@@ -21,8 +21,9 @@ import msgspec
 
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.programs.agent_names import SHARDS
-from muster_protocol.programs.reasons import Code, code_of
+from muster_protocol.programs.reasons import Code, Reason, code_of
 from muster_protocol.programs.records import Allocation, InstanceEnd, Program, Task
+from muster_protocol.programs.wording import say
 from muster_protocol.types import NodeId
 
 STABLE_S: Final = 60.0
@@ -62,23 +63,21 @@ def may_move(program: Program) -> bool:
 
 def why_not_now(
     program: Program, allocation: Allocation, wall: float, *, backoff_s_max: float = BACKOFF_S_MAX
-) -> str:
+) -> Reason:
     """Why a free instance without a schedule should not start at this moment; "" if it should."""
-    if (
-        allocation.version != program.version or allocation.ended is None
-    ):  # this version has not run yet
-        return ""
+    if allocation.version != program.version or allocation.ended is None:
+        return ""  # this version has not run yet
     if is_over(program, allocation):
         return "it has ended"
     if allocation.has_given_up:
-        return f"it failed {allocation.failures} times: see `muster logs`, then `muster restart`"
+        return say(Code.GAVE_UP, failures=allocation.failures)
     if allocation.ended.was_interrupted:  # a move or a failover: the backoff came before that run
         return ""
     backoff = ExponentialBackoff(1.0, backoff_s_max)
     backoff_s = backoff.delay_s(allocation.failures - 1) if allocation.failures else 0.0
     age_s = wall - allocation.ended.wall
     is_backing_off = 0 <= age_s < backoff_s  # the age is negative if a leader's clock was wrong
-    return f"it starts again within {backoff_s:.0f} s" if is_backing_off else ""
+    return say(Code.BACKOFF, backoff_s=backoff_s) if is_backing_off else ""
 
 
 def is_over(program: Program, allocation: Allocation) -> bool:

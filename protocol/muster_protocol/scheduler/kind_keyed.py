@@ -44,7 +44,7 @@ class KeyedClass(AgentService):
         """The note of a shard that waits for checks. Evaluating all hosts for its 63 siblings, too,
         would take most of the leader's time while the hosts import the class."""
 
-    def why_not_now(self, allocation: Allocation, wall: float, _boot: str = "") -> str:
+    def why_not_now(self, allocation: Allocation, wall: float, _boot: str = "") -> Reason:
         longest_s = instances.SHARD_BACKOFF_S_MAX
         return instances.why_not_now(self.program, allocation, wall, backoff_s_max=longest_s)
 

@@ -294,33 +294,34 @@ def why_not_moved(
 
 def why_none(program: Program, allocation: Allocation, choices: list[Choice]) -> Reason:
     """Why no host can run an instance, each reason once."""
-    what = "no host can run it"
+    what: Reason = say(Code.NO_HOST)
     if note := under_way(program, allocation, choices):
         return note
     if allocation.session and allocation.version != program.version:
-        what = "no host can run the wanted version"
+        what = with_text(what, "no host can run the wanted version")
     elif allocation.session:  # it still runs, but should move to another host
-        what = "no other host can run it"
+        what = say(Code.NO_OTHER_HOST)
         choices = [c for c in choices if c.node != allocation.node]
     elif program.everywhere and choices:
-        what = f"{choices[0].name} cannot run it"
+        what = with_text(what, f"{choices[0].name} cannot run it")
     return explained(what, choices)
 
 
-def explained(what: str, choices: list[Choice]) -> Reason:
+def explained(what: Reason, choices: list[Choice]) -> Reason:
     """`what`, and why these hosts cannot run a program."""
     if len({str(choice.why_not) for choice in choices}) > 1:
-        return summary(f"{what} ({reasons(choices)})", choices)
+        return summary(with_text(what, f"{what} ({reasons(choices)})"), choices)
     no_worker = "there is no worker: systemctl enable --now muster-worker"
-    return summary(f"{what}: {choices[0].why_not if choices else no_worker}", choices)
+    reason = choices[0].why_not if choices else no_worker
+    return summary(with_text(what, f"{what}: {reason}"), choices)
 
 
-def summary(text: str, choices: Sequence[Choice]) -> Reason:
-    """A text that quotes the reasons of these hosts. It has the code of a host that gets ready,
+def summary(note: Reason, choices: Sequence[Choice]) -> Reason:
+    """A note that quotes the reasons of these hosts. It gets the code of a host that gets ready,
     or else of one that lacks GPUs, because commands go on waiting or give up accordingly."""
     found = {code_of(choice.why_not): choice.why_not for choice in choices}
     quoted = (found[code] for code in (*_PROGRESS, Code.TOO_FEW_GPUS) if code in found)
-    return with_text(next(quoted, ""), text)
+    return with_text(next(quoted, note), str(note))
 
 
 def reasons(choices: list[Choice]) -> str:

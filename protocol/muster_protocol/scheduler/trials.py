@@ -316,9 +316,7 @@ class _Trial:
         if not stuck or any(name == self.name for name, _ in decision.leaving):
             return
         if all(map(is_refusal, decision.hosts.answers(self.name, self.program).values())):
-            reason = explained(
-                "no host can run it", decision.hosts.evaluate(self.name, self.program)
-            )
+            reason = explained(say(Code.NO_HOST), decision.hosts.evaluate(self.name, self.program))
             yield self._failure(stuck[0], reason), REFUSAL_TIMEOUT_S
         elif running := [each for each in stuck if decision.allocation(each).session]:
             yield self._failure(running[0], decision.notes[running[0]]), MISPLACED_TIMEOUT_S
@@ -359,7 +357,7 @@ class _Trial:
             if is_refusal(reason) and code_of(reason) is not Code.LOAD_TOO_SLOW
         }
         if refusing and len(refusing) == len(replies):
-            return explained("no host can run it", list(refusing.values()))
+            return explained(say(Code.NO_HOST), list(refusing.values()))
         own = refusing.get(NodeId(allocation.node)) if allocation.session else None
         return f"{own.name} cannot run it: {own.why_not}" if own is not None else ""
 

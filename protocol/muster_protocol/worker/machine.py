@@ -444,8 +444,7 @@ class WorkerMachine:
             if self._is_stopping:
                 self._stop(instance, now)
             if instance.limit_at is not None and now >= instance.limit_at:
-                limit = f"its time limit of {instance.run.task.limit_s:g} s"
-                self._fail(instance, now, f"it ran for longer than {limit}")
+                self._fail(instance, now, say(Code.TIME_LIMIT, limit_s=instance.run.task.limit_s))
             # It was asked to stop, and has not ended in time.
             if instance.kill_at is not None and now >= instance.kill_at:
                 instance.kill_at = None

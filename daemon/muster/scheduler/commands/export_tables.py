@@ -73,6 +73,8 @@ def remarks(program: Program) -> Iterator[str]:
             yield f"In this cluster, {image} is pinned to {container.digest}."
     if program.is_paused:
         yield "In this cluster, the schedule is held."
+    if program.task.once and program.is_wanted and not (program.has_schedule or program.at_boot):
+        yield "A cluster that lacks this job runs it at once, unless you add `stopped = true`."
     if program.data is not None and program.data.use:
         yield f"In this cluster, the volume was once taken from {program.data.use}."
 

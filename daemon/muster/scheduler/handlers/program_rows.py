@@ -23,7 +23,15 @@ from muster_protocol.control.programs import (
 from muster_protocol.errors import Refused
 from muster_protocol.programs.agent_names import SHARDS, shard_of
 from muster_protocol.programs.exchange import InstanceState, Phase
-from muster_protocol.programs.reasons import LOADS, Code, cause_of, code_of, prefixed
+from muster_protocol.programs.reasons import (
+    LOADS,
+    Code,
+    Reason,
+    cause_of,
+    code_of,
+    prefixed,
+    with_text,
+)
 from muster_protocol.programs.records import Allocation, InstanceEnd, Program
 from muster_protocol.programs.schedule import next_run, why_never
 from muster_protocol.programs.wording import say
@@ -145,11 +153,12 @@ class ProgramRows:
         fitting = [choice for choice in choices if not choice.why_not or choice.node in holders]
         others = [choice for choice in choices if choice not in fitting]
         is_known = all(is_refusal(choice.why_not) for choice in others)
-        note = ""
+        note: Reason = ""
         if is_known and not fitting:
-            note = f"no host can run it ({reasons(others)})"
+            note = with_text(say(Code.NO_HOST), f"no host can run it ({reasons(others)})")
         elif is_known and others and len(fitting) == 1 and may_move(program):
-            note = f"no host but {fitting[0].name} can run it ({reasons(others)})"
+            text = f"no host but {fitting[0].name} can run it ({reasons(others)})"
+            note = with_text(say(Code.NO_OTHER_HOST), text)
         return ExplainResult(
             program=self.program(name),
             choices=[

@@ -39,7 +39,7 @@ def after(program: Program, *ends: InstanceEnd, lived_s: float = 1.0) -> Allocat
 def test_an_instance_that_cannot_even_start_backs_off_and_gives_up() -> None:
     """It has no exit code. Without a pause the leader would give it away several times a second."""
     cannot = ended(None, why="no such user")
-    assert "within 1 s" in kind_of(SERVICE).why_not_now(after(SERVICE, cannot), 0.0)
+    assert "within 1 s" in str(kind_of(SERVICE).why_not_now(after(SERVICE, cannot), 0.0))
     assert after(SERVICE, *[cannot] * FAILURES_MAX).has_given_up
 
 
@@ -48,7 +48,7 @@ def test_a_shard_of_a_keyed_class_never_gives_up() -> None:
     cart = Program(task=Task(agent=AgentCode(module="cart", keyed=True)))
     allocation = after(cart, *[ended(3)] * 2_000)
     assert not allocation.has_given_up
-    assert "within 16 s" in kind_of(cart).why_not_now(allocation, 0.0)
+    assert "within 16 s" in str(kind_of(cart).why_not_now(allocation, 0.0))
     assert kind_of(cart).why_not_now(allocation, SHARD_BACKOFF_S_MAX) == ""
 
 

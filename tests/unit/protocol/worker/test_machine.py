@@ -220,7 +220,7 @@ def test_users_learn_of_the_limit_that_a_job_has_exceeded(limit_s: float, descri
     life = machine.instances[12]
     machine.handle(DeadlineReached(), now=0.1 + limit_s)
     machine.handle(Exited(12, 0), now=0.2 + limit_s)
-    assert (life.why, life.was_asked_to_stop) == (
+    assert (str(life.why), life.was_asked_to_stop) == (
         f"it ran for longer than its time limit of {described}",
         False,
     )

@@ -326,3 +326,10 @@ def test_commands_work_when_the_declarations_do_not_fit_one_reply(site):
     hidden = site.ask("programs.list").programs[0].program
     with pytest.raises(UsageError, match="hidden"):
         site.ask("programs.put", name="p1", program=hidden, replace=True)
+
+
+def test_the_export_of_a_job_warns_that_another_cluster_would_run_it(site):
+    site.put("web", {"command": "serve"})
+    assert "runs it at once" not in site.export()
+    site.put("seed", {"command": "seed", "once": True})
+    assert "runs it at once" in site.export()

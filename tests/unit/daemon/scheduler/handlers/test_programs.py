@@ -456,6 +456,7 @@ async def test_a_program_that_no_host_can_run_waits_and_says_why(daemon: Program
     shown = await row(daemon)
     assert shown.state == "waiting"
     assert shown.copies[0].note == "no host can run it: there is no program `missing`"
+    assert shown.copies[0].cause.code == "no-host"
 
 
 async def troubles(daemon: ProgramsDaemon) -> list[str]:
