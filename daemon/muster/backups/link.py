@@ -126,9 +126,8 @@ async def relay(node: TransferContext, member: PeerConnection, request: bytes) -
     async def forward(
         source: FrameStream | PeerConnection, to: FrameStream | PeerConnection
     ) -> None:
-        with contextlib.suppress(
-            *CONNECTION_ERRORS
-        ):  # the other node sees a stream without its end
+        # The other node sees a stream without its end.
+        with contextlib.suppress(*CONNECTION_ERRORS):
             while data := await source.receive():
                 await to.send(data)
         nursery.cancel_scope.cancel()

@@ -23,9 +23,8 @@ def fork_if_pid_1() -> None:
         return
     while True:
         received = signal.sigwaitinfo((signal.SIGCHLD, *PASSED_ON))
-        if (
-            received.si_signo in PASSED_ON and received.si_code <= 0
-        ):  # the terminal signals the child, too
+        # The terminal signals the child, too.
+        if received.si_signo in PASSED_ON and received.si_code <= 0:
             os.kill(child, received.si_signo)
         ended, status = os.waitpid(-1, os.WNOHANG)
         while ended not in (0, child):  # orphans

@@ -281,9 +281,8 @@ class Action:
 
     def __post_init__(self) -> None:
         is_async = inspect.iscoroutinefunction(inspect.unwrap(self.function))
-        object.__setattr__(
-            self, "is_effectful", is_async
-        )  # each call asks, so compute it only once
+        # Each call asks, so compute it only once.
+        object.__setattr__(self, "is_effectful", is_async)
 
     @property
     def expected(self) -> tuple[type[Exception], ...]:

@@ -306,9 +306,8 @@ class Driver:
             self._turns += 1  # the watchdog must not blame this loop for a stalled disk
             await self._clock.sleep(0.01)
         if self._inbox or self._is_due():
-            await (
-                self._yield_to_pumps()
-            )  # there is work already, but other tasks must get their turn
+            # There is work already, but other tasks must get their turn.
+            await self._yield_to_pumps()
         else:
             self._wake = trio.Event()
             deadline = self.machine.deadline

@@ -381,9 +381,8 @@ class Supervisor:
             with clock.move_on_after(retry_s) as timeout:
                 await child.wake.wait()
             child.is_retrying_parked = timeout.cancelled_caught
-            if (
-                child.is_retrying_parked
-            ):  # one more failure parks it again, as its restarts are used up
+            # One more failure parks it again, as its restarts are used up.
+            if child.is_retrying_parked:
                 child.recent = collections.deque([clock.now()] * policy.restarts_max)
         else:
             # Restart it after a backoff, which grows with the number of recent restarts.

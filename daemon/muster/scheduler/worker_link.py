@@ -434,9 +434,8 @@ class RenewalRelay:
                     self._renewal = encode(renew)
                     self._broadcast(nursery)
                     self._link.renew_locally(renew, self._answered)
-                await self._clock.sleep(
-                    LAST_RENEWAL_LINGER_S
-                )  # the worker has ended: let its last renewal leave
+                # The worker has ended: let its last renewal leave.
+                await self._clock.sleep(LAST_RENEWAL_LINGER_S)
                 nursery.cancel_scope.cancel()
         finally:
             await self._worker.aclose()

@@ -84,9 +84,8 @@ class Announcer:
         self._answer_at = math.inf
         if now < self._ask_at:
             return Announcement(me, asks=False)  # the reply to another node's question
-        asks = (
-            self._backoff_s < ANNOUNCE_INTERVAL_S
-        )  # only a node that has just started asks for replies
+        # Only a node that has just started asks for replies.
+        asks = self._backoff_s < ANNOUNCE_INTERVAL_S
         self._ask_at = now + self._backoff_s
         backoff = ExponentialBackoff(FIRST_INTERVAL_S, ANNOUNCE_INTERVAL_S)
         self._backoff_s = backoff.after(self._backoff_s)

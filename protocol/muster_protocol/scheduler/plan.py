@@ -323,9 +323,8 @@ class Plan:
         may_wait = waited_s < kind.check_timeout_s
         for constraint in self._constraints[name]:
             may_wait |= constraint.needs_all_answers
-        if self._favours_no_host(
-            instance, allocation
-        ):  # the usual case: the first that fits is best
+        # The usual case: the first that fits is best.
+        if self._favours_no_host(instance, allocation):
             best = self._hosts.best(name, program)
             if best is not None:
                 return best

@@ -286,9 +286,8 @@ class WorkerMachine:
         if reply.is_closed:
             self._end_session(now)
             return
-        self._has_changes |= (
-            self._is_new
-        )  # the leader gives instances only to a session that renews
+        # The leader gives instances only to a session that renews.
+        self._has_changes |= self._is_new
         self._is_new = False
         self._replaces = ()
         self._leased_from = sent_at

@@ -107,9 +107,8 @@ class VolumeHandlers(Handlers[ProgramHandlerContext]):
                 elif not params.stale:
                     is_alone = not await self._sync(overview, name, caller)
                 overview = await self._overview(name)
-                if (
-                    allocation_of(overview, name) == allocation
-                ):  # else it has started or ended meanwhile
+                # Else it has started or ended meanwhile.
+                if allocation_of(overview, name) == allocation:
                     holder = Sources((NodeId(allocation.node),))
                     return overview, holder if is_alone else self._sources(overview, params)
         reason = f"no replica has got a new snapshot of {name} within {params.within_s:g} s"

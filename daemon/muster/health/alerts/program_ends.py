@@ -56,9 +56,8 @@ async def with_ends(news: Sequence[Notice], node: HealthContext, read: Read) -> 
 async def _with_end(news: Notice, node: HealthContext, read: Read, deadline: float) -> Notice:
     name = program_of(news.problem.key)
     program = read_program(read, name) if name and news.kind != "happened" else None
-    if (
-        news.kind == "over" and news.problem.key in HOST_DOWN_KEYS
-    ):  # it may also have left the cluster
+    # It may also have left the cluster.
+    if news.kind == "over" and news.problem.key in HOST_DOWN_KEYS:
         present = [member.name for member in node.members() if member.state is MemberState.ALIVE]
         return replace(news, works=news.problem.node in present)
     if program is None:

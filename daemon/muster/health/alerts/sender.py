@@ -176,13 +176,11 @@ class AlertSender(Agent):
             before = self._problems
             monitor = node.health_monitor()
             self._problems = monitor.published if monitor else {}
-            self.program_channels = self._find_program_channels(
-                self._term, leadership
-            )  # this adds channels
+            # This adds channels.
+            self.program_channels = self._find_program_channels(self._term, leadership)
             for channel in [channel for channel in self.failing if ":" in channel]:
-                if (
-                    channel not in self.program_channels.values()
-                ):  # the program is gone, or has other receivers
+                # The program is gone, or has other receivers.
+                if channel not in self.program_channels.values():
                     del self.failing[channel]
             silences = self._silences(self._term, leadership)
             policy_settings = AlertSettings(tuple(self._channels), silences, self.program_channels)

@@ -209,9 +209,8 @@ def _logs(args: argparse.Namespace, context: Context) -> int:
         context.show_item(item, view)
     if args.instance and not has_lines:
         (row,) = listed(context, args.name).programs
-        instances = ", ".join(
-            instance.copy for instance in row.copies if instance.copy
-        )  # a class names none
+        # A class names none.
+        instances = ", ".join(instance.copy for instance in row.copies if instance.copy)
         hint = f"instances: {instances}" if instances else f"muster logs {args.name} shows all"
         which = (
             f"the process of {name}/{key}" if key else f"instance {args.instance!r} of {args.name}"

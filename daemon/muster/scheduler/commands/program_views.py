@@ -317,9 +317,8 @@ def explain(result: ExplainResult) -> list[Block]:
         else:
             rows.append([choice.name, score, COULD_RUN if choice.has_room else NO_CAPACITY])
     notes = [_note(row, instance) for instance in row.copies]
-    if not any(
-        instance.is_refused for instance in row.copies
-    ):  # the note of a refused instance says the same
+    # The note of a refused instance says the same.
+    if not any(instance.is_refused for instance in row.copies):
         notes.append(result.note)
     lines = [
         f"{row.name} is {_shown_state(row.state, row.copies)}: {what(row.program)}",

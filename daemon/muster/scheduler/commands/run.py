@@ -207,9 +207,8 @@ def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any])
         context.show(ask_hosts(context, name), views.explain)
     else:
         if result.outcome == "unchanged":
-            call_with_retry(
-                context, context.client.programs.explain, name
-            )  # the hosts check it again
+            # The hosts check it again.
+            call_with_retry(context, context.client.programs.explain, name)
         return await_start(context, name, program.task, number=result.number)
     return Exit.OK
 

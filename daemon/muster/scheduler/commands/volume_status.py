@@ -143,9 +143,8 @@ def _age(host: HostDataRow) -> str:
 
 
 def _contents(host: HostDataRow) -> str:
-    size = (
-        format_value(host.size_bytes, "bytes") if host.size_bytes else ""
-    )  # 0: also if it is not known
+    # 0: also if it is not known.
+    size = format_value(host.size_bytes, "bytes") if host.size_bytes else ""
     when = f"from {local_time(host.wall)}" if host.wall else ""
     verified = f"verified {age(time.time() - host.verified)}" if host.verified else ""
     edited = "edited since it stopped" if host.edits and host.is_original else ""

@@ -97,9 +97,8 @@ async def _newest_hosts(records: StoredRecords, name: str) -> tuple[str, ...]:
     newest = DECODERS[DATA].decode(entry.value) if entry is not None else NewestReplica()
     is_final = newest.mark == VolumeVersion(allocation.ended.epoch, LIVE)
     nodes = (allocation.ended.node, allocation.node, *(newest.nodes if is_final else ()))
-    return tuple(
-        dict.fromkeys(nodes)
-    )  # `allocation.node` differs if it has moved while it was stopped
+    # `allocation.node` differs if it has moved while it was stopped.
+    return tuple(dict.fromkeys(nodes))
 
 
 async def check_removed(

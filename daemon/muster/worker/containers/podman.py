@@ -94,9 +94,8 @@ class Podman:
             code, output = await self.ask("pull", "--quiet", image, timeout_s=PULL_TIMEOUT_S)
         if code:
             reason = f"cannot pull {image}: {last_line(code, output)}"
-            raise CannotStart(
-                re.sub(r"(sha256:\w{12})\w+", r"\1…", reason)
-            )  # reasons are truncated
+            # Reasons are truncated.
+            raise CannotStart(re.sub(r"(sha256:\w{12})\w+", r"\1…", reason))
 
     def remove_soon(self, name: str) -> None:
         """Remove a container in the background."""

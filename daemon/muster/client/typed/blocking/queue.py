@@ -278,9 +278,8 @@ class Job:
 
         Errors: LeaseLost if the job is lost, or this attempt has already ended in another way.
         """
-        if (
-            result is not None or self._attempt.ended_by != _DONE
-        ):  # `finally: job.done()` is harmless
+        # `finally: job.done()` is harmless.
+        if (result is not None or self._attempt.ended_by != _DONE):
             self._end(self._attempt.ending(result=result), _DONE)
 
     def failed(self, why: object, *, again_in_s: float | timedelta | None = None) -> None:
@@ -569,9 +568,8 @@ class _Consumer:
         except CallRefused as error:
             if error.reason != "not-saved":
                 raise
-            self.queue._client._pause(
-                TAKE_TIMEOUT_S
-            )  # the store is full, which the status reports
+            # The store is full, which the status reports.
+            self.queue._client._pause(TAKE_TIMEOUT_S)
             return None
         except UsageError:
             if not prefetch:
