@@ -39,7 +39,7 @@ async def is_answered(request, key):
     DAEMON.send(request)
     for _ in range(3):
         await DAEMON.ask(link.OpenAgent("plain/9", 0), "plain/9")
-    return DAEMON._answers.pop(key, None) is not None
+    return DAEMON._replies.pop(key, None) is not None
 
 def signal(source, kind):
     made = signals.Signal(id=source + kind, source=f"n1/{source}", type=kind, time=0.0)
