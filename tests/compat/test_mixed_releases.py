@@ -151,8 +151,10 @@ def test_what_a_version_adds_waits_for_the_last_member_and_then_shuts_older_rele
     behind.start()
     wait_for(lambda: version(first) == NEWEST, 60.0, "the version was not raised")
     assert delete_all(first, "before/") == 0
+    wait_for(lambda: min(map(version, founders)) == NEWEST, 60.0, "not all know the version")
     late.start(environment(outdated))
-    wait_for(lambda: f"this node 1.{NEWEST} to 1.{NEWEST}" in late.log(), 60.0, "nobody refused it")
+    # It logs only its first refusal at once, and the wording depends on which side has dialled.
+    wait_for(lambda: f"1.{NEWEST} to 1.{NEWEST}" in late.log(), 60.0, "nobody refused it")
     assert behind.stop() == 0
     behind.start(environment(outdated))
     put(first, "goes/on")
