@@ -279,7 +279,7 @@ class Job:
         Errors: LeaseLost if the job is lost, or this attempt has already ended in another way.
         """
         # `finally: job.done()` is harmless.
-        if (result is not None or self._attempt.ended_by != _DONE):
+        if result is not None or self._attempt.ended_by != _DONE:
             self._end(self._attempt.ending(result=result), _DONE)
 
     def failed(self, why: object, *, again_in_s: float | timedelta | None = None) -> None:
