@@ -7,7 +7,7 @@ own code:
     .venv/bin/python tests/compat/promises.py | LC_ALL=C sort -u -o tests/compat/promises.txt \
         - tests/compat/promises.txt
 
-Of the Python library, this adds only what the reference documents. The internal names that releases
+This adds only the Python names that the reference documents. The internal names that releases
 up to 0.4.0 promised stay in the list, and `test_surface.py` keeps that part frozen.
 
 How to read a line:
@@ -114,12 +114,13 @@ def promises(*, today: bool = False) -> list[str]:
 
 def documented_names() -> dict[str, set[str]]:
     """The entries of the Python reference, each with the names that it shows."""
+    # packaging/ is not an installed package.
     with mock.patch.object(sys, "path", [str(Path(__file__).parents[2] / "packaging"), *sys.path]):
         return importlib.import_module("reference_python").documented_names()
 
 
 def public_library() -> Iterator[str]:
-    """What the next release promises: the names, members and parameters in the reference."""
+    """The next release promises the names, members and parameters in the reference."""
     for path, shown in documented_names().items():
         yield path
         for use in _uses(pkgutil.resolve_name(path)):

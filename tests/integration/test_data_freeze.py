@@ -170,7 +170,7 @@ def test_a_program_freezes_although_it_waits_for_a_child_of_vfork(tmp_path):
         import os, time
         wait = (os.POSIX_SPAWN_OPEN, 0, {str(gate)!r}, os.O_RDONLY, 0)
         os.posix_spawnp("sleep", ["sleep", "60"], os.environ, file_actions=[wait])
-        time.sleep(60)
+        time.sleep(60)  # stay alive until the test kills this program
     """
     with running("processes", sys.executable, "-c", textwrap.dedent(code)) as program:
         wait_for(lambda: len(processes(program)) == 2, 20, "its child")

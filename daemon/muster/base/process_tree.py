@@ -56,6 +56,7 @@ def children_by_parent() -> dict[int, list[int]]:
 
 def parent_of(pid: int) -> int | None:
     """The parent of a process, or None if the process has ended."""
+    # This runs for every process of the host, and pathlib is too slow for that.
     with contextlib.suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:  # noqa: PTH123
         return int(file.read().rpartition(b")")[2].split()[1])
     return None

@@ -148,7 +148,7 @@ class Gate:
         return released
 
     def look_up(self, call: CallId) -> SavedReply | str | None:
-        """What is known of a call: its reply, why its outcome is unknown, or None if it is new.
+        """Return a call's reply, the reason why its outcome is unknown, or None if it is new.
 
         The reply may still wait in the gate. So a repeated answer must go through the gate, too.
         """

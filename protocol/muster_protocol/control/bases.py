@@ -40,7 +40,7 @@ class DoneResult(Result, frozen=True, kw_only=True):
 
 
 RequestKind = Literal["read", "idempotent", "wait", "change", "command", "items", "feed"]
-"""What a request does, and so what the client may do if no reply comes:
+"""The kind of a request decides what the client may do if no reply comes:
 
 * `read`: it changes nothing. The client retries it.
 * `idempotent`: it changes something, but nothing more if it comes again. The client retries it.

@@ -128,7 +128,7 @@ def code_of(reason: Reason) -> Code:
 
 
 def cause_of(reason: Reason) -> Cause | None:
-    """What to send beside the text. A plain text gets a cause, too, so that nobody parses it."""
+    """The cause to send with the text. A plain text gets one, too, so that nobody parses it."""
     if isinstance(reason, Tagged):
         return reason.cause
     return Cause(Code.OTHER.value) if reason else None
