@@ -17,6 +17,7 @@ from muster.agents.handlers.calls import AgentHandlers
 from muster.agents.handlers.queues import QueueHandlers
 from muster.agents.handlers.states import StateHandlers
 from muster.backups.handlers.backups import BackupHandlers
+from muster.backups.handlers.one_program import RestoreHandlers
 from muster.backups.handlers.volumes import VolumeHandlers
 from muster.base.logs import LEVELS
 from muster.control.http import HttpServer
@@ -186,6 +187,7 @@ def answering_objects(
         SharedHandlers(node.ports, audit),
         SignalHandlers(node.ports, audit),
         StateHandlers(node.ports, audit),
+        RestoreHandlers(node.ports, audit),
         StoreHandlers(node.ports, audit),
         TopologyHandlers(node.ports, audit),
         TransactionHandlers(node.ports, audit),

@@ -19,6 +19,7 @@ from muster_protocol.control.bases import (
 )
 from muster_protocol.control.programs import ProgramParams
 from muster_protocol.control.store import BackupItem
+from muster_protocol.programs.records import ProgramName
 from muster_protocol.types import UInt
 
 SYNC_S: Final = 300.0
@@ -26,6 +27,12 @@ SYNC_S: Final = 300.0
 
 RESTORED: Final = "\0restored"
 """The key in which a cluster has the id of the backup that `muster restore` has made it from."""
+
+SMALL_RESTORES_SINCE: Final = 6
+"""The cluster version that `muster restore --only` needs. An older daemon would start a program
+whose restore is unfinished."""
+
+BackupId = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
 
 
 class ExportParams(Params, frozen=True, kw_only=True):
@@ -64,6 +71,40 @@ class RehomeParams(Params, frozen=True, kw_only=True):
     prefer: list[str]
     is_wanted: bool
     use: str = ""
+
+
+class RestoreBeginParams(Params, frozen=True, kw_only=True):
+    """`record`: the program as it is stored. `code`: the files that it names by digest. Each of its
+    secret files is either in `sealed`, as it is stored, or decrypted in `secrets`."""
+
+    name: ProgramName
+    backup: BackupId
+    record: bytes
+    code: list[bytes]
+    sealed: dict[str, bytes]
+    secrets: dict[str, bytes]
+
+    def __repr__(self) -> str:
+        return f"RestoreBeginParams(name={self.name!r})"
+
+
+class RestoreStatesParams(Params, frozen=True, kw_only=True):
+    """`states`, `entries`: stored values, by their keys without the prefix."""
+
+    name: ProgramName
+    backup: BackupId
+    states: dict[str, bytes]
+    entries: dict[str, bytes]
+
+    def __repr__(self) -> str:
+        return f"RestoreStatesParams(name={self.name!r})"
+
+
+class RestoreFinishParams(Params, frozen=True, kw_only=True):
+    """`names`: the programs that were restored together."""
+
+    names: list[ProgramName]
+    backup: BackupId
 
 
 class StreamItem(Result, frozen=True, kw_only=True):
@@ -162,6 +203,31 @@ BACKUP_METHODS: Final[Mapping[str, Method]] = {
         VolumeHostsResult,
         "Ask each member whether it could run a program, and how much space it has for its volume.",
         typed="volume_hosts",
+    ),
+    "restore.begin": Method(
+        "idempotent",
+        ADMIN,
+        RestoreBeginParams,
+        DoneResult,
+        "Declare a program from a backup. It cannot start before `restore_finish`. An existing "
+        "name is refused, unless its restore from the same backup is unfinished.",
+        typed="restore_begin",
+    ),
+    "restore.states": Method(
+        "idempotent",
+        ADMIN,
+        RestoreStatesParams,
+        DoneResult,
+        "Store saved states and entries of a program that is being restored, in one transaction.",
+        typed="restore_states",
+    ),
+    "restore.finish": Method(
+        "command",
+        ADMIN,
+        RestoreFinishParams,
+        DoneResult,
+        "Finish the restore of these programs. They stay stopped.",
+        typed="restore_finish",
     ),
     "programs.rehome": Method(
         "command",

@@ -137,3 +137,8 @@ def holder_of(full: str) -> str:
 def key_of(full: str) -> str:
     """The key of this agent; "" if it has none."""
     return full.split("/", 2)[2] if full.count("/") > 1 else ""
+
+
+def program_of_key(key: str) -> str:
+    """The program that owns a state, an entry or a secret file. `key`: without its prefix."""
+    return key.partition("\0")[0].partition("/")[0]

@@ -113,7 +113,7 @@ def _plan(
     unfinished = open_rollouts(state, manifest)
     plan = Plan()
     due = {}
-    _check_options(args, manifest, saved, members)
+    check_options(args, manifest, saved, members)
     plan.notes.append(f"hosts: {listed(sorted(members))}; the backup had {listed(manifest.hosts)}")
     for row in current.programs:
         name = row.name
@@ -128,12 +128,11 @@ def _plan(
             if (good := unfinished[name].good) is not None:
                 program = good
                 plan.rollbacks.append(name)
-        on = [new_names.get(host, host) for host in program.on]
-        prefer = [new_names.get(host, host) for host in program.prefer]
-        program = replace(program, on=tuple(on), prefer=tuple(prefer))
+        program = renamed(program, new_names)
+        on = program.on
         if is_due or current.is_held:  # an earlier run may have skipped it
             program = replace(program, is_wanted=saved[name].is_wanted)
-        absent = [host for host in (*on, *prefer) if host not in members]
+        absent = [host for host in (*on, *program.prefer) if host not in members]
         if name in args.skip and (is_due or current.is_held):
             program = replace(program, is_wanted=False)
         elif on and set(on) <= set(absent) and (is_due or current.is_held):
@@ -153,7 +152,14 @@ def _plan(
     return plan
 
 
-def _check_options(
+def renamed(program: Program, new_names: dict[str, str]) -> Program:
+    """The program with the new names of its hosts."""
+    on = tuple(new_names.get(host, host) for host in program.on)
+    prefer = tuple(new_names.get(host, host) for host in program.prefer)
+    return replace(program, on=on, prefer=prefer)
+
+
+def check_options(
     args: argparse.Namespace, manifest: m.Manifest, saved: dict[str, Program], members: list[str]
 ) -> None:
     """Errors: UsageError for a name that means nothing."""

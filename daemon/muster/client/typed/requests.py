@@ -243,6 +243,40 @@ class AsyncRequests:
         volume."""
         return await self._client.call("volumes.hosts", name=name)
 
+    async def restore_begin(
+        self,
+        name: str,
+        backup: str,
+        record: bytes,
+        code: Sequence[bytes],
+        sealed: dict[str, bytes],
+        secrets: dict[str, bytes],
+    ) -> DoneResult:
+        """Declare a program from a backup. It cannot start before `restore_finish`. An existing
+        name is refused, unless its restore from the same backup is unfinished."""
+        return await self._client.call(
+            "restore.begin",
+            name=name,
+            backup=backup,
+            record=record,
+            code=list(code),
+            sealed=sealed,
+            secrets=secrets,
+        )
+
+    async def restore_states(
+        self, name: str, backup: str, states: dict[str, bytes], entries: dict[str, bytes]
+    ) -> DoneResult:
+        """Store saved states and entries of a program that is being restored, in one
+        transaction."""
+        return await self._client.call(
+            "restore.states", name=name, backup=backup, states=states, entries=entries
+        )
+
+    async def restore_finish(self, names: Sequence[str], backup: str) -> DoneResult:
+        """Finish the restore of these programs. They stay stopped."""
+        return await self._client.call("restore.finish", names=list(names), backup=backup)
+
     async def rehome(
         self, name: str, on: Sequence[str], prefer: Sequence[str], is_wanted: bool, *, use: str = ""
     ) -> DoneResult:

@@ -15,6 +15,7 @@ EXAMPLES = """
 muster restore /var/backups/muster --secret-file secret   # on a new host, in place of muster init
 muster restore /var/backups/muster                        # again, after the others have joined
 muster restore /var/backups/muster --rename web1=web5     # the same, if programs name old hosts
+muster restore /var/backups/muster --only blog            # one program, into a running cluster
 """
 
 HELP: Final = """
@@ -29,6 +30,12 @@ def _arguments(parser: Parser) -> None:
     parser.epilog = HELP
     parser.add_argument("directory", metavar="DIR", help="a backup, or the newest complete in DIR")
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    parser.add_argument(
+        "--only",
+        metavar="NAME",
+        help="restore only this program into the running cluster, and leave it stopped; "
+        "this takes one run, and accepts --secret-file and --rename",
+    )
     first = parser.add_argument_group("the first run")
     first.add_argument(
         "--secret-file",

@@ -20,6 +20,7 @@ import msgspec
 
 from muster.backups.commands import manifest as m
 from muster.backups.commands.founding import found_cluster, read_parts, restored_cluster
+from muster.backups.commands.one_program import restore_one
 from muster.backups.commands.restore_programs import restore_programs
 from muster.backups.commands.saving import check, read_store
 from muster.base.config.load import ConfigHost, load_paths_only
@@ -60,6 +61,8 @@ def run(args: argparse.Namespace, context: Context) -> int:
     backup = m.newest_in(Path(args.directory), prefers_complete=True)
     if not context.names_socket or (args.config is not None and context.socket is None):
         context.socket = _settings(args, context).control.socket
+    if args.only is not None:
+        return restore_one(args, context, backup)
     origin = _origin(context)
     if origin is None:
         if (newest := m.newest_in(Path(args.directory))) != backup:
@@ -71,6 +74,7 @@ def run(args: argparse.Namespace, context: Context) -> int:
             return restore_programs(args, context, candidate)
     raise Conflict(
         f"this host runs a cluster that was not restored from {backup}; nothing changed",
+        "--only NAME restores one program; "
         "to replace that cluster, stop musterd on all its hosts, and repeat this command",
     )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 from collections.abc import AsyncGenerator
 from typing import TYPE_CHECKING, Final
 
@@ -43,6 +44,7 @@ from muster_protocol.scheduler.stored import no_program
 
 if TYPE_CHECKING:
     from muster.control.requests import Caller
+    from muster_protocol.control.backups import RestoreBeginParams
 
 NOT_SHARED: Final = (
     "the container finds other files in {0} on each host: --data {0} takes them along; if all "
@@ -268,6 +270,42 @@ class DeclarationHandlers(LeaderHandlers):
             )
         cluster = self._node.cluster_identity.cluster
         await records.write_if_absent(CLUSTER, cluster.encode())
+
+    async def prepare_restored(
+        self,
+        records: StoredRecords,
+        versions: Versions,
+        saved: Program,
+        params: RestoreBeginParams,
+        secrets: dict[str, bytes],
+    ) -> Program:
+        """Check a program from a backup like a new one, and store its files and a new token.
+        Returns its record, which keeps the digests of its images. Errors: UsageError, Refused."""
+        await self._check_requirements(saved)
+        size = sum(map(len, secrets.values()))
+        # The saved record is complete already, so only the checks matter.
+        declare.completed(saved, name=params.name, files=saved.task.secrets, size=size)
+        code = {hashlib.sha256(content).hexdigest(): content for content in params.code}
+        if code.keys() != stored_files(saved.task).keys():
+            raise UsageError(f"the code does not match the declaration of {params.name}")
+        await self._check_others(records, params.name, saved)
+        await self._prepare_store(records)
+        for digest, content in code.items():
+            await records.write_if_absent(CODE + digest, content)
+        secrets_id = versions.new_secrets_id() if secrets else ""
+        await versions.store_secrets(secrets_id, secrets)
+        if saved.task.may:
+            await versions.store_token()
+        return replace(
+            saved,
+            version=records.revision + 1,
+            number=1,
+            alike_since=0,
+            is_wanted=False,
+            declared_wall=self._clock.wall(),
+            asked_wall=0.0,
+            secrets_id=secrets_id,
+        )
 
     # --- muster export, muster history, muster rollback ---------------------------------------
 

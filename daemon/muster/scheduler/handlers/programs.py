@@ -22,6 +22,7 @@ from muster.scheduler.handlers.moves import moves_result
 from muster.scheduler.handlers.program_logs import ProgramLogs
 from muster.scheduler.handlers.program_rows import ProgramRows, instances_here, worker_link_of
 from muster.scheduler.handlers.removed_volumes import remember_volume
+from muster.scheduler.handlers.unfinished_restores import RESTORING, refuse_unfinished_restore
 from muster.scheduler.handlers.versions import Versions
 from muster.scheduler.handlers.volume_status import (
     allocation_of,
@@ -214,6 +215,8 @@ class ProgramHandlers(LeaderHandlers):
             if before is None:
                 raise no_program(name)
             after = change(before)
+            if after.is_wanted:
+                await refuse_unfinished_restore(records, name, before)
             key = PROGRAMS + name
             value = record_bytes(after)
             if after == before or await records.write(key, value, expected=revision):
@@ -234,7 +237,7 @@ class ProgramHandlers(LeaderHandlers):
         for prefix in (secret_key(name, ""), history_key(name)):
             for item in await records.list_prefix(prefix):
                 await records.write(item.key, None)
-        for prefix in (STATES, BEFORE, UNDO, WITHDRAWN, APART, DATA, ROLLOUTS):
+        for prefix in (STATES, BEFORE, UNDO, WITHDRAWN, APART, DATA, ROLLOUTS, RESTORING):
             await records.write(prefix + name, None)
         if self._node.cluster_version() >= GROUPS_SINCE:
             await records.delete_prefix(entries_of(name))

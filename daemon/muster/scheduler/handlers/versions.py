@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from muster.access.handlers.program_tokens import renew_program_token
 from muster.access.users import actor
 from muster.agents.handlers.agent_code import delete_unused_code
+from muster.scheduler.handlers.unfinished_restores import refuse_unfinished_restore
 from muster.store.handlers.stored_records import NEW, StoredRecords, as_error
 from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE
 from muster_protocol.errors import LocalError, UsageError
@@ -208,6 +209,7 @@ class Versions:
     async def store(self, program: Program, declaration: Declaration | None = None) -> bool:
         """Store the program, with its entry in the history if that changes. False if somebody else
         has changed the program since `read`."""
+        await refuse_unfinished_restore(self._records, self._name, self.program)
         key = PROGRAMS + self._name
         value = record_bytes(program)
         if declaration is not None and self.has_history:

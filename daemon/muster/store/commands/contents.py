@@ -90,6 +90,7 @@ def unfinished_rollouts(stored: StoredPrograms) -> dict[str, Rollout]:
 def contents_of(state: Registry) -> Contents:
     """Count what a state of the store has."""
     from muster_protocol.agents.queue import is_unfinished
+    from muster_protocol.programs.agent_names import program_of_key
     from muster_protocol.programs.records import ENTRIES, SECRETS, STATES
     from muster_protocol.scheduler.stored import StoredReader, items
 
@@ -99,11 +100,11 @@ def contents_of(state: Registry) -> Contents:
     planned = collections.Counter[str]()
     for item in items(state.read, ENTRIES):
         if is_unfinished(item.value):
-            queued[_program_of(item.key.removeprefix(ENTRIES))] += 1
+            queued[program_of_key(item.key.removeprefix(ENTRIES))] += 1
     agents = 0
     for item in items(state.read, STATES):
         agents += 1
-        planned[_program_of(item.key.removeprefix(STATES))] += _plans(item.value)
+        planned[program_of_key(item.key.removeprefix(STATES))] += _plans(item.value)
     ended = {
         name
         for (name, _), entry in stored.allocations.items()
@@ -117,7 +118,7 @@ def contents_of(state: Registry) -> Contents:
         for name, program in programs.items()
         if program.is_wanted and program.task.once
     }
-    sealed = (_program_of(item.key.removeprefix(SECRETS)) for item in items(state.read, SECRETS))
+    sealed = (program_of_key(item.key.removeprefix(SECRETS)) for item in items(state.read, SECRETS))
     return Contents(
         keys=len(state),
         programs=list(programs),
@@ -133,10 +134,6 @@ def contents_of(state: Registry) -> Contents:
         sealed=[name for name in dict.fromkeys(sealed) if name in programs],
         rollouts=list(unfinished_rollouts(stored)),
     )
-
-
-def _program_of(key: str) -> str:
-    return key.partition("\0")[0].partition("/")[0]
 
 
 def _plans(saved: bytes) -> int:

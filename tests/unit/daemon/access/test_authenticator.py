@@ -67,7 +67,8 @@ NEEDS = {
         alerts.silence backup.store backup.shared backup.origin volumes.import volumes.piece
         programs.rehome programs.resume hosts.drain hosts.undrain hosts.confirm raft.transfer
         raft.voters raft.add raft.remove store.backup access.list access.grant access.revoke
-        access.certificate tokens.create tokens.revoke tokens.reset""",
+        access.certificate tokens.create tokens.revoke tokens.reset
+        restore.begin restore.states restore.finish""",
 }
 NEEDED = {method: need for need, methods in NEEDS.items() for method in methods.split()}
 
@@ -204,6 +205,7 @@ SAMPLES = {
     "parts": {"a": "b"},
     "role": "view",
     "signs": ["cpu"],
+    **{field: {} for field in ("sealed", "secrets", "states", "entries")},
 }
 
 

@@ -1,0 +1,213 @@
+"""`muster restore --only NAME`: takes one program from a backup into a running cluster."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec.structs import replace
+
+from muster.backups.commands import manifest as m
+from muster.backups.commands.open_rollouts import open_rollouts
+from muster.backups.commands.restore_programs import check_options, renamed
+from muster.backups.commands.saving import read_store
+from muster.base.config.secret_file import read_secret_file
+from muster.client.errors import NotFound, RequestError
+from muster.control.cli import render
+from muster.control.cli.context import Context, Exit
+from muster.scheduler.commands.data_transfer import REPLY_TIMEOUT_S, send_archive
+from muster.scheduler.commands.waiting import NotDone
+from muster.store.commands.contents import Contents, listed, programs_of
+from muster_protocol.base.crypto.keyring import Keyring
+from muster_protocol.errors import LocalError, StorageCorrupt, UsageError
+from muster_protocol.limits import TRANSACTION_BYTES_MAX, TRANSACTION_MAX
+from muster_protocol.programs import pools
+from muster_protocol.programs.agent_names import program_of_key
+from muster_protocol.programs.dependencies import stored_files
+from muster_protocol.programs.records import (
+    CODE,
+    ENTRIES,
+    STATES,
+    Program,
+    record_bytes,
+    secret_key,
+)
+from muster_protocol.scheduler.secret_files import contents
+from muster_protocol.scheduler.stored import items
+from muster_protocol.store.commands import Done, Get
+from muster_protocol.volumes.import_hosts import choose_host
+
+if TYPE_CHECKING:
+    import argparse
+
+
+class RestoredResult(msgspec.Struct, frozen=True, kw_only=True):
+    """`programs`: the restored one, and its queue if it is a pool. `node`: the host with its
+    volume. `repeats`: the work that may run again."""
+
+    schema: str = "muster.restore-only/1"
+    backup: str
+    programs: list[str]
+    node: str
+    repeats: list[str]
+
+
+def restore_one(args: argparse.Namespace, context: Context, backup: Path) -> int:
+    """Returns the exit code. Errors: MusterError, OSError."""
+    if args.skip or args.without_secrets or args.yes:
+        raise UsageError("--skip, --without-secrets and --yes have no effect with --only")
+    context.require("restore.begin")
+    restore = _Restore(args, context, backup)
+    programs = restore.programs()
+    for name, program in programs.items():
+        restore.declare(name, program)
+    try:
+        for name in programs:
+            restore.send_states(name)
+        node = restore.send_volume(args.only, programs[args.only])
+    except (RequestError, LocalError, OSError) as error:
+        hint = f"fix this and repeat the command, or give up with muster rm {args.only}"
+        raise NotDone(f"the restore of {args.only} is unfinished: {error}", hint) from error
+    context.client.admin.restore_finish(list(programs), backup=restore.backup_id)
+    repeats = _repeats(restore.manifest.contents, programs)
+    when = render.local_time(restore.manifest.store.wall)
+    lines = [
+        render.Styled(f"{args.only} is restored as of {when}, and stopped", "good"),
+        *([f"its volume is on {node}"] if node else []),
+        *repeats,
+        *(f"next: muster start {name}" for name in reversed(programs)),
+    ]
+    result = RestoredResult(backup=str(backup), programs=list(programs), node=node, repeats=repeats)
+    context.show(result, lambda _: lines)
+    return Exit.OK
+
+
+class _Restore:
+    """The steps of one restore. Errors of all methods: MusterError, OSError."""
+
+    def __init__(self, args: argparse.Namespace, context: Context, backup: Path) -> None:
+        self._args = args
+        self._context = context
+        self._backup = backup
+        self.manifest = m.read_manifest(backup)
+        self.backup_id = self.manifest.store.sha256
+        self._state = read_store(backup, self.manifest)
+        self._members = [member.name for member in context.requests.members().members]
+
+    def programs(self) -> dict[str, Program]:
+        """The declarations to restore, by name."""
+        name = self._args.only
+        saved = programs_of(self._state)
+        if name not in saved:
+            hint = f"it has {listed(list(saved)) or 'none'}; name an older backup's directory"
+            raise NotFound(f"{self._backup} has no program {name!r}", hint)
+        if reason := self.manifest.missing.get(m.volume_file(name)):
+            raise LocalError(f"{self._backup} lacks the volume of {name}: {reason}")
+        check_options(self._args, self.manifest, saved, self._members)
+        programs = {name: saved[name]}
+        if rollout := open_rollouts(self._state, self.manifest).get(name):
+            self._context.terminal.note(rollout.note)
+            programs[name] = rollout.good or saved[name]
+        if pools.is_pool(saved[name].task) and (queue := pools.queue_name(name)) in saved:
+            programs[queue] = saved[queue]
+        return {each: renamed(p, dict(self._args.rename)) for each, p in programs.items()}
+
+    def declare(self, name: str, program: Program) -> None:
+        """Store a program with its code and its secret files."""
+        for host in (*program.on, *program.prefer):
+            if host not in self._members:
+                fix = f"name its successor with --rename {host}=NEW"
+                raise UsageError(f"{name} names the host {host}, which is no member: {fix}")
+        if program.data is not None:
+            # With a chosen host, the data of a removed program need not be in reach. `send_volume`
+            # makes the real choice.
+            use = self._members[0] if name in self.manifest.volumes else ""
+            program = replace(program, data=replace(program.data, use=use, use_wall=0.0))
+        secrets = self._decrypted_secrets(name, program)
+        self._context.client.admin.restore_begin(
+            name,
+            backup=self.backup_id,
+            record=record_bytes(program),
+            code=[self._saved(CODE + digest) for digest in stored_files(program.task)],
+            secrets=secrets,
+            sealed={
+                file: self._saved(secret_key(name, file, program.secrets_id))
+                for file in program.task.secrets
+                if file not in secrets
+            },
+        )
+
+    def _decrypted_secrets(self, name: str, program: Program) -> dict[str, bytes]:
+        """Without `--secret-file`, this is empty, and the daemon tries its own keys."""
+        if (path := self._args.secret_file) is None:
+            return {}
+        secrets = read_secret_file(path, environ=self._context.environ, uid=os.geteuid())
+        keys = Keyring(secrets, label=self.manifest.label)
+        try:
+            return contents(keys, name, program.task.secrets, self._state.read, program.secrets_id)
+        except LocalError as error:
+            raise UsageError(f"{path} does not decrypt the secret files of {name}") from error
+
+    def _saved(self, key: str) -> bytes:
+        result = self._state.read(Get(key))
+        if not isinstance(result, Done) or result.entry is None:
+            raise StorageCorrupt(f"{self._backup} lacks the record {key[1:]}")
+        return result.entry.value
+
+    def send_states(self, name: str) -> None:
+        """Store the states and the entries of a program's agents."""
+        send = self._context.client.admin.restore_states
+        for batch in self._batches(STATES, name):
+            send(name, backup=self.backup_id, states=batch, entries={})
+        for batch in self._batches(ENTRIES, name):
+            send(name, backup=self.backup_id, states={}, entries=batch)
+
+    def _batches(self, prefix: str, name: str) -> Iterator[dict[str, bytes]]:
+        """A program's records below a prefix, in groups that fit one transaction."""
+        batch: dict[str, bytes] = {}
+        size_bytes = 0
+        for item in items(self._state.read, prefix + name):
+            key = item.key.removeprefix(prefix)
+            if program_of_key(key) != name:
+                continue
+            batch[key] = item.value
+            size_bytes += len(key.encode()) + len(item.value)
+            # The next value may fill half of a transaction.
+            if len(batch) == TRANSACTION_MAX - 1 or size_bytes > TRANSACTION_BYTES_MAX // 4:
+                yield batch
+                batch = {}
+                size_bytes = 0
+        if batch:
+            yield batch
+
+    def send_volume(self, name: str, program: Program) -> str:
+        """Unpack the volume, on its former host if possible. Returns the host; "" without one."""
+        if (part := self.manifest.volumes.get(name)) is None:
+            return ""
+        context = self._context
+        hosts = context.requests.with_timeout(REPLY_TIMEOUT_S).volumes_hosts(name=name).hosts
+        home = dict(self._args.rename).get(part.home, part.home)
+        drained = [
+            host.name for host in context.client.programs.list(name).hosts if host.is_drained
+        ]
+        host = choose_host(name, program, hosts, size_bytes=part.bytes, first=(home,), last=drained)
+        send_archive(context, name, host.node, m.verified(self._backup / m.volume_file(name), part))
+        context.client.programs.explain(name)  # so that the hosts inspect their volumes again
+        context.client.admin.rehome(
+            name, list(program.on), prefer=list(program.prefer), is_wanted=False, use=host.node
+        )
+        return host.node
+
+
+def _repeats(saved: Contents, programs: dict[str, Program]) -> list[str]:
+    """A line for each kind of work that these programs may do again once they are started."""
+    own = Contents(
+        keys=0,
+        queued={name: count for name, count in saved.queued.items() if name in programs},
+        planned={name: count for name, count in saved.planned.items() if name in programs},
+    )
+    jobs = [name for name, program in programs.items() if program.task.once]
+    return own.repeats() + [f"may run again: the job {name}, when you start it" for name in jobs]

@@ -1,0 +1,31 @@
+"""Marks a program until `muster restore --only` has brought back all of its data.
+
+The marker names the program's version, so it never applies to a later program with the same name.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from muster.store.handlers.stored_records import StoredRecords
+from muster_protocol.errors import Refused
+from muster_protocol.programs.records import Program
+
+RESTORING: Final = "\0restoring/"
+
+
+def marker(program: Program, backup: str = "") -> bytes:
+    """The value of a program's marker. Without the id of a backup, it is the value's prefix."""
+    return f"{program.version} {backup}".encode()
+
+
+async def refuse_unfinished_restore(
+    records: StoredRecords, name: str, program: Program | None
+) -> None:
+    """Call this before a program is started or changed. Errors: Refused."""
+    if program is None or program.is_wanted:
+        return
+    entry = await records.read(RESTORING + name)
+    if entry is not None and entry.value.startswith(marker(program)):
+        fix = f"repeat muster restore --only, or give up with muster rm {name}"
+        raise Refused("conflict", f"the restore of {name} is unfinished: {fix}")
