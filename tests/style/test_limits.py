@@ -248,7 +248,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "freeze for a snapshot": [daemon("volumes.freeze:PAUSE_MAX_S")],
         "changes read during a freeze": [daemon("volumes.snapshot:BUFFERED_BYTES_MAX")],
         "time between snapshots": [DataRules().every_s,
-                                   100 * daemon("worker.volumes.snapshots:FROZEN_FRACTION_MAX")],
+                                   100 * daemon("worker.volumes.snapshots:frozen_fraction_max")("")],
         "time between scrubs": [CONFIG.worker.scrub_every_s],
         "rate of a scrub": [CONFIG.worker.scrub_mb_per_s * 1e6],
         "time to read a volume when verifying a move": [daemon("volumes.scrub:REUSE_THRESHOLD_S")],

@@ -25,7 +25,7 @@ from unittest import mock
 
 import msgspec
 
-from muster.volumes import receive, send, snapshot
+from muster.volumes import engines, receive, send, snapshot
 from muster.volumes.messages import Begin, Report, TakeSnapshot, reason
 from muster_protocol.errors import MusterError
 from muster_protocol.programs.records import LIVE, VolumeVersion
@@ -76,8 +76,8 @@ class Connection:
         self._threads = [
             threading.Thread(target=self._serve, args=arguments)
             for arguments in (
-                (send.send, here, ends[0].detach(), self.sent, self._theirs.fileno()),
-                (receive.receive, there, ends[1].detach(), self.received),
+                (engines.send, here, ends[0].detach(), self.sent, self._theirs.fileno()),
+                (engines.receive, there, ends[1].detach(), self.received),
             )
         ]
         for thread in self._threads:
@@ -130,7 +130,7 @@ def _until(reports: queue.SimpleQueue, mark: VolumeVersion) -> Report:
 
 def prepare(directories: list[Path], **begin) -> Report:
     more = tuple(map(str, directories[1:]))
-    return receive.prepare(directories[0], Begin(more=more, **{"term": 1, **begin}))
+    return engines.prepare(directories[0], Begin(more=more, **{"term": 1, **begin}))
 
 
 def _no_freeze(*_):

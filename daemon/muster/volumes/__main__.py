@@ -12,10 +12,8 @@ from pathlib import Path
 
 import msgspec
 
-from muster.volumes.messages import MESSAGE_BYTES_MAX, Begin, Report, reason
-from muster.volumes.metadata import VolumeMetadata
-from muster.volumes.receive import prepare, receive
-from muster.volumes.send import HEARTBEAT_INTERVAL_S, send
+from muster.volumes.engines import look, prepare, receive, send, tend
+from muster.volumes.messages import HEARTBEAT_INTERVAL_S, MESSAGE_BYTES_MAX, Begin, Report, reason
 from muster_protocol.errors import MusterError
 
 
@@ -35,9 +33,9 @@ def main(kind: str, path: str, descriptor: str = "-1") -> None:
             case "prepare":
                 send_report(prepare(directory, begin))
             case "look":
-                metadata = VolumeMetadata.of(directory, begin)
-                metadata.remove_stale_stages()
-                send_report(metadata.inspect(on_progress=_make_heartbeat(begin)))
+                send_report(look(directory, begin, _make_heartbeat(begin)))
+            case "tend":
+                tend(directory, begin, send_report)
     except (MusterError, OSError) as error:
         send_report(Report(why_not=reason(error)))
     except Exception as error:  # a fault of muster must not end the snapshots unnoticed

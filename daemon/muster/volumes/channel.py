@@ -24,17 +24,18 @@ import contextlib
 import socket
 import struct
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from muster.volumes.messages import Begin, Report, reason
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.errors import Refused as RefusedError
 from muster_protocol.errors import RemoteError
-from muster_protocol.programs.reasons import Cause, code_of
-from muster_protocol.programs.records import NO_MARK, VolumeVersion
+from muster_protocol.programs.reasons import Cause, cause_of, code_of, reason_of
+from muster_protocol.programs.records import NO_MARK, DataRules, VolumeVersion
 from muster_protocol.programs.released_reasons import OF_RECEIVER, received
 
 BLOCK: Final = 16 * 1024
@@ -46,6 +47,11 @@ BATCH_BYTES: Final = 1024 * 1024
 MESSAGE_BYTES_MAX: Final = 256 * 1024 * 1024
 """Enough for the hashes of a file of 256 GB."""
 
+LINGER_TIMEOUT_S: Final = 0.2
+"""A sender that is silent for so long is reading, and gets a refusal."""
+
+T = TypeVar("T")
+
 _LENGTH: Final = struct.Struct(">I")
 _NONCE: Final = struct.Struct(">4sQ")
 
@@ -56,6 +62,10 @@ class Base(msgspec.Struct, frozen=True, array_like=True):
     mark: VolumeVersion = NO_MARK
     edits: int = 0
     wall: float = 0.0
+
+    def lacks(self, mark: VolumeVersion, edits: int) -> bool:
+        """Whether the program may have started without these edits of that version."""
+        return edits > 0 and (self.mark != mark or self.edits < edits)
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True, tag="offer"):
@@ -70,6 +80,18 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag="offer"):
     """Owners are numbers on both hosts."""
     directories: int = 1
     base: Base = Base()
+    engine: str = ""
+    """The btrfs engine goes on with the messages of `btrfs.wire`."""
+    rules: DataRules = DataRules()
+
+    @classmethod
+    def of(cls, begin: Begin, local: Report) -> Offer:
+        """`local`: what the sender's host has."""
+        base = Base(begin.base, begin.base_edits, begin.base_wall)
+        if begin.hands_over:
+            base = Base(local.mark, local.edits)
+        count = 1 + len(begin.more)
+        return cls(begin.term, begin.lost, local.size_bytes, True, begin.is_numeric, count, base)
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag="refused"):
@@ -245,7 +267,7 @@ class Channel:
             self._stream.close()
         self.socket.close()
 
-    def put(self, message: Offer | Message) -> None:
+    def put(self, message: msgspec.Struct) -> None:
         """Send a message, at the latest with the end of this turn."""
         nonce = _NONCE.pack(self._out, self._sent)
         sealed = self._cipher.encrypt(nonce, encode(message), None)
@@ -256,6 +278,24 @@ class Channel:
                 self._stream.flush()
         except OSError as error:
             raise RemoteError("closed", f"the connection broke: {error}") from error
+
+    def refuse(self, error: Exception) -> None:
+        """Send the reason, and read until the sender has it: unread bytes reset a connection."""
+        with contextlib.suppress(RemoteError, OSError):  # the first error says more
+            self.put(Refused(reason(error), cause_of(reason_of(error))))
+            self.socket.settimeout(LINGER_TIMEOUT_S)
+            while self.socket.recv(BATCH_BYTES):
+                pass
+
+    def has_more(self) -> bool:
+        """Wait for the next turn. False if the other side has closed the connection."""
+        try:
+            return bool(self.socket.recv(1, socket.MSG_PEEK))
+        except ConnectionResetError:  # it has ended before it read our heartbeat
+            return False
+
+    def get(self, decoder: Decoder[T]) -> T:
+        return decoder.decode(self._next())
 
     def offer(self) -> Offer:
         """The sender's first message."""

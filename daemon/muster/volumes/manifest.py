@@ -79,13 +79,15 @@ class Manifest:
         is_numeric: bool,
         reuse: Contents | None = None,
         from_disk: bool = False,
+        on_path: Callable[[bytes, os.stat_result], None] = lambda _path, _status: None,
     ) -> None:
         """`reuse`: a file that still has its stamp there is not read. `from_disk`: drop each file
-        from the page cache first."""
+        from the page cache first. `on_path` is called before a path is read."""
         self._directories = directories
         self.is_numeric = is_numeric
         self._reuse = reuse or {}
         self._from_disk = from_disk
+        self._on_path = on_path
         self._is_root = os.geteuid() == 0
         self._buffer = memoryview(bytearray(_CHUNK))
         self.entries: dict[bytes, bytes] = {}
@@ -129,6 +131,7 @@ class Manifest:
     ) -> Generator[int, None, list[bytes]]:
         """Add the entry of one path. Returns the names in a folder."""
         status = os.lstat(host_path)
+        self._on_path(path, status)
         names = list[bytes]()
         self.stamps += stamp_of(status)
         kind = stat.S_IFMT(status.st_mode)

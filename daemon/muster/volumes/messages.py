@@ -7,6 +7,7 @@ held up by a large one. The worker starts it as
     python -m muster.volumes receive DIRECTORY DESCRIPTOR   snapshots come from another host
     python -m muster.volumes prepare DIRECTORY              before the program starts here
     python -m muster.volumes look DIRECTORY                 report what this host has
+    python -m muster.volumes tend DIRECTORY                 while the program runs in an image
 
 Its standard input is a socket, which keeps messages apart. Over that, the worker sends one `Begin`,
 then one `TakeSnapshot` for each snapshot to `send`. The process sends a `Report` after each step.
@@ -16,14 +17,19 @@ All are JSON. The process ends when its connection, or this socket, is closed.
 from __future__ import annotations
 
 import os
+from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from muster_protocol.programs.exchange import SetAside
-from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
+from muster.base.process_tree import Source
+from muster_protocol.programs.exchange import Pruning, SetAside
+from muster_protocol.programs.records import LIVE, NO_MARK, DataRules, VolumeVersion
 
 MESSAGE_BYTES_MAX: Final = 128 * 1024
+
+HEARTBEAT_INTERVAL_S: Final = 1.0
+"""How often a busy process sends a heartbeat to its worker, or to its sender."""
 
 SCRUB_EVERY_S: Final = 86_400.0
 SCRUB_BYTES_PER_S: Final = 20e6
@@ -62,6 +68,15 @@ class Begin(msgspec.Struct, frozen=True, omit_defaults=True):
     """Both as `prepare` has found them."""
     takes_progress: bool = False
     """The worker knows `Report.is_busy`."""
+    engine: str = ""
+    """The declared one, as in `Task.data_engine`."""
+    rules: DataRules = DataRules()
+    """For the size of an image, and the snapshots that it retains."""
+
+    @property
+    def sent_mark(self) -> VolumeVersion:
+        """The version that the sender's own volume has to have."""
+        return self.base if self.copies_replica else VolumeVersion(self.term, LIVE)
 
     @property
     def copies_replica(self) -> bool:
@@ -77,6 +92,25 @@ class TakeSnapshot(msgspec.Struct, frozen=True, omit_defaults=True):
     source: str | int = ""
     verify: bool = False
     """Scrub the replica first, at full speed."""
+    rules: DataRules | None = None
+    """These replace `Begin.rules`."""
+
+    @property
+    def processes(self) -> Source | None:
+        return source_of(self.source)
+
+
+def source_of(source: str | int) -> Source | None:
+    """The processes that a message names."""
+    if not source:
+        return None
+    return Path(source) if isinstance(source, str) else source
+
+
+def next_order(orders: int) -> TakeSnapshot | None:
+    """Wait for the worker's next message. None: it has closed the socket."""
+    data = os.read(orders, MESSAGE_BYTES_MAX)
+    return msgspec.json.decode(data, type=TakeSnapshot) if data else None
 
 
 class Report(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -113,6 +147,11 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     """This is only a heartbeat."""
     is_awaited: bool = False
     """The final snapshot comes now, and a program waits for this replica."""
+    is_verifying: bool = False
+    """A verification for which somebody may wait goes on beside the next snapshots."""
+    fault: str = ""
+    pruned: Pruning | None = None
+    """Both as in `HostData`."""
 
 
 REPORTS: Final = msgspec.json.Decoder(Report)

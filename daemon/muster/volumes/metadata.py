@@ -9,6 +9,7 @@ For `/srv/wiki`, that is `/srv/.wiki.muster/`:
     freeze     held by each process that freezes the program
     clock      its time stamp is the present time of this file system
     stage      the files of an import, or the snapshot of an export, while that holds the lock
+    btrfs.*    the image of the btrfs engine, and its catalog
     aside-…    a complete former directory; its time stamp is that of its contents, or 0 if no
                program of muster has written them
 
@@ -66,7 +67,13 @@ class VolumeState(msgspec.Struct, frozen=True, omit_defaults=True):
 
 _STATES: Final = msgspec.json.Decoder(VolumeState)
 STAGE: Final = "stage"
+IMAGE: Final = "btrfs.img"
 _FOLDER: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+
+
+def folder_of(directory: Path) -> Path:
+    """The metadata folder beside a directory."""
+    return directory.with_name(f".{directory.name}.muster")
 
 
 class VolumeMetadata:
@@ -77,14 +84,20 @@ class VolumeMetadata:
         """Errors: LocalError if muster cannot move one of them."""
         self.directories = directories
         self.directory = directories[0]
-        self.names = [each.with_name(f".{each.name}.muster") for each in directories]
+        self.names = list(map(folder_of, directories))
         """The metadata folders, one beside each directory."""
         self.paths = self.names
         """The same; while they are `opened`, by their descriptors."""
         self.name = self.names[0]
         further = b"\0".join(map(os.fsencode, directories[1:]))
         self.more = xxhash.xxh3_64_hexdigest(further) if further else ""
-        mounted = {mount.path for mount in mounts()}
+        mounted = {
+            mount.path
+            for mount in mounts()
+            if not (
+                mount.kind == "btrfs" and mount.source.startswith("/dev/loop") and self.has_image()
+            )
+        }
         for directory in directories:
             if directory.is_symlink():
                 raise LocalError(f"{directory} is a link: name the directory to which it leads")
@@ -97,6 +110,9 @@ class VolumeMetadata:
     def of(cls, directory: Path, begin: Begin) -> VolumeMetadata:
         """The volume for which a process was started."""
         return cls(directory, *map(Path, begin.more))
+
+    def has_image(self) -> bool:
+        return (self.path / IMAGE).exists()
 
     @property
     def path(self) -> Path:
@@ -129,16 +145,15 @@ class VolumeMetadata:
             yield
 
     @contextlib.contextmanager
-    def staged(self) -> Iterator[list[Path]]:
-        """As `locked`, with an empty directory beside each one of the volume for this block."""
-        with self.locked():
-            stages = [path / STAGE for path in self.paths]
-            try:
-                for stage in stages:
-                    stage.mkdir(mode=0o700)
-                yield stages
-            finally:
-                self._remove_stages()
+    def stages(self) -> Iterator[list[Path]]:
+        """An empty directory beside each one of the volume. The caller holds `locked`."""
+        stages = [path / STAGE for path in self.paths]
+        try:
+            for stage in stages:
+                stage.mkdir(mode=0o700)
+            yield stages
+        finally:
+            self._remove_stages()
 
     def remove_stale_stages(self) -> None:
         """Remove the stages that no process uses. Errors: as `opened`."""
@@ -148,7 +163,7 @@ class VolumeMetadata:
 
     def _remove_stages(self) -> None:
         for path in self.paths:
-            # No program has to wait for this. The next `staged` fails on what is left.
+            # No program has to wait for this. The next `stages` fails on what is left.
             shutil.rmtree(path / STAGE, ignore_errors=True)
 
     def files_locked(self) -> contextlib.AbstractContextManager[int]:
@@ -221,6 +236,13 @@ class VolumeMetadata:
                 directory.rename(path / name)
                 sync_directory(path)
                 sync_directory(directory.parent)
+
+    def retire(self) -> None:
+        """Set the directories aside, and forget their version. Errors: as `opened`."""
+        with self.opened():
+            self.set_aside()
+            (self.path / "journal").unlink(missing_ok=True)
+            self.write(VolumeState())
 
     def inspect(
         self, begin: Begin | None = None, on_progress: Callable[[], None] = lambda: None

@@ -1,4 +1,4 @@
-"""Takes the snapshots of a volume from another host, and prepares its start here.
+"""Takes the snapshots of a volume from another host.
 
 Another member may send only what this host's administrator accepts: files of certain users, within
 this one volume.
@@ -6,111 +6,45 @@ this one volume.
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import os
 import shutil
-import socket
 import stat
 import time
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
-from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
 
-from muster.base.atomic_files import sync_directory
 from muster.base.files import NO_SPACE
 from muster.volumes import channel as wire
-from muster.volumes.channel import Channel, End, Record, Refused
+from muster.volumes.channel import Channel, End, Record
 from muster.volumes.files import Volume, acl_value
 from muster.volumes.manifest import Manifest
-from muster.volumes.messages import Begin, Report, reason
+from muster.volumes.messages import HEARTBEAT_INTERVAL_S, Report
 from muster.volumes.metadata import VolumeMetadata, VolumeState
 from muster.volumes.replica import owner_of, replay_journal, store_snapshot, write
 from muster.volumes.scrub import Scrub
 from muster.volumes.seal import Seal
 from muster.volumes.snapshot import set_priority
 from muster_protocol.errors import LocalError, RemoteError, StorageCorrupt, UsageError
-from muster_protocol.programs.reasons import Code, TaggedError, cause_of, reason_of
-from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
+from muster_protocol.programs.reasons import Code, TaggedError
+from muster_protocol.programs.records import LIVE
 from muster_protocol.programs.wording import say
 from muster_protocol.volumes.start_rules import arrival
-
-HEARTBEAT_INTERVAL_S: Final = 1.0
-"""How often the sender gets a heartbeat while this host is busy."""
 
 ENTRIES_MAX: Final = 5_000
 """Entries of a manifest in one message."""
 
 
-def prepare(directory: Path, begin: Begin) -> Report:
-    """Make the volume ready for a program that starts here. The report has its new version, and the
-    `edits` and `wall` of what it had. Errors: LocalError, OSError."""
-    metadata = VolumeMetadata.of(directory, begin)
-    with metadata.locked():
-        replay_journal(metadata)
-        report = metadata.inspect(begin)
-        mark = report.mark if report.exists else NO_MARK
-        if mark < begin.base:
-            how = "was changed, and no longer has" if report.is_changed else "has lost"
-            raise LocalError(f"{directory} {how} the data with which it should start")
-        if mark.term > begin.term:
-            raise LocalError(f"{directory} has the data of a later start")
-        if not metadata.read().is_complete:
-            metadata.set_aside()
-        if mark == NO_MARK:  # otherwise, a former version could count for the new directories
-            metadata.write(VolumeState())
-        for each in metadata.directories:
-            each.mkdir(mode=0o700, exist_ok=True)
-            if begin.users and not any(each.iterdir()):
-                _chown(each, begin.users[0])
-            sync_directory(each.parent)
-        metadata.write(VolumeState(mark=VolumeVersion(begin.term, LIVE)))
-        if not report.exists:
-            return metadata.inspect()
-        return replace(report, mark=metadata.read().mark, is_changed=False, is_original=True)
-
-
-def _chown(directory: Path, user: str) -> None:
-    try:
-        shutil.chown(directory, int(user) if user.isdecimal() else user)
-    except LookupError as error:
-        raise LocalError(f"this host has no user {user}, who should own {directory}") from error
-
-
-def receive(
-    directory: Path, descriptor: int, begin: Begin, on_report: Callable[[Report], None]
-) -> None:
-    """Take snapshots until the sender closes the connection. Blocks.
-
-    Errors: OSError, MusterError: why no more come. The replica stays consistent, and the sender
-    gets the reason, too.
-    """
-    metadata = VolumeMetadata.of(directory, begin)
-    with (
-        contextlib.closing(Channel(descriptor, begin.key, is_sender=False)) as channel,
-        metadata.locked(),
-    ):
-        receiver = Receiver(metadata, channel, begin.users, on_report)
-        try:
-            receiver.run()
-        except (LocalError, OSError) as error:
-            (metadata.path / "part").unlink(missing_ok=True)  # others may need the space
-            with contextlib.suppress(RemoteError):  # the first error says more
-                for _ in receiver.turn:  # the sender listens after its turn
-                    pass
-                channel.put(Refused(reason(error), cause_of(reason_of(error))))
-            raise
-
-
 class Receiver:
-    """One connection. Errors of all methods: as `receive`."""
+    """One connection. Errors of all methods: MusterError, OSError. The replica stays consistent."""
 
     def __init__(
         self,
         metadata: VolumeMetadata,
         channel: Channel,
+        offer: wire.Offer,
         users: Collection[str],
         on_report: Callable[[Report], None],
     ) -> None:
@@ -118,7 +52,7 @@ class Receiver:
         self._channel = channel
         self._users = users
         self._on_report = on_report
-        self._offer = channel.offer()
+        self._offer = offer
         self._volume = Volume(*metadata.directories, is_numeric=self._offer.is_numeric)
         self.turn: Iterator[Record] = iter(())
         """The unread records of the sender's turn."""
@@ -153,10 +87,7 @@ class Receiver:
         """Scrub until the sender sends something. False if it has closed the connection."""
         if self._scrub is not None:
             self._scrub.run_until_readable([self._channel.socket.fileno()])
-        try:
-            return bool(self._channel.socket.recv(1, socket.MSG_PEEK))
-        except ConnectionResetError:  # it has ended before it read our heartbeat
-            return False
+        return self._channel.has_more()
 
     def _report(self, report: Report) -> None:
         self._latest = report
@@ -178,8 +109,6 @@ class Receiver:
         """Prepare for snapshots of this term. Errors: LocalError if the rules do not allow them."""
         metadata = self._metadata
         offer = self._offer
-        if offer.directories != len(metadata.directories):
-            raise TaggedError(say(Code.OTHER_DIRECTORIES))
         try:
             replay_journal(metadata, self._heartbeat)
         except (OSError, RemoteError, StorageCorrupt) as error:
@@ -220,8 +149,8 @@ class Receiver:
         if seal is None:  # an older release has sent its final snapshot, or the disk was full
             is_final = present.has_run and base.mark == present.mark and base.wall
             return not is_final or self._last_change()[0] <= base.wall * 10**9
-        if seal.edits and (base.mark != seal.mark or base.edits < seal.edits):
-            return False  # the program may have started without these edits
+        if base.lacks(seal.mark, seal.edits):
+            return False
         is_edited = base.mark == seal.mark and base.edits > seal.edits
         if (
             is_edited

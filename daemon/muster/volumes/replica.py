@@ -24,7 +24,6 @@ import os
 import pwd
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import IO, Final
 
@@ -45,6 +44,7 @@ from muster.volumes.files import (
     top_of,
 )
 from muster.volumes.metadata import VolumeMetadata, VolumeState
+from muster.volumes.progress import with_progress
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.errors import LocalError, RemoteError, StorageCorrupt
 from muster_protocol.programs.records import LIVE, VolumeVersion
@@ -54,9 +54,6 @@ HEADER_BYTES: Final = 256
 
 PATH_BYTES: Final = 4096
 """The space that a path needs at most, besides its data."""
-
-SYNC_PROGRESS_S: Final = 120
-"""A sync counts as progress for so long. It also writes what other programs have left in memory."""
 
 _RECORD: Final[Decoder[Record]] = Decoder(Record)
 _HEAD: Final = struct.Struct("<IQ")
@@ -185,13 +182,7 @@ def write(
                 else:
                     for record in group:
                         _change_name(tops, folder, name, record)
-        with ThreadPoolExecutor(1) as pool:
-            synced = pool.submit(_sync, tops.values())
-            for _ in range(SYNC_PROGRESS_S):
-                if wait([synced], timeout=1).done:
-                    break
-                on_progress()
-            synced.result()
+        with_progress(lambda: _sync(tops.values()), on_progress)
 
 
 def _sync(folders: Iterable[int]) -> None:

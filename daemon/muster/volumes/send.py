@@ -13,15 +13,11 @@ has changed under its stamp. The next snapshot repairs both.
 
 from __future__ import annotations
 
-import contextlib
-import os
 import select
 import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from muster.base.files import NO_SPACE
@@ -31,7 +27,15 @@ from muster.volumes.channel import Channel, End, Offer
 from muster.volumes.files import Volume
 from muster.volumes.links import outside
 from muster.volumes.manifest import Manifest, difference
-from muster.volumes.messages import MESSAGE_BYTES_MAX, Begin, Report, TakeSnapshot, reason
+from muster.volumes.messages import (
+    HEARTBEAT_INTERVAL_S,
+    Begin,
+    Report,
+    TakeSnapshot,
+    next_order,
+    reason,
+    source_of,
+)
 from muster.volumes.metadata import VolumeMetadata
 from muster.volumes.replica import replay_journal
 from muster.volumes.scrub import Scrub
@@ -41,31 +45,8 @@ from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.reasons import Code
 from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
 
-HEARTBEAT_INTERVAL_S: Final = 1.0
-"""How often the worker gets a heartbeat during a snapshot."""
-
 FIRST_SCRUB_DELAY_S: Final = 60.0
 """The first scrub of a connection begins after this time, when the program has started up."""
-
-
-def send(
-    directory: Path,
-    descriptor: int,
-    begin: Begin,
-    on_report: Callable[[Report], None],
-    orders: int = 0,
-) -> None:
-    """Returns when the connection or `orders` is closed. Errors: MusterError, OSError."""
-    metadata = VolumeMetadata.of(directory, begin)
-    with (
-        contextlib.closing(Channel(descriptor, begin.key, is_sender=True)) as channel,
-        metadata.opened(),
-    ):
-        sender = Sender(metadata, channel, begin, on_report)
-        try:
-            sender.run(orders)
-        except Refused as error:
-            sender.refused(error)
 
 
 class Sender:
@@ -98,14 +79,10 @@ class Sender:
         begin = self._begin
         channel = self._channel
         local = self._metadata.inspect(on_progress=self._heartbeat)
-        base = wire.Base(begin.base, begin.base_edits, begin.base_wall)
         if begin.hands_over:
             self._check_seal(local)
-            base = wire.Base(local.mark, local.edits)
-        size = local.size_bytes
-        self._snapshots.left_bytes = size
-        count = len(self._metadata.directories)
-        channel.put(Offer(begin.term, begin.lost, size, True, begin.is_numeric, count, base))
+        self._snapshots.left_bytes = local.size_bytes
+        channel.put(Offer.of(begin, local))
         self._snapshots.reset_index(channel.turn(self._heartbeat))
         self._verifies = channel.end.verifies
         end = channel.end
@@ -126,8 +103,7 @@ class Sender:
 
     def _check_seal(self, local: Report) -> None:
         """Damage must not replace another host's files as an edit would. Errors: UsageError."""
-        begin = self._begin
-        if local.mark != (begin.base if begin.copies_replica else VolumeVersion(begin.term, LIVE)):
+        if local.mark != self._begin.sent_mark:
             raise UsageError("the volume has changed since the move began")
         seal = self._metadata.seal()
         if (
@@ -157,8 +133,7 @@ class Sender:
                 break
             if not self._channel.read_heartbeat():
                 return None
-        data = os.read(orders, MESSAGE_BYTES_MAX)
-        return msgspec.json.decode(data, type=TakeSnapshot) if data else None
+        return next_order(orders)
 
     # --- reports ------------------------------------------------------------------------------
 
@@ -201,8 +176,7 @@ class Sender:
     def _send(self, mark: VolumeVersion, source: str | int = "") -> float:
         """Send a snapshot. Returns its pause. Errors: also UsageError."""
         self._is_in_turn = True
-        processes = Path(source) if isinstance(source, str) else source
-        wall, pause_s = self._snapshots.take(processes if source else None, self._metadata.paths)
+        wall, pause_s = self._snapshots.take(source_of(source), self._metadata.paths)
         self._request(End(mark, wall, self._snapshots.size_bytes))
         self._is_in_turn = False
         return pause_s

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from muster.volumes.btrfs.mounting import release_all
 from muster.worker import systemctl
 from muster.worker.network_removal import remove_networks
 from muster_protocol.errors import LocalError
@@ -67,6 +68,7 @@ def main() -> int:
     unmount_all(FILES)
     if PODMAN_USED.exists():
         remove_containers()
+    release_all()
     return 0 if all(have_ended) else 1
 
 

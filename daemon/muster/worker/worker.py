@@ -254,6 +254,7 @@ class Worker:
             with contextlib.suppress(OSError):  # systemd deletes its own, which has more files
                 self._runtime.rmdir()
             self._nursery.cancel_scope.cancel()
+        self.volumes.close()
 
     def stop(self) -> None:
         """Stop all instances gracefully, then the worker."""

@@ -702,6 +702,7 @@ class DataRow(Result, frozen=True, kw_only=True):
     """The warning about a link that leads outside, or "". None from an earlier release."""
     failed_on: list[str] = []
     """The hosts that `failure` is about."""
+    engine: str = "files"
 
     @property
     def directories(self) -> list[str]:

@@ -18,6 +18,7 @@ from muster_protocol.programs.records import START_GRACE_S, DataRules, Program, 
 from muster_protocol.programs.rules.containers import normalized
 from muster_protocol.programs.rules.paths import CONTROL_CHARACTER, mounts_of, overlap
 from muster_protocol.programs.rules.programs import DECLARATION_BYTES_MAX, why_never
+from muster_protocol.programs.rules.storage import check_change
 from muster_protocol.programs.rules.stricter import check_no_new_fault
 from muster_protocol.programs.rules.tasks import ENGINE, LEAVES_CONTAINER, starts_container
 from muster_protocol.programs.schedule import delay_of, next_run
@@ -130,6 +131,10 @@ def with_choice(wanted: Program, before: Program | None, *, has_data: bool, wall
             f"its data are in {', '.join(current)}: repeat {options}{order}, or remove the "
             "program first"
         )
+    if before is not None and has_data:
+        check_change(wanted, before)
+    if wanted.task.data_engine == "files":
+        wanted = replace(wanted, task=replace(wanted.task, data_engine=""))
     rules = wanted.data
     former = before.data if before is not None else None
     if rules is not None and former is not None and (has_data or rules.use in ("", former.use)):

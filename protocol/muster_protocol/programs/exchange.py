@@ -40,6 +40,7 @@ from muster_protocol.programs.images import ImageLookup, ImageReplies, is_unreso
 from muster_protocol.programs.reasons import Cause, Reason, cause_of
 from muster_protocol.programs.records import (
     NO_MARK,
+    DataRules,
     Digest,
     Health,
     ProgramName,
@@ -206,12 +207,21 @@ class SentReplica(msgspec.Struct, frozen=True, array_like=True):
     """When that replica was last found equal to its source; 0 if never."""
     verify: UInt = 0
     """The newest `DataOrder.verify` that is answered."""
+    is_verifying: bool = False
+    """A planned move waits until this verification has ended."""
 
 
 class Repair(msgspec.Struct, frozen=True, array_like=True):
     """A verification has found that the replica on this node differed, and has repaired it."""
 
     node: NodeId
+    wall: Wall
+    what: str
+
+
+class Pruning(msgspec.Struct, frozen=True, array_like=True):
+    """Retained snapshots were deleted, because their image was nearly full."""
+
     wall: Wall
     what: str
 
@@ -246,6 +256,10 @@ class HostData(msgspec.Struct, frozen=True, array_like=True):
     outside: str = ""
     """A symbolic link that leads out of it, with the fix."""
     repair: Repair | None = None
+    """The newest one."""
+    fault: str = ""
+    """Damage, or a part that snapshots leave out, with the fix."""
+    pruned: Pruning | None = None
     """The newest one."""
 
     @property
@@ -296,6 +310,8 @@ class DataOrder(msgspec.Struct, frozen=True, array_like=True):
     """The value of `asked` with which somebody last wanted a scrub at once."""
     is_trial: bool = False
     """A rollback may still discard these data. So the instance does not get its address yet."""
+    rules: DataRules | None = None
+    """Set for a volume in an image."""
 
 
 class RunInstance(msgspec.Struct, frozen=True, array_like=True, tag="run"):
@@ -338,6 +354,8 @@ class CheckProgram(msgspec.Struct, frozen=True, array_like=True, tag="check"):
     """The program's, if the check runs its commands (`needs_token`)."""
     only_build: bool = False
     """Only build its environment (`Task.deps`). The reply does not say whether it can run."""
+    rules: DataRules | None = None
+    """As in `DataOrder`."""
 
     @property
     def needs_token(self) -> bool:

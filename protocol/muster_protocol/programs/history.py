@@ -15,6 +15,7 @@ from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import HISTORY, Program, Record, Wall
 from muster_protocol.programs.rollouts import Rollout
+from muster_protocol.programs.rules.storage import with_storage_of
 from muster_protocol.types import UInt
 
 DECLARATIONS_MAX: Final = 5
@@ -66,6 +67,7 @@ def surplus(history: History, program: Program, rollout: Rollout | None) -> list
 def with_volume_of(program: Program, earlier: Program) -> Program:
     """An earlier declaration, with the directories that were appended to the volume since. Errors:
     UsageError if it had another volume, or none."""
+    earlier = with_storage_of(program, earlier)
     had = earlier.task.volume
     has = program.task.volume
     if had[: len(has)] == has:

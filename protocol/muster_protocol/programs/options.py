@@ -157,7 +157,15 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
                help="replicate this directory, so that it fails over with the program; repeat for "
                "more directories ($MUSTER_DATA, $MUSTER_DATA_2 ...)"),
         Option("data-every", "data.every_s", "time", "T",
-               help="replication interval (default: 30s)"),
+               help="replication interval (default: 30s, or 2s with btrfs)"),
+        Option("data-engine", "task.data_engine", choices=("files", "btrfs"), since=6,
+               help="files scans the directory for changes (default); btrfs keeps it in an image, "
+               "and suits any number of files"),
+        Option("data-size", "data.size_bytes", "size", "SIZE", since=6, takes_float=True,
+               help="size of the btrfs image, which each host with a replica preallocates; it can "
+               "grow while the program runs"),
+        Option("data-keep", "data.keep", "retention", "N", since=6,
+               help="with btrfs, retain this many hourly and daily snapshots, such as 24h,7d"),
         Option("data-replicas", "data.copies", "count", "N", old_key="data-copies",
                help="number of replicas on other hosts (default: 1); with 0, the volume stays on "
                "its host"),

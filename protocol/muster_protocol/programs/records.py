@@ -199,6 +199,10 @@ class DataRules(Record, frozen=True, kw_only=True):
     """The node whose volume an operator has chosen, whatever other hosts have."""
     use_wall: Wall = 0.0
     """When that was. A choice counts for one start."""
+    size_bytes: UInt = 0
+    """The size of the image, for the btrfs engine. It can grow while the program runs."""
+    keep: tuple[UInt, UInt] | None = None
+    """How many hourly and daily snapshots the btrfs engine retains."""
 
 
 class Container(Record, frozen=True, kw_only=True):
@@ -329,6 +333,8 @@ class Task(Record, frozen=True, kw_only=True):
     """Devices that each instance has to itself. So far only `{"gpu": N}`."""
     deps: Dependencies | None = None
     """Set by `muster run --deps`: each host installs its Python packages."""
+    data_engine: Literal["", "files", "btrfs"] = ""
+    """How the volume is stored and replicated. A stored program has "" in place of "files"."""
 
     @property
     def gpus(self) -> int:
@@ -498,6 +504,11 @@ class Program(Record, frozen=True, kw_only=True):
         """It has several agents, each with its own state."""
         has_instances = self.everywhere or self.replicas > 1
         return self.task.agent is not None and (has_instances or self.keyed)
+
+    @property
+    def image_rules(self) -> DataRules | None:
+        """`data`, if the volume is in an image. Its hosts then need the size and the retention."""
+        return self.data if self.task.data_engine == "btrfs" else None
 
     @property
     def has_more_data(self) -> bool:

@@ -35,6 +35,7 @@ from muster_protocol.programs.records import (
     Wall,
 )
 from muster_protocol.programs.released_reasons import OF_END, received
+from muster_protocol.programs.rules.storage import with_storage_of
 from muster_protocol.types import UInt
 
 UP_S: Final = 3.0
@@ -220,6 +221,7 @@ def with_verdict(rollout: Rollout, verdict: Verdict) -> Rollout:
 def returned(program: Program, good: Program, *, wall: float) -> Program:
     """The record with which a program returns to its good version. An operator's choice of a
     replica belongs to the volume, and not to a version."""
+    good = with_storage_of(program, good)
     rules = good.data
     if rules is not None and program.data is not None:
         rules = replace(rules, use=program.data.use, use_wall=program.data.use_wall)
@@ -241,6 +243,8 @@ def why_no_snapshot(program: Program, before: Program | None, *, hosts: int) -> 
         return "another host has to keep the snapshot, and it may run on one host only"
     if before is not None and before.task.volume != program.task.volume:
         return "the running version has other directories: deploy this one with `on-failure pause`"
+    if before is not None and before.task.data_engine != program.task.data_engine:
+        return "the volume gets another engine: deploy this version with `on-failure pause`"
     if _needs_its_address(program.task):
         return "a version on trial lacks its address: check 127.0.0.1, and publish on all addresses"
     if 0 < rules.max_loss_s < deadline_s(program):

@@ -253,6 +253,7 @@ class Director:
                 self._send(session, name),
                 may_load=True,
                 only_build=self._checks.is_only_build(name),
+                rules=program.image_rules,
             )
             for name in self._checked_by(session, stored)
             for program in [stored.programs[name].record]
@@ -275,7 +276,7 @@ class Director:
         has_started = entry.revision in self.worker_sessions.workers[entry.record.session].states
         if not has_started and is_superseded(entry.record, program.record, stored.rollout(name)):
             return stop
-        data = self._replicas.order(entry, is_trial=stored.is_gated(instance))
+        data = self._replicas.order(entry, program.record, is_trial=stored.is_gated(instance))
         version = entry.record.version
         return RunInstance(name, slot, entry.revision, version, program.record.task, data=data)
 

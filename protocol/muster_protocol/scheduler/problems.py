@@ -286,6 +286,7 @@ def _of_obstacles(program: Program, instance: InstanceView, view: DataView) -> I
             f"the volume of {name} is not replicated",
         ),
         (report.outside, Severity.ERROR, f"a part of the data of {name} is not replicated"),
+        (report.fault, Severity.ERROR, f"the volume of {name}"),
         (report.warning, Severity.WARNING, f"the volume of {name}"),
     ):
         if reason and instance.state.phase is not Phase.STOPPING:

@@ -31,7 +31,7 @@ from muster_protocol.programs.records import (
 )
 from muster_protocol.programs.rollouts import is_gated
 from muster_protocol.programs.wording import say
-from muster_protocol.scheduler.changes import NOTHING, ClusterSignal, PlannedChange
+from muster_protocol.scheduler.changes import PlannedChange
 from muster_protocol.scheduler.gpus import needs_more_gpus
 from muster_protocol.scheduler.hand_over import (
     HandOver,
@@ -44,6 +44,7 @@ from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.overview import DataView
 from muster_protocol.scheduler.placement import NO_WORKER, Choice, copying, reasons, summary
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
+from muster_protocol.scheduler.volume_events import VolumeEvents
 from muster_protocol.scheduler.worker_sessions import WorkerSessions
 from muster_protocol.store.commands import Put
 from muster_protocol.types import NodeId
@@ -64,9 +65,6 @@ does not block the rollback."""
 SECOND_KEEPER_TIMEOUT_S: Final = 30.0
 """How long a program that is down waits for the copy to a second keeper. A full copy can take
 hours, and one keeper is enough for a rollback."""
-
-REPAIR_REPLAY_S: Final = 30.0
-"""A new leader announces repairs of this time again, rather than miss one."""
 
 REFUSAL_TIMEOUT_S: Final = 15.0
 """A host that takes no replicas for so long is replaced. One that dies first seems to refuse them,
@@ -146,8 +144,7 @@ class Replicas:
         """How often somebody wanted a snapshot of a program at once."""
         self._verify: dict[tuple[str, int], int] = {}
         """`DataOrder.verify`, by name and epoch."""
-        self._repairs: dict[tuple[str, NodeId], float] = {}
-        """The time of the newest repair that was announced, by program and sending node."""
+        self._events = VolumeEvents(sessions)
         self._failed_keepers: dict[str, tuple[int, list[NodeId]]] = {}
         """By program: the epoch of its last run, and the hosts that took no copy since."""
         self._failures: dict[str, dict[str, str]] = {}
@@ -179,7 +176,7 @@ class Replicas:
             revision=self._stored.revision,
             wall=wall,
         )
-        changes = self._new_repairs()
+        changes = self._events.new(self._hosts.name, wall)
         self.waits = {}
         self.orders = {}
         self._previous_hand_overs = self.hand_overs
@@ -206,31 +203,9 @@ class Replicas:
                 base=allocation.origin.base,
                 verify=self._verify.get((instance[0], entry.revision), 0),
                 is_trial=is_trial,
+                rules=program.record.image_rules,
             )
         self._wanted_replicas = {}
-        return changes
-
-    def _new_repairs(self) -> list[PlannedChange]:
-        """The changes that announce the repairs of which the hosts report."""
-        changes = []
-        name_of = self._hosts.name
-        for worker in self._sessions.workers.values():
-            for name, data in worker.data.items():
-                repair = data.repair
-                key = (name, worker.node)
-                if repair is None or self._repairs.get(key) == repair.wall:
-                    continue
-                is_new = key in self._repairs or self._known.wall - repair.wall < REPAIR_REPLAY_S
-                self._repairs[key] = repair.wall
-                fields = {
-                    "name": name,
-                    "slot": "0",
-                    "node": name_of(repair.node),
-                    "why": repair.what,
-                }
-                signal = ClusterSignal("cluster.agent.repaired", fields)
-                if is_new:
-                    changes.append(PlannedChange(NOTHING, (signal,)))
         return changes
 
     def _note_failure(self, name: str, entry: StoredRecord[Allocation], report: HostData) -> None:
@@ -240,7 +215,9 @@ class Replicas:
             failed = [each for each in report.replicas if each.why_not]
             self._failures[name] = {self._hosts.name(each.node): each.why_not for each in failed}
 
-    def order(self, entry: StoredRecord[Allocation], *, is_trial: bool) -> DataOrder | None:
+    def order(
+        self, entry: StoredRecord[Allocation], program: Program, *, is_trial: bool
+    ) -> DataOrder | None:
         """The order for a program. One that has not started yet must know its data. None: its host
         goes on as a former leader has said."""
         allocation = entry.record
@@ -249,7 +226,10 @@ class Replicas:
         if epoch in self.orders or allocation.origin is None or (worker and epoch in worker.states):
             return self.orders.get(epoch)
         return DataOrder(
-            lost=allocation.origin.lost, base=allocation.origin.base, is_trial=is_trial
+            lost=allocation.origin.lost,
+            base=allocation.origin.base,
+            is_trial=is_trial,
+            rules=program.image_rules,
         )
 
     def _report(self, allocation: Allocation, name: str) -> HostData:
@@ -415,6 +395,8 @@ class Replicas:
             each for each in self._sessions.workers.values() if each.node == allocation.ended.node
         ]
         warning = "".join(each.data[name].warning for each in senders if name in each.data)
+        if program.task.data_engine:  # its final snapshot is verified while it runs
+            return {}
         note = warning if data.verified else UNVERIFIED
         return {"note": note} if note else {}
 
@@ -548,7 +530,7 @@ class Replicas:
         lacks: dict[NodeId, Reason] = dict.fromkeys(self._known.members, say(Code.NO_REPLICA))
         lacks |= {node: copying(self._hosts.name(node)) for node in to}
         for each in self._report(allocation, instance[0]).replicas:
-            if each.why_not or each.mark.term == epoch:
+            if each.why_not or (each.mark.term == epoch and not each.is_verifying):
                 lacks[each.node] = each.why_not
             elif each.missing_bytes:
                 lacks[each.node] = copying(self._hosts.name(each.node), each.missing_bytes)

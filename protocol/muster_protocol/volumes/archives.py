@@ -19,7 +19,14 @@ from typing import Final, Literal
 import msgspec
 
 from muster_protocol.base.wire.framing import Decoder
-from muster_protocol.programs.records import NO_MARK, ProgramName, Task, VolumeVersion, Wall
+from muster_protocol.programs.records import (
+    NO_MARK,
+    DataRules,
+    ProgramName,
+    Task,
+    VolumeVersion,
+    Wall,
+)
 from muster_protocol.types import UInt
 
 PIECE_BYTES: Final = 256 * 1024
@@ -49,6 +56,8 @@ class ArchiveWanted(msgspec.Struct, frozen=True, array_like=True, tag="archive")
     version: UInt
     task: Task
     at_least: VolumeVersion = NO_MARK
+    rules: DataRules | None = None
+    """As in `DataOrder`."""
 
 
 class StoreWanted(msgspec.Struct, frozen=True, array_like=True, tag="store"):

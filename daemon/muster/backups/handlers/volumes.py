@@ -164,7 +164,9 @@ class VolumeHandlers(Handlers[ProgramHandlerContext]):
         program = overview.programs[name]
         node = resolve_member(self._node.members(), params.node)
         self._audit.command(caller, "data import", {"program": name, "node": params.node})
-        request = a.ArchiveWanted("import", name, program.version, program.task)
+        request = a.ArchiveWanted(
+            "import", name, program.version, program.task, rules=program.image_rules
+        )
         id_ = self._node.entropy.token_bytes(16).hex()
         async with transfer(self._node, node, request) as host:
             upload = self._uploads[id_] = _Upload(host)
@@ -192,7 +194,9 @@ class VolumeHandlers(Handlers[ProgramHandlerContext]):
 
     async def volumes_hosts(self, params: ProgramParams, _caller: Caller) -> b.VolumeHostsResult:
         program = (await self._overview(params.name)).programs[params.name]
-        request = a.ArchiveWanted("probe", params.name, program.version, program.task)
+        request = a.ArchiveWanted(
+            "probe", params.name, program.version, program.task, rules=program.image_rules
+        )
         rows: list[b.VolumeHostRow] = []
 
         async def probe(node: NodeId) -> None:

@@ -26,6 +26,7 @@ from muster_protocol.programs.records import (
     Program,
     Task,
 )
+from muster_protocol.programs.rules.storage import BTRFS_INTERVAL_S
 
 if TYPE_CHECKING:
     import argparse
@@ -62,6 +63,8 @@ def declared(
     task = _group(args, local) if members else _task(args, local)
     task, files = _with_code(name, replace(task, command=tuple(command)), args, context, directory)
     rules = fields_of(args, "data")
+    if task.data_engine == "btrfs":
+        rules.setdefault("every_s", BTRFS_INTERVAL_S)
     fields = fields_of(
         args,
         "program",

@@ -57,6 +57,8 @@ def table_of(name: str, program: Program) -> dict[str, Any]:
     }
     if task.command[:1] == ("--",):  # `declared` takes the first one for the end of the options
         computed["command"] = ["--", *task.command]
+    if task.data_engine and program.data is not None:  # it has another default
+        computed["data-every"] = KINDS["time"].write(program.data.every_s)
     if task.has_network:
         computed["network"] = GROUP_NETWORK
     if program.at_boot:  # it implies `everywhere`, but not what that key implies

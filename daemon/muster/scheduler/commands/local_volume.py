@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Final
 
 from muster.scheduler.commands.volume_status import current_replicas
 from muster.volumes.archives.pack import pack
-from muster.volumes.archives.volumes import snapshot
 from muster.volumes.files import Volume
+from muster.volumes.files_engine import FilesEngine
+from muster.volumes.messages import Begin
 from muster.volumes.metadata import VolumeMetadata
 from muster_protocol.control.backups import StreamItem
 from muster_protocol.errors import LocalError
@@ -64,7 +65,7 @@ def local_export(
             if time.monotonic() > deadline:
                 raise LocalError(f"this host gets no new snapshot of {name}: muster data {name}")
             time.sleep(POLL_INTERVAL_S)
-        with snapshot(metadata, newest) as wall:
+        with FilesEngine(metadata, Begin()).reading(newest, None) as (_, wall):
             yield StreamItem(node=result.here, wall=wall)
             for part in pack(Volume(*metadata.directories), row.directories):
                 yield StreamItem(data=part)

@@ -153,6 +153,17 @@ def digest(text: str) -> str:
     return text
 
 
+def retention(text: str) -> tuple[int, int]:
+    """The numbers of hourly and daily snapshots, from `24h,7d`, one of the two, or `0`."""
+    if text == "0":
+        return 0, 0
+    parts = [re.fullmatch(r"([0-9]{1,6})([hd])", each.strip()) for each in text.split(",")]
+    counts = {part[2]: int(part[1]) for part in parts if part}
+    if len(counts) != len(parts):
+        raise ArgumentTypeError(f"{text!r} is not a number of hours and days, such as 24h,7d")
+    return counts.get("h", 0), counts.get("d", 0)
+
+
 def _time_text(value: float) -> str:
     """A time in the largest unit that divides it."""
     unit = next((unit for unit in "dhm" if value and value % UNITS_S[unit] == 0), "s")
@@ -204,6 +215,7 @@ KINDS: Final[Mapping[str, Kind]] = {
     "number": Kind(number),
     "gpus": Kind(positive, store=lambda gpus: {GPU: gpus}, write=lambda needs: needs[GPU]),
     "size": Kind(size, 0, write=_size_text),
+    "retention": Kind(retention, write=lambda keep: f"{keep[0]}h,{keep[1]}d"),
     "time": Kind(seconds, write=_time_text),
     "time_or_zero": Kind(time_or_zero, write=_time_text),
     "shell": Kind(shell, write=lambda command: command[-1]),

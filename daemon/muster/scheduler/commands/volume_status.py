@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from muster.control.cli.render import Block, Styled, Table, age, local_time
 from muster_protocol.health.signs import format_value
 from muster_protocol.programs.records import NO_MARK
+from muster_protocol.programs.rules.storage import frozen_fraction_max
 from muster_protocol.units import format_duration
 
 if TYPE_CHECKING:
@@ -91,7 +92,7 @@ def _notes(row: DataRow) -> list[str]:
 def details_view(result: DataResult) -> list[Block]:
     """How one volume is replicated, and what each host has."""
     (row,) = result.programs
-    every_s = max(row.rules.every_s, row.pause_s / 0.02)  # frozen for at most 2 % of the time
+    every_s = max(row.rules.every_s, row.pause_s / frozen_fraction_max(row.engine))
     how = f"replicas: {replicas_text(row, why=False)}"
     if row.pause_s:
         how = f"frozen for {row.pause_s:.2f} s every {format_duration(every_s)}; {how}"
@@ -105,10 +106,18 @@ def details_view(result: DataResult) -> list[Block]:
         how = row.why_not
     return [
         how,
+        *_image_lines(row),
         *(_host_line(row, host) for host in row.hosts),
         *(note for note in _notes(row) if note != how),
         *_set_aside(row),
     ]
+
+
+def _image_lines(row: DataRow) -> list[str]:
+    hours, days = row.rules.keep or (0, 0)
+    retained = f"; it retains {hours} hourly and {days} daily snapshots" if hours or days else ""
+    size = format_value(row.rules.size_bytes, "bytes")
+    return [f"btrfs image of {size}{retained}"] if row.engine == "btrfs" else []
 
 
 def _host_line(row: DataRow, host: HostDataRow) -> str:

@@ -80,12 +80,13 @@ def data_row(overview: Overview, name: str, names: Mapping[NodeId, str]) -> Data
         hosts=sorted(hosts, key=lambda host: (host.mark, host.edits), reverse=True),
         was_empty=allocation.origin is not None
         and not (allocation.origin.base.term or allocation.origin.wall),
-        warnings=list(filter(None, (here.outside, here.warning))),
+        warnings=list(filter(None, (here.fault, here.outside, here.warning))),
         home=allocation.node and known.label(allocation.node),
         failure=view.failure,
         failed_on=list(view.failed_on),
         outside=here.outside,
         more_directories=list(program.task.more_data),
+        engine=program.task.data_engine or "files",
         kept_on=[known.name(each) for each in kept_on],
     )
 
@@ -159,8 +160,9 @@ def synced_message(overview: Overview, name: str) -> str:
     """What is safe, once `is_replicated`."""
     view = overview.data.get(name, DataView())
     node = NodeId(allocation_of(overview, name).node)
-    if outside := view.hosts.get(node, HostData(name)).outside:
-        return f"the volume of {name} is safe on another host, but {outside}"
+    here = view.hosts.get(node, HostData(name))
+    if problem := here.fault or here.outside:
+        return f"the volume of {name} is safe on another host, but {problem}"
     return f"all that {name} had written is safe on another host"
 
 
@@ -194,6 +196,8 @@ def verified_message(
     not take part."""
     node = NodeId(allocation_of(after, name).node)
     old, new = (each.data[name].hosts.get(node, HostData(name)) for each in (before, after))
+    if new.fault:
+        raise Refused("conflict", f"{name} is not verified: {new.fault}")
     if older := [names.get(each.node, "a host") for each in new.replicas if not each.verified]:
         raise Refused("unsupported", f"not verified: {', '.join(older)} has an older release")
     hosts = ", ".join(names.get(each.node, each.node[:8]) for each in new.replicas)

@@ -19,11 +19,11 @@ from pathlib import Path
 
 import msgspec
 
-from muster.volumes.archives.live import live_snapshot
 from muster.volumes.archives.pack import pack
-from muster.volumes.archives.volumes import replace_volume, snapshot
+from muster.volumes.archives.volumes import replace_volume
+from muster.volumes.engines import stored
 from muster.volumes.files import Volume
-from muster.volumes.messages import Begin, reason
+from muster.volumes.messages import Begin, reason, source_of
 from muster.volumes.metadata import VolumeMetadata
 from muster_protocol.base.wire.framing import FrameDecoder, encode, frame
 from muster_protocol.errors import MusterError
@@ -84,14 +84,12 @@ def main(descriptor: str) -> None:
         if request.kind == "import":
             daemon.send(a.Began())
             replace_volume(metadata, daemon.pieces(), request.task.volume, begin)
-        elif source:
-            processes = Path(source) if isinstance(source, str) else source
-            with live_snapshot(metadata, processes, is_numeric=begin.is_numeric) as (volume, wall):
-                _export(daemon, volume, request, wall)
         else:
-            with snapshot(metadata, request.at_least) as wall:
-                volume = Volume(*metadata.directories, is_numeric=begin.is_numeric)
-                _export(daemon, volume, request, wall)
+            with (
+                stored(metadata, begin) as engine,
+                engine.reading(request.at_least, source_of(source)) as (directories, wall),
+            ):
+                _export(daemon, Volume(*directories, is_numeric=begin.is_numeric), request, wall)
         daemon.send(a.Finished())
     except (MusterError, OSError) as error:
         daemon.fail(reason(error))

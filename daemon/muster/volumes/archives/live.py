@@ -33,10 +33,10 @@ BATCH_BYTES: Final = 64 * 2**20
 @contextlib.contextmanager
 def live_snapshot(
     metadata: VolumeMetadata, source: Source, *, is_numeric: bool
-) -> Iterator[tuple[Volume, float]]:
+) -> Iterator[tuple[Sequence[Path], float]]:
     """Yields the temporary replica, and its time. `source`: the program's processes. Errors:
     MusterError, OSError."""
-    with metadata.staged() as stages:
+    with metadata.locked(), metadata.stages() as stages:
         if not metadata.read().has_run:  # a replica has arrived since the request
             raise LocalError(BROKEN)
         _check_space(metadata.directories)
@@ -49,7 +49,7 @@ def live_snapshot(
                 raise LocalError(BROKEN) from error
             raise
         batches.write()
-        yield Volume(*stages, is_numeric=is_numeric), wall
+        yield stages, wall
 
 
 def _check_space(directories: Sequence[Path]) -> None:

@@ -109,7 +109,14 @@ class GroupSetup:
         mounted = await podman.demand("image", "mount", image, what=f"mount {image}")
         try:
             for folder, path in empty:
-                argv = (*FILL, str(directory), folder, last_line(0, mounted), path)
+                argv = (
+                    *FILL,
+                    str(directory),
+                    folder,
+                    last_line(0, mounted),
+                    path,
+                    section.data_below,
+                )
                 command = replace(podman.command("image"), name="fill", argv=argv)
                 code, output = await self._processes.run_short(command, timeout_s=FILL_TIMEOUT_S)
                 if code:

@@ -69,7 +69,7 @@ class Archives:
         volumes = self._volumes
         name = request.name
         is_export = request.kind == "export"
-        begin = await volumes.begin(request.task)
+        begin = await volumes.begin(request.task, request.rules)
         with self._clock.move_on_after(TRANSFER_TIMEOUT_S / 2):
             while is_export and volumes.is_running(name) and not volumes.source(name):
                 await self._clock.sleep(START_POLL_INTERVAL_S)  # it is starting or stopping
@@ -91,7 +91,7 @@ class Archives:
 
     async def _probe(self, request: ArchiveWanted, paths: list[Path]) -> Capacity:
         """Errors: LocalError if this host cannot run the program; OSError."""
-        check = CheckProgram(request.name, request.version, request.task)
+        check = CheckProgram(request.name, request.version, request.task, rules=request.rules)
         fit = await self._new_admission().check(check)
         assert fit is not None, "no other check is under way"
         if fit.why_not and code_of(fit.reason) not in (Code.PULLING, Code.BUILDING):

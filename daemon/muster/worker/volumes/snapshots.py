@@ -31,13 +31,14 @@ from muster_protocol.programs.exchange import (
     SentReplica,
 )
 from muster_protocol.programs.records import LIVE, VolumeVersion
+from muster_protocol.programs.rules.storage import BTRFS_INTERVAL_S, frozen_fraction_max
 from muster_protocol.types import NodeId
 from muster_protocol.worker.messages import DataStream
 
 COMMAND: Final = (sys.executable, "-Im", "muster.volumes")
 
-FROZEN_FRACTION_MAX: Final = 0.02
-"""The fraction of the time for which snapshots may freeze a program."""
+UPKEEP_INTERVAL_S: Final = 1.0
+"""How often to check the free space of an image."""
 
 BACKOFF: Final = ExponentialBackoff(first_s=2.0, max_s=10.0)
 """The backoff after a connection was lost or refused. Each attempt may start a process on both
@@ -134,6 +135,9 @@ class Replicator:
         self._reply_timeouts: dict[NodeId, trio.CancelScope] = {}
         """The waits for the next message of a process."""
         self._all_tasks = trio.CancelScope()
+        self._tending = trio.CancelScope()
+        self._upkeep: Report | None = None
+        """The newest report about the image."""
 
     def follow(self, order: DataOrder | None) -> None:
         """See `InstanceVolume`."""
@@ -141,14 +145,16 @@ class Replicator:
             self._all_tasks.deadline = trio.current_time() + GIVE_UP_AFTER_S
         elif not self._has_ended:  # otherwise, the same hosts get the final snapshots
             self._order = order
+            self._begin = replace(self._begin, rules=order.rules or self._begin.rules)
             if self._data.replicas and not order.to:  # no sender is left to report that
                 self._data = replace(self._data, replicas=())
-                self._on_change(self._data)
+                self._publish()
             self._wake()
 
     def end(self) -> None:
         """The instance has ended: send the final snapshots."""
         self._has_ended = True
+        self._tending.cancel()
         for timeout in self._reply_timeouts.values():
             timeout.deadline = trio.current_time() + PROGRESS_TIMEOUT_S
         self._wake()
@@ -162,9 +168,11 @@ class Replicator:
         """Send snapshots until the final ones are sent. `data`: what this host has at the start."""
         self._data = replace(data, verifies=True)
         self._directory = directory
-        self._begin = begin
+        self._begin = replace(begin, rules=self._order.rules or begin.rules)
         with self._all_tasks:
             async with trio.open_nursery() as nursery:
+                if begin.engine:
+                    nursery.start_soon(self._tend)
                 while not self._has_ended:
                     for node in self._order.to:
                         if node not in self._tasks:
@@ -174,6 +182,23 @@ class Replicator:
                         if node not in self._order.to:
                             task.cancel()
                     await self._changed.wait()
+
+    async def _tend(self) -> None:
+        """Look after the image until the program ends."""
+        with self._tending:
+            while True:
+                try:
+                    async with started("tend", self._directory, self._begin) as process:
+                        while True:
+                            source = _encoded(self.source())
+                            await process.send(TakeSnapshot(0, source, rules=self._begin.rules))
+                            self._upkeep = await process.receive()
+                            self._publish()
+                            await self._clock.sleep(UPKEEP_INTERVAL_S)
+                except OSError as error:
+                    self._upkeep = Report(why_not=f"cannot check its image: {error}")
+                    self._publish()
+                await self._clock.sleep(BACKOFF.first_s)
 
     async def hand_over(self, directory: str, begin: Begin) -> None:
         """Send the volume of a program that does not run, until it has arrived."""
@@ -224,20 +249,22 @@ class Replicator:
         if source := self.source():
             self._number += 1
             number = self._number
-            group = source if isinstance(source, int) else str(source)
             verify = order.verify > self._replicas[node].verify
-            await process.send(TakeSnapshot(number, group, verify))
+            await process.send(TakeSnapshot(number, _encoded(source), verify, self._begin.rules))
             report = await self._await_reply(node, process, number)
             if not report.why_not:
                 self._data = replace(self._data, asked=max(self._data.asked, order.asked))
-                self._replicas[node] = replace(self._replicas[node], verify=order.verify)
+                if not report.is_verifying:
+                    self._replicas[node] = replace(self._replicas[node], verify=order.verify)
                 self._problems.pop(node, None)
                 self._forget_replaced()
                 self._apply_report(node, report)
             # One long pause on a busy host must not cost minutes without a snapshot.
             pause_s = min(report.pause_s, self._pauses.get(node, 0.0))
             self._pauses[node] = report.pause_s
-            interval_s = max(order.every_s, pause_s * len(order.to) / FROZEN_FRACTION_MAX)
+            fraction = frozen_fraction_max(self._begin.engine)
+            every_s = min(order.every_s, BTRFS_INTERVAL_S) if report.is_verifying else order.every_s
+            interval_s = max(every_s, pause_s * len(order.to) / fraction)
         with self._clock.move_on_at(began + interval_s):
             while not self._has_ended and self._order.asked == order.asked:
                 await self._changed.wait()
@@ -295,9 +322,12 @@ class Replicator:
                 previous.why_not if is_stuck else "",
                 verified,
                 previous.verify,
+                report.is_verifying,
             )
             if report.mark.term == self._begin.term and not is_stuck:
-                data = replace(data, warning=report.warning, outside=report.outside)
+                data = replace(
+                    data, warning=report.warning, outside=report.outside, fault=report.fault
+                )
             if is_final:
                 self._problems.clear()
                 data = replace(
@@ -316,4 +346,26 @@ class Replicator:
             ),
             problem=next(iter(self._problems.values()), ""),
         )
-        self._on_change(self._data)
+        self._publish()
+
+    def _publish(self) -> None:
+        """Report what the senders and the upkeep have found."""
+        data = self._data
+        upkeep = self._upkeep
+        if upkeep is not None and upkeep.why_not:
+            data = replace(data, warning=upkeep.why_not)
+        elif upkeep is not None:
+            data = replace(
+                data,
+                size_bytes=upkeep.size_bytes,
+                aside=upkeep.aside,
+                warning=upkeep.warning or data.warning,
+                fault=data.fault or upkeep.fault,
+                pruned=upkeep.pruned,
+            )
+        self._on_change(data)
+
+
+def _encoded(source: Source | None) -> str | int:
+    """For `TakeSnapshot.source`."""
+    return source if isinstance(source, int) else str(source or "")

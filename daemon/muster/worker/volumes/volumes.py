@@ -24,7 +24,10 @@ from muster.base.config.schema import WorkerSection
 from muster.base.process_tree import Source
 from muster.base.world import Clock
 from muster.runtime.lines import Frames
+from muster.volumes.btrfs.image import why_no_image
+from muster.volumes.btrfs.mounting import release_all
 from muster.volumes.messages import Begin, Report
+from muster.volumes.metadata import IMAGE, folder_of
 from muster.worker import systemctl
 from muster.worker.instances import NOT_STARTED, ExitStatus, OrderedInstance, not_allowed
 from muster.worker.volumes.snapshots import PROGRESS_TIMEOUT_S, Connected, Replicator, started
@@ -37,7 +40,7 @@ from muster_protocol.programs.exchange import (
     DataStreamWanted,
     HostData,
 )
-from muster_protocol.programs.records import LIVE, Task
+from muster_protocol.programs.records import LIVE, DataRules, Task
 from muster_protocol.types import NodeId
 from muster_protocol.worker.machine import FIT_INTERVAL_S
 from muster_protocol.worker.messages import DATA_STREAMS, DataStream
@@ -76,6 +79,12 @@ class Volumes:
         """The volumes of programs that do not run, on their way to other hosts."""
         self._readers: dict[trio.CancelScope, str] = {}
         self._awaited_streams: dict[tuple[NodeId, str], trio.MemorySendChannel[Connected]] = {}
+        self._has_images = False
+
+    def close(self) -> None:
+        """Unmount the images, after all processes have ended. Blocks. Errors: OSError."""
+        if self._has_images:
+            release_all(self.section.data_below)
 
     def _update(self, name: str, data: HostData | None) -> None:
         """Record what this host has of a program's volume, and report it to the leader."""
@@ -101,6 +110,7 @@ class Volumes:
                 is_original=report.is_original,
                 is_changed=report.is_changed,
                 outside=report.outside,
+                pruned=report.pruned,
             )
         self._update(name, data if report.exists else None)
 
@@ -118,6 +128,10 @@ class Volumes:
         if reason := self._why_not_here(check.task):
             return reason
         exists = any([await trio.Path(each).exists() for each in self.paths(check.task)])
+        first = Path(self._directory(check.task))
+        if await trio.Path(folder_of(first), IMAGE).exists():
+            exists = True
+            self._has_images = True
         known = self._known.get(name)
         has_changed = previous != check or exists != (known is not None)
         if known is not None:  # somebody may have fixed its problem, or deleted what was set aside
@@ -132,7 +146,11 @@ class Volumes:
                 "look",
                 name,
                 check.task,
-                Begin(more=self.paths(check.task)[1:], takes_progress=True),
+                Begin(
+                    more=self.paths(check.task)[1:],
+                    below=self.section.data_below,
+                    takes_progress=True,
+                ),
             )
             if report.why_not:
                 return report.why_not
@@ -140,7 +158,12 @@ class Volumes:
                 self._apply_report(name, report)
         self._checks[name] = check
         self._checked_at[name] = self._clock.now()
-        return ""
+        if check.rules is None:
+            return ""
+        try:
+            return await trio.to_thread.run_sync(why_no_image, first, check.rules.size_bytes)
+        except OSError as error:
+            return f"cannot inspect {check.task.data}: {error}"
 
     def is_inspecting(self, name: str) -> bool:
         """Whether the inspection of a large volume makes progress. Until it ends, this host may
@@ -201,9 +224,10 @@ class Volumes:
         except OSError as error:
             return Report(why_not=f"cannot inspect {task.data}: {error}")
 
-    async def begin(self, task: Task) -> Begin:
+    async def begin(self, task: Task, rules: DataRules | None) -> Begin:
         """The first message for a process. Errors: LocalError with systemd's message."""
         section = self.section
+        self._has_images |= bool(task.data_engine)
         users = tuple[str, ...]()
         tasks = (task, *task.members)
         containers = [each.container for each in tasks if each.container is not None]
@@ -230,6 +254,8 @@ class Volumes:
             shared=(*task.mounts, *(each.split(":")[1] for each in volumes if ":" in each)),
             scrub_every_s=section.scrub_every_s,
             scrub_bytes_per_s=section.scrub_mb_per_s * 1e6,
+            engine=task.data_engine,
+            rules=rules or DataRules(),
         )
 
     # --- connections --------------------------------------------------------------------------
@@ -271,7 +297,7 @@ class Volumes:
             raise LocalError("it has not inspected its volume yet")
         if reason := self._why_not_here(check.task):
             raise LocalError(reason)
-        return replace(await self.begin(check.task), key=stream.key)
+        return replace(await self.begin(check.task, check.rules), key=stream.key)
 
     async def _receive(self, name: str, begin: Begin, connection: socket.socket) -> None:
         """Take snapshots until the connection ends, or the program is about to start here."""
@@ -328,7 +354,9 @@ class Volumes:
             try:
                 directory = self.paths(check.task)[0]
                 base = check.send.base
-                begin = replace(await self.begin(check.task), term=base.term, base=base)
+                begin = replace(
+                    await self.begin(check.task, check.rules), term=base.term, base=base
+                )
             except LocalError as error:
                 update(replace(data, problem=str(error)))
             else:
@@ -362,7 +390,7 @@ class Volumes:
             self._end_transfers(name)
             self._end_readers(name)
             try:
-                begin = replace(await self.begin(run.task), term=run.epoch)
+                begin = replace(await self.begin(run.task, order.rules), term=run.epoch)
             except LocalError as error:
                 return ExitStatus(NOT_STARTED, str(error))
             report = await self._run_process(

@@ -20,6 +20,7 @@ NOT_OF_A_MEMBER: Final = {
     "members": "members",
     "data": "data",
     "more_data": "data",
+    "data_engine": "data-engine",
     "has_network": "network",
     "limit_s": "time-limit",
     "start_within_s": "start-within",

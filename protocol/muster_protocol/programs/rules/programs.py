@@ -9,6 +9,7 @@ from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import GPU, GPUS_MAX, Program, Task
 from muster_protocol.programs.rules.broken import broken_if, first_broken
 from muster_protocol.programs.rules.groups import why_member_only, why_no_group
+from muster_protocol.programs.rules.storage import why_no_storage
 from muster_protocol.programs.rules.tasks import why_no_task
 from muster_protocol.programs.schedule import why_no_step
 from muster_protocol.programs.targets import why_no_targets
@@ -68,6 +69,7 @@ def why_never(program: Program, size: int) -> str:
             program.fence and (program.everywhere or task.may_overlap),
             "`fence` is for a program that may run once only: not everywhere, at boot or alone",
         ),
+        broken_if(why_no_storage(program)),
         broken_if(_why_no_schedule(program)),
         (task.start_within_s and not task.agent, "`start-within` limits the import of an agent"),
         (task.limit_s and not task.once, "only a job has a time limit"),

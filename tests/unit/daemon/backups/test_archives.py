@@ -15,7 +15,8 @@ import pytest
 from muster.volumes.archives import live
 from muster.volumes.archives.pack import pack
 from muster.volumes.archives.unpack import unpack
-from muster.volumes.archives.volumes import replace_volume, snapshot
+from muster.volumes.archives.volumes import replace_volume
+from muster.volumes.files_engine import FilesEngine
 from muster.volumes.channel import Data, End, File, Gone
 from muster.volumes.files import ACLS, Volume, acl_value
 from muster.volumes.manifest import Manifest
@@ -233,7 +234,7 @@ def test_no_snapshot_fills_the_disk_of_a_running_program(
 
 
 def test_only_a_stage_that_nobody_uses_is_removed(metadata: VolumeMetadata) -> None:
-    with metadata.staged():
+    with metadata.locked(), metadata.stages():
         VolumeMetadata(metadata.directory).remove_stale_stages()
         assert (metadata.name / "stage").exists()
     (metadata.name / "stage/left").mkdir(parents=True)
@@ -241,12 +242,16 @@ def test_only_a_stage_that_nobody_uses_is_removed(metadata: VolumeMetadata) -> N
     assert_untouched(metadata)
 
 
+def snapshot(metadata, at_least):
+    return FilesEngine(metadata, Begin()).reading(at_least, None)
+
+
 def test_an_export_has_the_newest_whole_snapshot(metadata: VolumeMetadata) -> None:
     """It may have arrived, and not be in the files yet."""
     store_snapshot(metadata, [Gone(b"former")], partial(End, VolumeVersion(8, 1), 6.0))
     with (
         VolumeMetadata(metadata.directory).locked(),
-        snapshot(metadata, VolumeVersion(8, 1)) as wall,
+        snapshot(metadata, VolumeVersion(8, 1)) as (_, wall),
     ):  # as a receiver does
         assert (wall, list(metadata.directory.iterdir())) == (6.0, [])
     with pytest.raises(LocalError, match="not the newest"), snapshot(metadata, VolumeVersion(8, 2)):

@@ -31,9 +31,9 @@ from muster.volumes.channel import (
     Record,
     Symlink,
 )
+from muster.volumes.engines import prepare, receive
 from muster.volumes.messages import Begin, Report
 from muster.volumes.metadata import VolumeMetadata
-from muster.volumes.receive import prepare, receive
 from muster.volumes.replica import replay_journal, store_snapshot
 from muster_protocol.errors import LocalError, MusterError, RemoteError
 from muster_protocol.errors import Refused as RefusedError

@@ -1,0 +1,1 @@
+"""The engine that keeps a volume in a btrfs image, and replicates it with `btrfs send`."""

@@ -1,0 +1,108 @@
+"""The preallocated file that holds the file system of one volume. All functions block."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+from typing import Final
+
+from muster.base.atomic_files import sync_directory
+from muster.volumes.btrfs.mounting import device_at
+from muster.volumes.btrfs.tools import PACKAGES, exit_code, run, search_path
+from muster.volumes.metadata import IMAGE, folder_of
+from muster_protocol.errors import LocalError
+from muster_protocol.units import format_size
+
+MKFS_OPTIONS: Final = ("--nodiscard", "--metadata", "single")
+
+MOUNT_OPTIONS: Final = "loop,noatime,nodiscard,ssd,nosuid,nodev"
+"""With `loop`, mount reuses a device that has this file already. Two devices would corrupt it.
+Discards would undo the preallocation. A stream can bring setuid files and devices."""
+
+HOST_RESERVE_BYTES: Final = 256 * 2**20
+"""An image leaves so much of the host's disk free, for its catalog and for the cluster's log."""
+
+_MIB: Final = 2**20
+
+
+def why_no_image(directory: Path, size_bytes: int) -> str:
+    """Why this host cannot keep this directory in an image; "" if it can. Errors: OSError."""
+    if os.geteuid():
+        return "the btrfs engine needs a worker that runs as root"
+    for program, package in PACKAGES.items():
+        if shutil.which(program, path=search_path()) is None:
+            return f"the btrfs engine needs the command {program}: install {package}"
+    has_module = Path("/dev/btrfs-control").exists()  # the first mount loads it
+    if not has_module and "btrfs" not in Path("/proc/filesystems").read_text().split():
+        return "its kernel has no btrfs: try modprobe btrfs"
+    if not os.access("/dev/loop-control", os.W_OK):
+        return "the btrfs engine needs loop devices, and it has no /dev/loop-control"
+    if (folder_of(directory) / IMAGE).exists():
+        return ""
+    return _why_no_space(next(each for each in directory.parents if each.exists()), size_bytes)
+
+
+def _why_no_space(folder: Path, needed_bytes: int) -> str:
+    free_bytes = max(0, shutil.disk_usage(folder).free - HOST_RESERVE_BYTES)
+    if needed_bytes <= free_bytes:
+        return ""
+    needed = f"the image needs another {format_size(needed_bytes)}"
+    return f"{needed}, and {folder.resolve()} has {format_size(free_bytes)} to spare"
+
+
+class Image:
+    """Errors of all methods: LocalError, OSError."""
+
+    def __init__(self, folder: Path, top: Path) -> None:
+        """`folder`: the metadata folder of the volume. `top`: where it is mounted."""
+        self.file = folder / IMAGE
+        self.top = top
+
+    def create(self, size_bytes: int) -> None:
+        new = self.file.with_suffix(".new")
+        new.unlink(missing_ok=True)
+        try:
+            new.touch(mode=0o600)
+            _allocate(new, size_bytes // _MIB * _MIB)
+            run("mkfs.btrfs", "--quiet", *MKFS_OPTIONS, new)
+            new.rename(self.file)
+        finally:
+            new.unlink(missing_ok=True)
+        sync_directory(self.file.parent)
+
+    def mount(self) -> None:
+        """Mount it, unless it is mounted."""
+        if device_at(self.top):
+            return
+        self.top.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.top.mkdir(exist_ok=True)
+        run("mount", "--no-canonicalize", "-t", "btrfs", "-o", MOUNT_OPTIONS, self.file, self.top)
+        # Some file systems have no direct I/O. The image then works through their page cache.
+        exit_code("losetup", "--direct-io=on", device_at(self.top))
+
+    def grow(self, size_bytes: int) -> None:
+        """Grow to this size, and allocate again what `fstrim` has freed. It never shrinks."""
+        status = self.file.stat()
+        size_bytes = max(status.st_size, size_bytes) // _MIB * _MIB
+        if status.st_size < size_bytes or status.st_blocks * 512 < size_bytes:
+            _allocate(self.file, size_bytes)
+        if shutil.disk_usage(self.top).total < size_bytes:
+            run("losetup", "--set-capacity", device_at(self.top))
+            run("btrfs", "filesystem", "resize", "max", self.top)
+
+    def limit_scrub(self, bytes_per_s: float) -> None:
+        """Linux has this limit since 5.14, and a container may be unable to set it."""
+        name = Path(device_at(self.top)).name
+        for device in Path("/sys/fs/btrfs").glob(f"*/devices/{name}"):
+            limit = device.parent.parent / "devinfo/1/scrub_speed_max"
+            if os.access(limit, os.W_OK):
+                limit.write_text(str(int(bytes_per_s)))
+
+
+def _allocate(path: Path, size_bytes: int) -> None:
+    if reason := _why_no_space(path.parent, size_bytes - path.stat().st_blocks * 512):
+        raise LocalError(reason)
+    # Without support by the file system, `posix_fallocate` would write into a mounted image.
+    run("fallocate", "--length", str(size_bytes), path)
+    run("sync", path)

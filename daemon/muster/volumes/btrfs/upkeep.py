@@ -1,0 +1,181 @@
+"""Looks after an image: its size, its free space and its checksums.
+
+A replica's receiver does this. On the program's host, a process of its own does, because a volume
+needs it even while it has no replica.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import shutil
+import time
+from typing import Final
+
+from msgspec.structs import replace
+
+from muster.base.process_tree import Source
+from muster.volumes.btrfs import subvolumes, tools
+from muster.volumes.btrfs.catalog import HOUR_S, OUTDATED_AFTER_S, Catalog, Snapshot
+from muster.volumes.btrfs.store import Store
+from muster.volumes.messages import Begin, Report, reason
+from muster_protocol.errors import LocalError
+from muster_protocol.programs.exchange import Pruning
+from muster_protocol.units import format_size
+
+WARNING_FRACTION: Final = 0.8
+PRUNING_FRACTION: Final = 0.9
+
+PRUNING_LEAD_S: Final = 30.0
+"""Above the warning, pruning also begins if the image would be full within this time. The kernel
+needs some seconds to free the space of each snapshot."""
+
+CHECK_INTERVAL_S: Final = 10.0
+"""How often to run the programs that find checksum errors and nested subvolumes."""
+
+GROW: Final = "raise --data-size with muster run --replace"
+
+_HAS_ERRORS: Final = 64
+"""This bit is in the exit code of `btrfs device stats --check`."""
+
+
+class Upkeep:
+    """All methods block. Errors of all: LocalError, OSError."""
+
+    def __init__(self, store: Store, begin: Begin) -> None:
+        self._store = store
+        self._begin = begin
+        self._check_at = -math.inf
+        self._last_free = 0, -math.inf
+        """The free bytes, and when they were measured."""
+        self._children = contextlib.ExitStack()
+        self._scrub: tools.Child | None = None
+        self._incomplete = ""
+        self.warning = ""
+        self.fault = ""
+        self.pruned: Pruning | None = None
+
+    def close(self) -> None:
+        if self._scrub is not None:  # older kernels ignore signals during a scrub
+            tools.exit_code("btrfs", "scrub", "cancel", self._store.top)
+        self._children.close()
+
+    def tend_live(self, source: Source | None) -> Report:
+        """One round on the program's host. `source`: None while the program starts or stops."""
+        store = self._store
+        self.make_space()
+        if self.check():
+            self._incomplete = store.why_incomplete()
+        with store.edited() as catalog:
+            store.expire(catalog)
+            if source and catalog.is_retention_due(store.rules.keep, time.time()):
+                store.take(catalog, source)
+            report = store.report(catalog)
+        fault = self._incomplete or self.fault
+        return replace(report, warning=self.warning, fault=fault, pruned=self.pruned)
+
+    # --- space --------------------------------------------------------------------------------
+
+    def used_fraction(self) -> float:
+        """This is also 1 if only the space for metadata is used up."""
+        usage = shutil.disk_usage(self._store.top)
+        return usage.used / (usage.used + usage.free)
+
+    def make_space(self) -> None:
+        """Grow the image to its declared size, and prune snapshots if it is nearly full."""
+        store = self._store
+        fix = f"delete files, or {GROW}"
+        self.warning = ""
+        try:
+            store.image.grow(store.rules.size_bytes)
+        except (LocalError, OSError) as error:
+            fix = reason(error)
+            self.warning = f"its image cannot get its full size: {fix}"
+        self._prune(WARNING_FRACTION if self._fills_quickly() else PRUNING_FRACTION)
+        if (used := self.used_fraction()) >= WARNING_FRACTION:
+            if aside := min(store.top.glob("aside-*"), default=None):
+                fix += f"; {aside} is kept aside, and holds space too"
+            size = format_size(shutil.disk_usage(store.top).total)
+            self.warning = f"its image of {size} is {used * 100:.0f} % full: {fix}"
+
+    def _fills_quickly(self) -> bool:
+        before, then = self._last_free
+        free = shutil.disk_usage(self._store.top).free
+        now = time.monotonic()
+        self._last_free = free, now
+        return (before - free) / max(1.0, now - then) * PRUNING_LEAD_S > free
+
+    def _prune(self, fraction: float) -> None:
+        """Delete the oldest snapshots, until the image is no fuller than this."""
+        store = self._store
+        count = 0
+        if self.used_fraction() > fraction:
+            self.await_free_space()  # snapshots that have expired may be enough
+        while self.used_fraction() > fraction:
+            with store.edited() as catalog:
+                if not self._spare(catalog):
+                    for host in catalog.outdated(OUTDATED_AFTER_S):
+                        del catalog.pins[host]
+                oldest = self._spare(catalog)[: max(1, count // 2)]
+                store.delete(catalog, oldest)
+            if not oldest:
+                return
+            if retained := [each for each in oldest if each.is_retained]:
+                count += len(retained)
+                until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(retained[-1].wall))
+                self.pruned = Pruning(time.time(), f"{count} up to {until}; to keep more, {GROW}")
+            self.await_free_space()
+
+    def _spare(self, catalog: Catalog) -> list[Snapshot]:
+        """The snapshots that may be pruned, in that order."""
+        needed = catalog.needed()
+        spare = [each for each in catalog.snapshots if each.uuid not in needed]
+        spare.sort(key=lambda each: each.is_retained)
+        return [each for each in spare if not self._store.is_being_read(each)]
+
+    def await_free_space(self) -> None:
+        """Wait until the kernel has freed the space of deleted subvolumes."""
+        top = self._store.top
+        tools.run("btrfs", "filesystem", "sync", top)  # unlike `syncfs`, this wakes the cleaner
+        # This never ends while somebody has a file of a deleted snapshot open.
+        tools.exit_code("timeout", str(CHECK_INTERVAL_S), "btrfs", "subvolume", "sync", top)
+        subvolumes.sync(top)
+
+    # --- checksums ----------------------------------------------------------------------------
+
+    def check(self) -> bool:
+        """Look for checksum errors, if that is due. Returns whether it was."""
+        if time.monotonic() < self._check_at:
+            return False
+        self._check_at = time.monotonic() + min(CHECK_INTERVAL_S, self._begin.scrub_every_s)
+        self._follow_scrub()
+        self.fault = ""
+        if has_disk_errors(self._store):
+            self.fault = (
+                "its image has checksum or I/O errors, and dmesg names the files: check that "
+                "disk, then restore these files, or use muster move to run from a replica"
+            )
+        return True
+
+    def _follow_scrub(self) -> None:
+        """Scrub the whole image regularly. A clean result resets the kernel's error counters."""
+        store = self._store
+        every_s = min(self._begin.scrub_every_s, HOUR_S if self.fault else math.inf)
+        if self._scrub is None:
+            if abs(time.time() - store.catalog().scrubbed_wall) >= every_s:
+                store.image.limit_scrub(self._begin.scrub_bytes_per_s)
+                scrub = tools.started("btrfs", "scrub", "start", "-Bf", store.top)
+                self._scrub = self._children.enter_context(scrub)
+        elif (code := self._scrub.process.poll()) is not None:
+            self._scrub = None
+            self._children.close()
+            if code == 0:
+                tools.run("btrfs", "device", "stats", "--reset", store.top)
+            if code == 0 or has_disk_errors(store):  # otherwise it was cancelled, and runs again
+                with store.edited() as catalog:
+                    catalog.scrubbed_wall = time.time()
+
+
+def has_disk_errors(store: Store) -> bool:
+    """Whether the kernel has counted a checksum or I/O error since the last clean scrub."""
+    return bool(tools.exit_code("btrfs", "device", "stats", "--check", store.top) & _HAS_ERRORS)

@@ -1,0 +1,72 @@
+"""The rules for the engine of a volume, its size and its retained snapshots.
+
+These belong to the volume rather than to a version of the program. So a rollback keeps them, and
+a declaration cannot change them by leaving an option out.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from muster_protocol.errors import UsageError
+from muster_protocol.programs.records import DataRules, Program
+from muster_protocol.units import format_size
+
+BTRFS_INTERVAL_S: Final = 2.0
+"""The default of `--data-every` with btrfs."""
+
+SIZE_BYTES_MIN: Final = 256 * 2**20
+"""In a smaller image, the reserves of btrfs leave almost nothing."""
+
+RETAINED_MAX: Final = 500
+"""Each transfer lists all snapshots, and btrfs deletes more slowly with each one."""
+
+
+def frozen_fraction_max(engine: str) -> float:
+    """The fraction of the time for which snapshots may freeze a program."""
+    return 0.2 if engine == "btrfs" else 0.02
+
+
+def why_no_storage(program: Program) -> str:
+    """Why these options do not fit together."""
+    rules = program.data or DataRules()
+    engine = program.task.data_engine
+    if engine and not program.task.data:
+        return "`data-engine` needs a volume: name it as `data`"
+    if engine != "btrfs":
+        is_set = rules.size_bytes or rules.keep is not None
+        return "`data-size` and `data-keep` need `data-engine` btrfs" if is_set else ""
+    if rules.size_bytes < SIZE_BYTES_MIN:
+        return f"the btrfs engine needs a `data-size` of {format_size(SIZE_BYTES_MIN)} or more"
+    if sum(rules.keep or ()) > RETAINED_MAX:
+        return f"`data-keep` retains at most {RETAINED_MAX} snapshots"
+    return ""
+
+
+def check_change(wanted: Program, before: Program) -> None:
+    """For a program that has run with its volume. Errors: UsageError."""
+    old = before.data or DataRules()
+    new = wanted.data or DataRules()
+    if before.task.data_engine != "btrfs" or wanted.task.data_engine == "files":
+        return
+    if not wanted.task.data_engine:
+        fix = "repeat --data-engine btrfs, or convert it with --data-engine files"
+        raise UsageError(f"its volume is on btrfs: {fix}")
+    if new.size_bytes < old.size_bytes:
+        raise UsageError(f"its image has {format_size(old.size_bytes)}, and cannot shrink")
+    if old.keep is not None and any(old.keep) and new.keep is None:
+        fix = f"repeat --data-keep {old.keep[0]}h,{old.keep[1]}d, or delete them with --data-keep 0"
+        raise UsageError(f"it retains snapshots: {fix}")
+
+
+def with_storage_of(program: Program, earlier: Program) -> Program:
+    """An earlier declaration, with the present engine, size and retention."""
+    if program.data is None or earlier.data is None:
+        return earlier
+    rules = replace(earlier.data, size_bytes=program.data.size_bytes, keep=program.data.keep)
+    if earlier.task.data_engine != program.task.data_engine:
+        rules = replace(rules, every_s=program.data.every_s)
+    task = replace(earlier.task, data_engine=program.task.data_engine)
+    return replace(earlier, task=task, data=rules)
