@@ -59,17 +59,23 @@ class Image:
         self.file = folder / IMAGE
         self.top = top
 
-    def create(self, size_bytes: int) -> None:
+    def create(self, size_bytes: int, *, nocow: bool = False) -> None:
+        label = ("--label", NOCOW_LABEL) if nocow else ()
         new = self.file.with_suffix(".new")
         new.unlink(missing_ok=True)
         try:
             new.touch(mode=0o600)
             _allocate(new, size_bytes // _MIB * _MIB)
-            run("mkfs.btrfs", "--quiet", *MKFS_OPTIONS, new)
+            run("mkfs.btrfs", "--quiet", *MKFS_OPTIONS, *label, new)
             new.rename(self.file)
         finally:
             new.unlink(missing_ok=True)
         sync_directory(self.file.parent)
+
+    def is_nocow(self) -> bool:
+        expected = NOCOW_LABEL.encode() + b"\0"
+        with self.file.open("rb") as file:
+            return os.pread(file.fileno(), len(expected), _LABEL_OFFSET) == expected
 
     def mount(self) -> None:
         """Mount it, unless it is mounted."""
@@ -77,7 +83,8 @@ class Image:
             return
         self.top.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.top.mkdir(exist_ok=True)
-        run("mount", "--no-canonicalize", "-t", "btrfs", "-o", MOUNT_OPTIONS, self.file, self.top)
+        options = MOUNT_OPTIONS + (",nodatacow" if self.is_nocow() else "")
+        run("mount", "--no-canonicalize", "-t", "btrfs", "-o", options, self.file, self.top)
         # Some file systems have no direct I/O. The image then works through their page cache.
         exit_code("losetup", "--direct-io=on", device_at(self.top))
 

@@ -132,6 +132,8 @@ class Receiver:
                 elif stream.may_discard:
                     self._discard_if_in_the_way(catalog, stream.size_bytes)
             stack.callback(self._discard_unrecorded)
+            if parent is not None and not parent.is_received:
+                subvolumes.snapshot_as_received(store.path_of(parent), store.snapshots / new_id())
             if failure := self._apply(stream):
                 if self._upkeep.used_fraction() > PRUNING_FRACTION:
                     raise LocalError(self._why_full())

@@ -24,10 +24,13 @@ _SUBVOL_CREATE: Final = 0x5000940E
 _SNAP_DESTROY: Final = 0x5000940F
 _SNAP_CREATE_V2: Final = 0x50009417
 _GET_SUBVOL_INFO: Final = 0x81F8943C
+_SUBVOL_SETFLAGS: Final = 0x4008941A
+_SET_RECEIVED_SUBVOL: Final = 0xC0C89425
 _READ_ONLY: Final = 2
 
 _VOL_ARGS: Final = struct.Struct("=8x4088s")
 _VOL_ARGS_V2: Final = struct.Struct("=q8xQ32x4040s")
+_RECEIVED_ARGS: Final = struct.Struct("=16sQ176x")
 _INFO_ARGS: Final = struct.Struct("=296x16s16x16sQ24xQ120x")
 
 
@@ -67,6 +70,20 @@ def snapshot(source: Path, path: Path, *, read_only: bool) -> None:
         flags = _READ_ONLY if read_only else 0
         arguments = _VOL_ARGS_V2.pack(subvolume, flags, os.fsencode(path.name))
         _in_parent(path, _SNAP_CREATE_V2, arguments)
+
+
+def snapshot_as_received(source: Path, path: Path) -> None:
+    """Make a read-only copy of a snapshot that was taken here, as if it had been received.
+
+    `btrfs receive` 6.2 finds the source of a reflink only among received snapshots. In a failback,
+    that source is one of this host's own.
+    """
+    original = info(source)
+    snapshot(source, path, read_only=False)
+    with opened(path) as copy:
+        arguments = _RECEIVED_ARGS.pack(bytes.fromhex(original.uuid), original.ctransid)
+        fcntl.ioctl(copy, _SET_RECEIVED_SUBVOL, arguments)
+        fcntl.ioctl(copy, _SUBVOL_SETFLAGS, struct.pack("=Q", _READ_ONLY))
 
 
 def delete(path: Path) -> None:

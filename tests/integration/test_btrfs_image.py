@@ -1,0 +1,68 @@
+"""The options with which an image is created and mounted."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from muster.volumes.btrfs import mounting, subvolumes
+from muster.volumes.btrfs.image import Image, why_no_image
+from muster.volumes.btrfs.tools import run
+
+pytestmark = pytest.mark.slow
+
+SIZE_BYTES = 256 * 2**20
+
+
+@pytest.fixture
+def new_image(tmp_path):
+    if reason := why_no_image(tmp_path / "volume", 2 * SIZE_BYTES):
+        pytest.skip(reason)
+
+    def create(name: str, *, nocow: bool) -> Path:
+        folder = tmp_path / name
+        folder.mkdir()
+        Image(folder, folder / "top").create(SIZE_BYTES, nocow=nocow)
+        Image(folder, folder / "top").mount()  # as after a reboot, only the file has the option
+        return folder / "top"
+
+    yield create
+    for top in tmp_path.glob("*/top"):
+        mounting.release(top)
+
+
+def replicate(source: Path, target: Path, name: str, *options: str | Path) -> int:
+    """Returns the size of the stream."""
+    subvolumes.snapshot(source / "live", source / name, read_only=True)
+    stream = run("btrfs", "send", *options, source / name)
+    subprocess.run(["btrfs", "receive", target], input=stream, check=True)
+    return len(stream)
+
+
+@pytest.mark.parametrize("nocow", [False, True])
+def test_nocow_survives_a_failback_with_a_reflink_and_an_overwrite(new_image, nocow):
+    first = new_image("first", nocow=nocow)
+    second = new_image("second", nocow=nocow)
+    content = os.urandom(2**20)
+    subvolumes.create(first / "live")
+    (first / "live/table").write_bytes(content)
+    replicate(first, second, "1")
+
+    subvolumes.snapshot(second / "1", second / "live", read_only=False)
+    run("cp", "--reflink=always", second / "live/table", second / "live/clone")
+    with (second / "live/table").open("r+b") as file:
+        file.write(b"new")
+
+    subvolumes.snapshot_as_received(first / "1", first / "parent")
+    assert replicate(second, first, "2", "-p", second / "1") < len(content) / 4
+    assert (first / "2/table").read_bytes() == b"new" + content[3:]
+    assert (first / "2/clone").read_bytes() == content
+    for path in (second / "live/table", first / "2/table", first / "2/clone"):
+        assert (b"C" in run("lsattr", path).split()[0]) == nocow
+
+
+def test_an_image_holds_the_longest_symbolic_link(new_image):
+    link = new_image("only", nocow=False) / "link"
+    link.symlink_to("x" * 4095)
+    assert link.lstat().st_size == 4095
