@@ -30,7 +30,7 @@ def main(name: str = "", *options: str) -> int:
         print(f"make bench: {mistake}; `make bench` lists the names", file=sys.stderr)
         return 2
     for each, path in sorted(BENCHMARKS.items()):
-        print(f"{each:11}{summary(path)}")
+        print(f"{each:10} {summary(path)}")
     print("\n`make bench NAME=etcd` runs one. Add ARGS=--help to see its options.")
     return 0
 

@@ -50,6 +50,19 @@ TITLES: Final = {
 }
 """The cases of each benchmark. Any other recorded case is shown under its own name."""
 
+LARGE_VOLUME: Final = {
+    ("pause", "ms"): "pause for a snapshot, ms",
+    ("pause", "interval_s"): "time between replicated snapshots, s",
+    ("move", "seconds"): "outage of a planned move, s",
+    ("first copy", "seconds"): "first copy with its verification, s",
+    ("first copy", "mib"): "first copy, MiB",
+    ("failback", "mib"): "failback, MiB",
+    ("pgbench", "plain_rate"): "pgbench on the plain disk, transactions a second",
+    ("pgbench", "ratio"): "pgbench ÷ plain disk, with a replica on the same machine",
+    ("pgbench alone", "ratio"): "pgbench ÷ plain disk, without a replica or snapshots",
+}
+"""The rows of that table, by case and figure."""
+
 HEADLINES: Final = ("64 B, 1/3", "64 B, 256/3", "call", "512/1000", "eight")
 HOST_FAILURES: Final = ("killed", "leader", "cut")
 
@@ -68,6 +81,13 @@ def number(value: float) -> str:
 
 def counted(values: Sequence[float]) -> str:
     return "1 run" if len(values) == 1 else f"{len(values)} runs"
+
+
+def with_range(values: Sequence[float] | None) -> str:
+    if not values:
+        return "not measured"
+    extremes = f" ({number(min(values))} to {number(max(values))})" if len(values) > 1 else ""
+    return number(median(values)) + extremes
 
 
 def ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
@@ -153,6 +173,34 @@ def volumes(records: Records) -> str:
         for side, got in sides.items()
     )
     return table("event | runs | median outage | worst | lost writes, median (worst)", rows)
+
+
+def large_volume(records: Records) -> str:
+    if "large_volume" not in records:
+        return "No run is recorded."
+    samples = records["large_volume"].samples
+    rows = [
+        [what, *(with_range(samples[case].get(mode, {}).get(figure)) for mode in ("cow", "nocow"))]
+        for (case, figure), what in LARGE_VOLUME.items()
+        if case in samples
+    ]
+    files = records["large_volume"].options["files"]
+    return table(f"{files:,} files, median (range) | default | `--data-nocow`", rows)
+
+
+def increments(records: Records) -> str:
+    rows = [
+        [
+            number(int(case.removeprefix("increment/"))),
+            *(with_range(sides[side]["seconds"]) for side in ("muster", "rsync")),
+            ratio(sides["muster"]["seconds"], sides["rsync"]["seconds"]),
+            with_range(sides["muster"].get("mib")),
+        ]
+        for case, sides in records.get("large_volume", Record()).samples.items()
+        if case.startswith("increment/")
+    ]
+    head = "files | muster, s | rsync, s | muster ÷ rsync | muster's memory, MiB"
+    return table(head, rows) if rows else "No run is recorded."
 
 
 def rates(records: Records, *names: str, only: Sequence[str] = ()) -> str:
@@ -250,6 +298,8 @@ BLOCKS: Final[Mapping[str, Callable[[Records], str]]] = {
             programs,
             leader,
             volumes,
+            large_volume,
+            increments,
             latencies,
             thirty,
             idle,
