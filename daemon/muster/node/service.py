@@ -18,6 +18,7 @@ from muster.agents.handlers.queues import QueueHandlers
 from muster.agents.handlers.states import StateHandlers
 from muster.backups.handlers.backups import BackupHandlers
 from muster.backups.handlers.one_program import RestoreHandlers
+from muster.backups.handlers.snapshots import SnapshotHandlers
 from muster.backups.handlers.volumes import VolumeHandlers
 from muster.base.logs import LEVELS
 from muster.control.http import HttpServer
@@ -188,6 +189,7 @@ def answering_objects(
         SignalHandlers(node.ports, audit),
         StateHandlers(node.ports, audit),
         RestoreHandlers(node.ports, audit),
+        SnapshotHandlers(node.ports, audit),
         StoreHandlers(node.ports, audit),
         TopologyHandlers(node.ports, audit),
         TransactionHandlers(node.ports, audit),

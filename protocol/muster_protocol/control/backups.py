@@ -1,5 +1,5 @@
-"""The control methods behind `muster backup`, `muster restore`, and `muster data export` and
-`import`. See `methods`."""
+"""The control methods behind `muster backup`, `muster restore`, and `muster data export`,
+`import`, `snapshots` and `restore`. See `methods`."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import msgspec
 from muster_protocol.control.bases import (
     ADMIN,
     DEPLOY_ALL,
+    VIEW_NAME,
     DoneResult,
     Method,
     NoParams,
@@ -105,6 +106,40 @@ class RestoreFinishParams(Params, frozen=True, kw_only=True):
 
     names: list[ProgramName]
     backup: BackupId
+
+
+class SnapshotRestoreParams(Params, frozen=True, kw_only=True):
+    """`snapshot`: its id. `path`: absolute, or relative to the volume's first directory; "" for the
+    whole volume."""
+
+    name: str
+    snapshot: Annotated[str, msgspec.Meta(max_length=64)]
+    path: Annotated[str, msgspec.Meta(max_length=4096)] = ""
+
+
+class SnapshotRestoreItem(Result, frozen=True, kw_only=True):
+    """Empty items show that the work goes on. In the last one, `aside` is the path on `node` with
+    the files that were replaced; "" if there were none."""
+
+    node: str = ""
+    aside: str = ""
+    is_last: bool = False
+
+
+class SnapshotRow(Result, frozen=True, kw_only=True):
+    """A retained snapshot. `wall`: when it was taken."""
+
+    id: str
+    wall: float
+
+
+class SnapshotsResult(Result, frozen=True, kw_only=True):
+    """The retained snapshots of a program's volume on the host `node`, the oldest first."""
+
+    schema: str = "muster.data-snapshots/1"
+    name: str
+    node: str
+    snapshots: list[SnapshotRow]
 
 
 class StreamItem(Result, frozen=True, kw_only=True):
@@ -203,6 +238,23 @@ BACKUP_METHODS: Final[Mapping[str, Method]] = {
         VolumeHostsResult,
         "Ask each member whether it could run a program, and how much space it has for its volume.",
         typed="volume_hosts",
+    ),
+    "volumes.snapshots": Method(
+        "read",
+        VIEW_NAME,
+        ProgramParams,
+        SnapshotsResult,
+        "List the snapshots of a program's volume that `--data-keep` has retained.",
+        typed="volume_snapshots",
+    ),
+    "volumes.restore": Method(
+        "items",
+        ADMIN,
+        SnapshotRestoreParams,
+        SnapshotRestoreItem,
+        "Restore the volume of a stopped program, or one path of it, from a retained snapshot. "
+        "The files are in place after an item with `is_last`.",
+        typed="restore_volume",
     ),
     "restore.begin": Method(
         "idempotent",

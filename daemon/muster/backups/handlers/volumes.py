@@ -6,7 +6,7 @@ keeps the transfer open, and requests that bring its pieces. If the client ends,
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Mapping
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -109,8 +109,10 @@ class VolumeHandlers(Handlers[ProgramHandlerContext]):
                 overview = await self._overview(name)
                 # Else it has started or ended meanwhile.
                 if allocation_of(overview, name) == allocation:
-                    holder = Sources((NodeId(allocation.node),))
-                    return overview, holder if is_alone else self._sources(overview, params)
+                    if is_alone:
+                        return overview, Sources((NodeId(allocation.node),))
+                    names = self._node.names()
+                    return overview, sources_of(overview, name, names, stale=params.stale)
         reason = f"no replica has got a new snapshot of {name} within {params.within_s:g} s"
         raise Refused("timed-out", f"{reason}: muster data {name}")
 
@@ -136,19 +138,6 @@ class VolumeHandlers(Handlers[ProgramHandlerContext]):
                 raise
             return False  # their hosts are down, or none is fit for one
         return True
-
-    def _sources(self, overview: Overview, params: b.ExportParams) -> Sources:
-        name = params.name
-        names = self._node.names()
-        return sources(
-            name,
-            overview.programs[name].data or DataRules(),
-            allocation_of(overview, name),
-            overview.data.get(name, DataView()),
-            name_of=lambda node: names.get(node, ""),
-            stale=params.stale,
-            is_gated=is_gated(overview, name),
-        )
 
     # --- import -------------------------------------------------------------------------------
 
@@ -215,3 +204,18 @@ class VolumeHandlers(Handlers[ProgramHandlerContext]):
             for node in (self._node.me, *(member.id for member in self._node.others())):
                 nursery.start_soon(probe, node)
         return b.VolumeHostsResult(hosts=sorted(rows, key=lambda row: row.node))
+
+
+def sources_of(
+    overview: Overview, name: str, names: Mapping[NodeId, str], *, stale: bool
+) -> Sources:
+    """The hosts with the newest data of a program. Errors: Refused."""
+    return sources(
+        name,
+        overview.programs[name].data or DataRules(),
+        allocation_of(overview, name),
+        overview.data.get(name, DataView()),
+        name_of=lambda node: names.get(node, ""),
+        stale=stale,
+        is_gated=is_gated(overview, name),
+    )

@@ -64,6 +64,9 @@ class Requests:
         self.volumes_hosts = call(
             "volumes.hosts", programs.ProgramParams, backups.VolumeHostsResult
         )
+        self.volumes_snapshots = call(
+            "volumes.snapshots", programs.ProgramParams, backups.SnapshotsResult
+        )
         self.volumes_piece = call("volumes.piece", backups.PieceParams, DoneResult)
 
         self.events = stream("events", methods.EventsParams, methods.EventItem)
@@ -80,6 +83,9 @@ class Requests:
         self.backup_store = stream("backup.store", NoParams, store.BackupItem)
         self.backup_shared = stream("backup.shared", NoParams, backups.StreamItem)
         self.volumes_export = stream("volumes.export", backups.ExportParams, backups.StreamItem)
+        self.volumes_restore = stream(
+            "volumes.restore", backups.SnapshotRestoreParams, backups.SnapshotRestoreItem
+        )
         self.volumes_import = stream("volumes.import", backups.ImportParams, backups.StreamItem)
 
     def with_timeout(self, timeout_s: float) -> Requests:

@@ -1,4 +1,4 @@
-"""`muster data export` and `import`: their arguments. `data_transfer` does the work."""
+"""The arguments of `muster data export`, `import`, `snapshots` and `restore`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def add_verbs(verbs: Verbs) -> None:
-    """Add `export` and `import` to `muster data`."""
+    """Add these verbs to `muster data`."""
     export = verbs.add("export", "export a volume to a tar archive, from any host")
     bring = verbs.add("import", "import a volume from a tar archive, and start the stopped program")
     for verb, stream in ((export, "output"), (bring, "input")):
@@ -28,10 +28,33 @@ def add_verbs(verbs: Verbs) -> None:
     bring.add_argument(
         "--to", metavar="NODE", help="the host (default: this one, if it can run the program)"
     )
+    snapshots = verbs.add("snapshots", "list the snapshots that --data-keep has retained")
+    restore = verbs.add("restore", "restore a stopped program's files from a retained snapshot")
+    for verb in (snapshots, restore):
+        # Without a name, the verb is the name: earlier releases show a program that is so called.
+        verb.add_argument("name", metavar="NAME", nargs="?", help="a program")
+    restore.add_argument(
+        "--at",
+        metavar="TIME",
+        help="required: take the newest snapshot up to this local time or age, such as "
+        "'2026-11-29 03:00' or 2h, or the snapshot with this id",
+    )
+    restore.add_argument(
+        "--path",
+        metavar="PATH",
+        help="restore only this file or directory; a relative path begins at the first --data",
+    )
 
 
 def run(args: argparse.Namespace, context: Context) -> int:
     """Carry out one of these verbs."""
+    from muster.scheduler.commands.data_snapshots import run_restore, run_snapshots
     from muster.scheduler.commands.data_transfer import run_export, run_import
 
-    return run_export(args, context) if args.verb == "export" else run_import(args, context)
+    actions = {
+        "export": run_export,
+        "import": run_import,
+        "snapshots": run_snapshots,
+        "restore": run_restore,
+    }
+    return actions[args.verb](args, context)

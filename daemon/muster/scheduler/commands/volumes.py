@@ -22,6 +22,8 @@ muster data verify wiki            # compare its replicas with it now, and repai
 muster data use wiki n2            # start it with the replica on n2, whatever others have
 muster data export wiki wiki.tar   # its volume as a tar archive, on any host, also while it runs
 muster data import wiki wiki.tar   # after muster stop wiki: it starts with this volume
+muster data snapshots wiki         # the snapshots that --data-keep has retained
+muster data restore wiki --at 2h   # after muster stop wiki: its files of two hours ago
 """
 
 
@@ -41,12 +43,26 @@ def _arguments(parser: Parser) -> None:
     use.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
 
+def _is_verb_alone(args: argparse.Namespace) -> bool:
+    """Whether the user means a program that is called `snapshots` or `restore`."""
+    if args.verb == "restore":
+        return (args.name, args.at, args.path) == (None, None, None)
+    return args.verb == "snapshots" and args.name is None
+
+
 def _run(args: argparse.Namespace, context: Context) -> int:
     from muster.client.errors import NotFound
     from muster.scheduler.commands.run import await_start
     from muster.scheduler.commands.waiting import call_with_retry
 
-    if args.verb in ("export", "import"):
+    if _is_verb_alone(args):
+        try:
+            context.show(context.client.programs.volumes(args.verb), details_view)
+        except NotFound as error:
+            error.hint = f"if you meant the command, name a program: muster data {args.verb} NAME"
+            raise
+        return Exit.OK
+    if args.verb in ("export", "import", "snapshots", "restore"):
         return data_files.run(args, context)
     name = args.name if args.verb else ""
     if args.verb in ("sync", "verify"):

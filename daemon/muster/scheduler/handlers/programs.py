@@ -71,6 +71,7 @@ from muster_protocol.programs.records import (
 from muster_protocol.scheduler.balance import Move
 from muster_protocol.scheduler.gpus import is_busy
 from muster_protocol.scheduler.overview import (
+    DataView,
     HostView,
     InstanceView,
     Overview,
@@ -302,8 +303,25 @@ class ProgramHandlers(LeaderHandlers):
         if overview.is_held:
             raise Refused("conflict", "all programs are on hold: muster resume")
         self._audit.command(caller, "move", {"program": name, "to": to})
+        await self._release_chosen_host(overview, name)
         await StoredRecords(self._node).write(f"{MOVES}{name}/0", record_bytes(to))
         return p.MoveResult(message=f"{name} moves to {to}", host=to)
+
+    async def _release_chosen_host(self, overview: Overview, name: str) -> None:
+        """After `muster data restore`, the next start is tied to one host, so its volume could not
+        move. Drop that choice if the host's edits make its data the newest anyway."""
+        records = StoredRecords(self._node)
+        revision, program = await _read(records, name)
+        origin = allocation_of(overview, name).origin
+        if not (program and program.data and origin) or program.data.use_wall <= origin.use_wall:
+            return
+        hosts = overview.data.get(name, DataView()).hosts
+        by_name = {self._node.names().get(node): data for node, data in hosts.items()}
+        chosen = by_name.get(program.data.use)
+        if chosen and chosen.edits and chosen.rank == max(each.rank for each in hosts.values()):
+            after = replace(program, data=replace(program.data, use="", use_wall=0.0))
+            if not await records.write(PROGRAMS + name, record_bytes(after), expected=revision):
+                raise Refused("conflict", f"{name} was changed meanwhile: try again")
 
     def _best_host(self, overview: Overview, instance: InstanceView) -> str:
         """The host to which this instance should move. Errors: Refused if there is none."""

@@ -47,10 +47,8 @@ ROLES = ["view", "use", "deploy", "admin"]
 NEEDS = {
     ("view", "any"): """whoami status members version partition raft topology upgrade events alerts
         programs.balance programs.names""",
-    (
-        "view",
-        "named",
-    ): "programs.list programs.explain programs.history programs.moves programs.data",
+    ("view", "named"): """programs.list programs.explain programs.history programs.moves
+        programs.data volumes.snapshots""",
     ("view", "all"): """info agents discovery keys votes debug.metrics hosts.fences health
         health.history health.performance""",
     ("use", "any"): "leases.open leases.renew leases.end queues.vouch signals.tail",
@@ -68,7 +66,7 @@ NEEDS = {
         programs.rehome programs.resume hosts.drain hosts.undrain hosts.confirm raft.transfer
         raft.voters raft.add raft.remove store.backup access.list access.grant access.revoke
         access.certificate tokens.create tokens.revoke tokens.reset
-        restore.begin restore.states restore.finish""",
+        restore.begin restore.states restore.finish volumes.restore""",
 }
 NEEDED = {method: need for need, methods in NEEDS.items() for method in methods.split()}
 

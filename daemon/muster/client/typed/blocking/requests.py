@@ -18,7 +18,13 @@ if TYPE_CHECKING:
         WhoamiResult,
     )
     from muster_protocol.control.alerts import AlertsResult, AlertsTestResult
-    from muster_protocol.control.backups import OriginResult, StreamItem, VolumeHostsResult
+    from muster_protocol.control.backups import (
+        OriginResult,
+        SnapshotRestoreItem,
+        SnapshotsResult,
+        StreamItem,
+        VolumeHostsResult,
+    )
     from muster_protocol.control.bases import DoneResult
     from muster_protocol.control.declarations import DeclarationItem
     from muster_protocol.control.health import HealthResult, HistoryResult, PerformanceResult
@@ -243,6 +249,17 @@ class Requests:
         """Ask each member whether it could run a program, and how much space it has for its
         volume."""
         return self._client.call("volumes.hosts", name=name)
+
+    def volume_snapshots(self, name: str) -> SnapshotsResult:
+        """List the snapshots of a program's volume that `--data-keep` has retained."""
+        return self._client.call("volumes.snapshots", name=name)
+
+    def restore_volume(
+        self, name: str, snapshot: str, *, path: str = ""
+    ) -> Iterator[SnapshotRestoreItem]:
+        """Restore the volume of a stopped program, or one path of it, from a retained snapshot. The
+        files are in place after an item with `is_last`."""
+        return self._client._items("volumes.restore", name=name, snapshot=snapshot, path=path)
 
     def restore_begin(
         self,

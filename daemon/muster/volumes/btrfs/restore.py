@@ -1,0 +1,147 @@
+"""Brings back a stopped program's volume, or one path of it, from a retained snapshot.
+
+The restored files share their blocks with the snapshot. They replace the present ones in one
+rename, so a crash leaves either the old or the restored volume. For the replicas, a restore is an
+ordinary edit. All functions block. Errors of all: LocalError, OSError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator, Sequence
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+from muster.base import libc
+from muster.volumes import folders
+from muster.volumes.btrfs import mounting, subvolumes, tools
+from muster.volumes.btrfs.catalog import Catalog, Snapshot
+from muster.volumes.btrfs.engine import BtrfsEngine
+from muster.volumes.btrfs.store import CATALOG, Store
+from muster.volumes.messages import Begin
+from muster.volumes.metadata import VolumeMetadata
+from muster_protocol.errors import LocalError
+from muster_protocol.volumes.archives import ArchiveWanted, Restored, Retained
+
+_RENAME_EXCHANGE: Final = 2
+
+
+def reply_to(request: ArchiveWanted, metadata: VolumeMetadata, begin: Begin) -> Retained | Restored:
+    """List the retained snapshots, or restore one of them."""
+    is_restore = request.kind == "restore"
+    with metadata.locked() if is_restore else metadata.opened():
+        if not (metadata.path / CATALOG).exists():  # the engine would create an empty image
+            raise LocalError("its volume is not converted to btrfs yet, so it has no snapshots")
+        engine = BtrfsEngine(metadata, begin)
+        if is_restore:
+            return Restored(str(_restore(engine, request) or ""))
+        snapshots = engine.store.catalog().snapshots
+        return Retained({each.name: each.wall for each in snapshots if each.is_retained})
+
+
+def _restore(engine: BtrfsEngine, request: ArchiveWanted) -> Path | None:
+    """Returns where the replaced files are kept; None if the path did not exist."""
+    store = engine.store
+    declared = request.task.volume
+    with store.edited() as catalog:
+        if catalog.state is None or catalog.state.mark < request.at_least:
+            raise LocalError("it no longer has the newest data")
+        snapshot = next((each for each in catalog.snapshots if each.name == request.snapshot), None)
+        if snapshot is None:
+            raise LocalError(f"it has no snapshot {request.snapshot!r}")
+        for path in [request.path] if request.path else declared:
+            inner = _in_subvolume(store, declared, path)
+            if _first_missing(store.path_of(snapshot), inner) is not None:
+                raise LocalError(f"{path!r} does not exist in that snapshot")
+        store.promote(catalog)
+        store.bind()
+        if not request.path:
+            return _restore_volume(store, catalog, snapshot)
+        inner = _in_subvolume(store, declared, request.path)
+        return _restore_path(engine, catalog, store.path_of(snapshot), inner)
+
+
+def _restore_volume(store: Store, catalog: Catalog, snapshot: Snapshot) -> Path:
+    wall = store.report(catalog).wall
+    aside = store.new_aside()
+    subvolumes.snapshot(store.path_of(snapshot), aside, read_only=False)
+    with _unbound(store), subvolumes.opened(store.top) as top:
+        _rename(aside, top, store.live.name, _RENAME_EXCHANGE)
+    catalog.lineage = snapshot.lineage
+    os.utime(aside, (wall, wall))
+    subvolumes.sync(store.top)
+    return aside
+
+
+def _restore_path(
+    engine: BtrfsEngine, catalog: Catalog, source: Path, path: PurePosixPath
+) -> Path | None:
+    store = engine.store
+    if reason := store.why_incomplete():
+        raise LocalError(reason)
+    missing = _first_missing(store.live, path)
+    target = missing or path
+    aside = None
+    with contextlib.ExitStack() as stack:
+        if missing is None:
+            # A rename cannot leave a subvolume. In a snapshot, nobody can swap a folder for a link.
+            present, _, _ = store.take(catalog, None)
+            aside = store.new_aside()
+            aside.mkdir(mode=0o700)
+            _copy(store.path_of(present), path, aside)
+        scratch, _ = stack.enter_context(engine.scratch())
+        _copy(source, path, scratch)
+        subvolumes.sync(store.top)
+        if len(target.parts) == 1:  # a mount would go on showing the replaced directory
+            stack.enter_context(_unbound(store))
+        with folders.opened(store.live, target.parent) as parent:
+            _rename(scratch / target, parent, target.name, 0 if missing else _RENAME_EXCHANGE)
+    subvolumes.sync(store.top)
+    return aside / path if aside else None
+
+
+def _in_subvolume(store: Store, declared: Sequence[str], text: str) -> PurePosixPath:
+    """Where a user's path is in a subvolume. A relative one begins in the first directory."""
+    path = PurePosixPath(declared[0], text)
+    if ".." in path.parts or "\0" in text:
+        raise LocalError(f"the path {text!r} must contain neither '..' nor a zero character")
+    for directory, inner in zip(declared, store.directories(Path()), strict=True):
+        if path.is_relative_to(directory):
+            return PurePosixPath(inner, path.relative_to(directory))
+    raise LocalError(f"{text!r} is not in the volume, which has {', '.join(declared)}")
+
+
+def _first_missing(subvolume: Path, path: PurePosixPath) -> PurePosixPath | None:
+    """The shortest beginning of a path that does not exist; None if all of it exists."""
+    for each in (*reversed(path.parents[:-1]), path):
+        try:
+            with folders.opened(subvolume, each.parent) as parent:
+                os.lstat(each.name, dir_fd=parent)
+        except FileNotFoundError:
+            return each
+        except NotADirectoryError as error:
+            reason = f"the path leads through {each.parent.name!r}, a symbolic link or a file"
+            raise LocalError(f"{reason}: name the real path, or restore that one") from error
+    return None
+
+
+def _copy(snapshot: Path, path: PurePosixPath, to: Path) -> None:
+    """Copy a path with its parent folders, and with all owners and attributes. Symbolic links are
+    copied as links. btrfs refuses a reflink if only one of the two files has checksums."""
+    options = "--archive", "--parents", "--reflink=auto"
+    tools.run("env", "--chdir", snapshot, "cp", *options, "--", str(path), to)
+
+
+def _rename(source: Path, folder: int, name: str, flags: int) -> None:
+    with subvolumes.opened(source.parent) as parent:
+        libc.renameat2(parent, os.fsencode(source.name), folder, os.fsencode(name), flags)
+
+
+@contextlib.contextmanager
+def _unbound(store: Store) -> Iterator[None]:
+    mounting.unbind(store.top)
+    try:
+        yield
+    finally:
+        store.bind()
