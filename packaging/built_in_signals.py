@@ -176,6 +176,12 @@ _PROGRAMS: Final = Family(
             "repaired it",
             {"why": "the files, and how they differed"},
         ),
+        BuiltIn(
+            "cluster.agent.pruned",
+            Scope.CLUSTER,
+            "snapshots of a volume were deleted on `node`, because its image is nearly full",
+            {"why": "how many, and up to which time"},
+        ),
     ),
 )
 

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-from muster.volumes.btrfs import mounting, subvolumes
 
+from muster.volumes.btrfs import mounting, subvolumes
 from muster.volumes.messages import MESSAGE_BYTES_MAX, REPORTS, Begin, Report, TakeSnapshot
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.records import DataRules

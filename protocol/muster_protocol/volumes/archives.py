@@ -8,6 +8,9 @@ The daemons pass the frames on. After an `ArchiveWanted`, the host answers:
     import   `Began`. It then gets each `Piece` and `Finished`, and answers `Finished`
     probe    `Capacity`
 
+For the retained snapshots of a btrfs volume, it answers `snapshots` with `Retained`, and `restore`
+with `Restored`.
+
 `Failed` may come in place of each answer. An empty `Piece` shows that the host is still at work.
 A stream that ends without `Finished` has failed, and an import then changes nothing.
 """
@@ -51,13 +54,16 @@ class ArchiveWanted(msgspec.Struct, frozen=True, array_like=True, tag="archive")
     """The first message. `version`, `task`: of the program. `at_least`: an export fails if the
     host has only older data."""
 
-    kind: Literal["export", "import", "probe"]
+    kind: Literal["export", "import", "probe", "snapshots", "restore"]
     name: ProgramName
     version: UInt
     task: Task
     at_least: VolumeVersion = NO_MARK
     rules: DataRules | None = None
     """As in `DataOrder`."""
+    snapshot: str = ""
+    path: str = ""
+    """Both are for a restore, as in `SnapshotRestoreParams`."""
 
 
 class StoreWanted(msgspec.Struct, frozen=True, array_like=True, tag="store"):
@@ -95,7 +101,19 @@ class Capacity(msgspec.Struct, frozen=True, array_like=True, tag="capacity"):
     labels: dict[str, str] = {}
 
 
-Message = Began | Piece | Finished | Failed | Capacity
+class Retained(msgspec.Struct, frozen=True, array_like=True, tag="retained"):
+    """The time of each retained snapshot, by its id."""
+
+    walls: dict[str, Wall]
+
+
+class Restored(msgspec.Struct, frozen=True, array_like=True, tag="restored"):
+    """The restored files are on the disk. `aside`: the path of those that they have replaced."""
+
+    aside: str
+
+
+Message = Began | Piece | Finished | Failed | Capacity | Retained | Restored
 
 WANTED: Final[Decoder[ArchiveWanted | StoreWanted]] = Decoder(ArchiveWanted | StoreWanted)
 ARCHIVES_WANTED: Final[Decoder[ArchiveWanted]] = Decoder(ArchiveWanted)

@@ -21,6 +21,7 @@ import msgspec
 
 from muster.volumes.archives.pack import pack
 from muster.volumes.archives.volumes import replace_volume
+from muster.volumes.btrfs import restore
 from muster.volumes.engines import stored
 from muster.volumes.files import Volume
 from muster.volumes.messages import Begin, reason, source_of
@@ -81,6 +82,9 @@ def main(descriptor: str) -> None:
     threading.Thread(target=daemon.send_heartbeats, daemon=True).start()
     try:
         metadata = VolumeMetadata.of(Path(directory), begin)
+        if request.kind in ("snapshots", "restore"):
+            daemon.send(restore.reply_to(request, metadata, begin))
+            return
         if request.kind == "import":
             daemon.send(a.Began())
             replace_volume(metadata, daemon.pieces(), request.task.volume, begin)

@@ -14,16 +14,31 @@ from muster.volumes.metadata import IMAGE, folder_of
 from muster_protocol.errors import LocalError
 from muster_protocol.units import format_size
 
-MKFS_OPTIONS: Final = ("--nodiscard", "--metadata", "single")
+NODE_BYTES: Final = max(8192, os.sysconf("SC_PAGE_SIZE"))
+"""A tree node of 4 KiB cannot hold the longest symbolic link, and none is smaller than a page."""
 
-MOUNT_OPTIONS: Final = "loop,noatime,nodiscard,ssd,nosuid,nodev"
+MKFS_OPTIONS: Final = ("--nodiscard", "--metadata", "single", "--nodesize", str(NODE_BYTES))
+"""Each `fsync` writes some tree nodes. By default, they have 16 KiB and are written twice."""
+
+NOCOW_LABEL: Final = "nocow"
+"""An image with this label is always mounted with `nodatacow`.
+
+A stream does not carry that attribute, but the mount option gives it to each received file. It
+applies to the whole image and never changes, because `btrfs receive` fails at a reflink between a
+file with checksums and one without.
+"""
+
+MOUNT_OPTIONS: Final = "loop,noatime,nodiscard,nosuid,nodev,ssd"
 """With `loop`, mount reuses a device that has this file already. Two devices would corrupt it.
-Discards would undo the preallocation. A stream can bring setuid files and devices."""
+Discards would undo the preallocation. A stream can bring setuid files and devices. Without `ssd`,
+an `fsync` may wait for others to join it."""
 
 HOST_RESERVE_BYTES: Final = 256 * 2**20
 """An image leaves so much of the host's disk free, for its catalog and for the cluster's log."""
 
 _MIB: Final = 2**20
+_LABEL_OFFSET: Final = 0x1012B
+"""The position of the label in the first superblock."""
 
 
 def why_no_image(directory: Path, size_bytes: int) -> str:

@@ -74,7 +74,8 @@ class Archives:
             while is_export and volumes.is_running(name) and not volumes.source(name):
                 await self._clock.sleep(START_POLL_INTERVAL_S)  # it is starting or stopping
         source = volumes.source(name) or ""
-        if volumes.is_running(name) and not (source and is_export):
+        may_run = request.kind == "snapshots" or (source and is_export)
+        if volumes.is_running(name) and not may_run:
             raise LocalError(RUNS_THERE)
         order = (request, str(first), begin, source if isinstance(source, int) else str(source))
         with volumes.reading(name):
@@ -85,6 +86,8 @@ class Archives:
                 check=False,
                 deliver_cancel=_kill,
             )
+            if request.kind == "restore":
+                await volumes.inspect_again(name)
             if child.returncode:
                 async with started("look", str(first), begin) as process:  # this removes its stage
                     await process.receive()

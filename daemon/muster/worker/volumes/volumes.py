@@ -165,6 +165,12 @@ class Volumes:
         except OSError as error:
             return f"cannot inspect {check.task.data}: {error}"
 
+    async def inspect_again(self, name: str) -> None:
+        """Inspect a stopped program's volume again, because it was edited."""
+        self._checked_at[name] = -math.inf
+        if name in self._checks:
+            await self.inspect(self._checks[name])
+
     def is_inspecting(self, name: str) -> bool:
         """Whether the inspection of a large volume makes progress. Until it ends, this host may
         have edits."""

@@ -36,8 +36,8 @@ def why_no_storage(program: Program) -> str:
     if engine and not program.task.data:
         return "`data-engine` needs a volume: name it as `data`"
     if engine != "btrfs":
-        is_set = rules.size_bytes or rules.keep is not None
-        return "`data-size` and `data-keep` need `data-engine` btrfs" if is_set else ""
+        given = {"size": rules.size_bytes, "keep": rules.keep, "nocow": rules.nocow}
+        return next((f"`data-{key}` needs `data-engine` btrfs" for key in given if given[key]), "")
     if rules.size_bytes < SIZE_BYTES_MIN:
         return f"the btrfs engine needs a `data-size` of {format_size(SIZE_BYTES_MIN)} or more"
     if sum(rules.keep or ()) > RETAINED_MAX:
@@ -56,6 +56,9 @@ def check_change(wanted: Program, before: Program) -> None:
         raise UsageError(f"its volume is on btrfs: {fix}")
     if new.size_bytes < old.size_bytes:
         raise UsageError(f"its image has {format_size(old.size_bytes)}, and cannot shrink")
+    if new.nocow != old.nocow:
+        how = "with" if old.nocow else "without"
+        raise UsageError(f"its image was created {how} --data-nocow, and that cannot be changed")
     if old.keep is not None and any(old.keep) and new.keep is None:
         fix = f"repeat --data-keep {old.keep[0]}h,{old.keep[1]}d, or delete them with --data-keep 0"
         raise UsageError(f"it retains snapshots: {fix}")
@@ -65,7 +68,12 @@ def with_storage_of(program: Program, earlier: Program) -> Program:
     """An earlier declaration, with the present engine, size and retention."""
     if program.data is None or earlier.data is None:
         return earlier
-    rules = replace(earlier.data, size_bytes=program.data.size_bytes, keep=program.data.keep)
+    rules = replace(
+        earlier.data,
+        size_bytes=program.data.size_bytes,
+        keep=program.data.keep,
+        nocow=program.data.nocow,
+    )
     if earlier.task.data_engine != program.task.data_engine:
         rules = replace(rules, every_s=program.data.every_s)
     task = replace(earlier.task, data_engine=program.task.data_engine)

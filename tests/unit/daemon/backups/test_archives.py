@@ -16,9 +16,9 @@ from muster.volumes.archives import live
 from muster.volumes.archives.pack import pack
 from muster.volumes.archives.unpack import unpack
 from muster.volumes.archives.volumes import replace_volume
-from muster.volumes.files_engine import FilesEngine
 from muster.volumes.channel import Data, End, File, Gone
 from muster.volumes.files import ACLS, Volume, acl_value
+from muster.volumes.files_engine import FilesEngine
 from muster.volumes.manifest import Manifest
 from muster.volumes.messages import Begin
 from muster.volumes.metadata import VolumeMetadata, VolumeState
