@@ -124,8 +124,8 @@ def change_files(directory: Path, count: int) -> None:
 
 def measure_increments(top: Path, counts: Sequence[int], rounds: int, record: Record) -> None:
     """One volume grows to each of the `counts`."""
-    rules = DataRules(engine="btrfs", size_bytes=image_bytes(counts[-1]))
-    begin = Begin(term=1, key=os.urandom(32), rules=rules)
+    rules = DataRules(size_bytes=image_bytes(counts[-1]))
+    begin = Begin(term=1, key=os.urandom(32), engine="btrfs", rules=rules)
     source = Side(top / "source", begin)
     replica = Side(top / "replica", begin)
     numbers = itertools.count(1)

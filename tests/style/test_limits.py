@@ -17,6 +17,7 @@ from muster.runtime.queue import Queue
 from muster_protocol import limits
 from muster_protocol.membership.config import MembershipConfig
 from muster_protocol.programs.records import DIRECTORIES_MAX, DataRules, Health
+from muster_protocol.programs.rules.storage import frozen_fraction_max
 from muster_protocol.store import leases, reserve
 
 PAGE = (Path(__file__).parents[2] / "docs/reference/limits.md").read_text(encoding="utf-8")
@@ -248,7 +249,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "freeze for a snapshot": [daemon("volumes.freeze:PAUSE_MAX_S")],
         "changes read during a freeze": [daemon("volumes.snapshot:BUFFERED_BYTES_MAX")],
         "time between snapshots": [DataRules().every_s,
-                                   100 * daemon("worker.volumes.snapshots:frozen_fraction_max")("")],
+                                   100 * frozen_fraction_max("")],
         "time between scrubs": [CONFIG.worker.scrub_every_s],
         "rate of a scrub": [CONFIG.worker.scrub_mb_per_s * 1e6],
         "time to read a volume when verifying a move": [daemon("volumes.scrub:REUSE_THRESHOLD_S")],

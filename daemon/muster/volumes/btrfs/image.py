@@ -9,7 +9,7 @@ from typing import Final
 
 from muster.base.atomic_files import sync_directory
 from muster.volumes.btrfs.mounting import device_at
-from muster.volumes.btrfs.tools import PACKAGES, exit_code, run, search_path
+from muster.volumes.btrfs.tools import PACKAGES, run, search_path
 from muster.volumes.metadata import IMAGE, folder_of
 from muster_protocol.errors import LocalError
 from muster_protocol.units import format_size
@@ -31,7 +31,8 @@ file with checksums and one without.
 MOUNT_OPTIONS: Final = "loop,noatime,nodiscard,nosuid,nodev,ssd"
 """With `loop`, mount reuses a device that has this file already. Two devices would corrupt it.
 Discards would undo the preallocation. A stream can bring setuid files and devices. Without `ssd`,
-an `fsync` may wait for others to join it."""
+an `fsync` may wait for others to join it. The device has no direct I/O, with which receiving the
+scattered writes of a database took twice as long."""
 
 HOST_RESERVE_BYTES: Final = 256 * 2**20
 """An image leaves so much of the host's disk free, for its catalog and for the cluster's log."""
@@ -100,8 +101,6 @@ class Image:
         self.top.mkdir(exist_ok=True)
         options = MOUNT_OPTIONS + (",nodatacow" if self.is_nocow() else "")
         run("mount", "--no-canonicalize", "-t", "btrfs", "-o", options, self.file, self.top)
-        # Some file systems have no direct I/O. The image then works through their page cache.
-        exit_code("losetup", "--direct-io=on", device_at(self.top))
 
     def grow(self, size_bytes: int) -> None:
         """Grow to this size, and allocate again what `fstrim` has freed. It never shrinks."""
