@@ -83,9 +83,13 @@ class Connection:
         for thread in self._threads:
             thread.start()
         self.first = self.sent.get(timeout=60)
+        while self.first.is_busy and not self.first.why_not:
+            self.first = self.sent.get(timeout=60)
 
     def _serve(self, side, directories, descriptor, reports, *more) -> None:
         begin = msgspec.structs.replace(self.begin, more=tuple(map(str, directories[1:])))
+        if begin.rules.size_bytes:  # each host mounts its image below a folder of its own
+            begin = msgspec.structs.replace(begin, below=str(directories[0].parent))
         try:
             side(directories[0], descriptor, begin, reports.put, *more)
         except (MusterError, OSError) as error:
@@ -95,6 +99,12 @@ class Connection:
         """Of a program that runs: this process. Returns the sender's answer."""
         self._number += 1
         return self._take(TakeSnapshot(self._number + 100 * self.begin.term, os.getpid(), verify))
+
+    def verify(self) -> Report:
+        """Take snapshots until a verification has ended, as the worker does."""
+        while (report := self.snapshot(verify=True)).is_verifying and not report.why_not:
+            time.sleep(0.1)  # other processes read the snapshot meanwhile
+        return report
 
     def copy_replica(self) -> Report:
         return self._take(TakeSnapshot(self.begin.base.number))
@@ -143,6 +153,7 @@ def never_frozen():
     `integration/test_volume_snapshots.py` has real freezes."""
     with (
         mock.patch.object(snapshot, "frozen", _no_freeze),
+        mock.patch("muster.volumes.btrfs.store.frozen", _no_freeze),
         mock.patch.object(snapshot, "outside_writer", return_value=""),
         mock.patch.object(snapshot, "set_priority"),
         mock.patch.object(receive, "set_priority"),

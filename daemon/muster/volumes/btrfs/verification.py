@@ -14,7 +14,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO
+from typing import IO, Final
 
 import msgspec
 
@@ -26,6 +26,9 @@ from muster.volumes.manifest import Manifest
 from muster.volumes.messages import Begin, reason
 from muster.volumes.scrub import SLICE_S
 from muster_protocol.errors import LocalError
+
+_NESTED_INODE: Final = 2
+"""A snapshot shows a nested subvolume as an empty folder with this number. A stream omits it."""
 
 
 class _Order(msgspec.Struct, frozen=True):
@@ -96,12 +99,15 @@ def _read(order: _Order, output: IO[bytes]) -> Findings:
     declared = Volume(*map(Path, order.declared))
     ids = set[tuple[int, int]]()
     links: list[bytes] = []
+    nested = set[bytes]()
     current = b"."
 
     def note(path: bytes, status: os.stat_result) -> None:
         nonlocal current
         current = path
         ids.add((status.st_uid, status.st_gid))
+        if status.st_ino == _NESTED_INODE:
+            nested.add(path)
         if stat.S_ISLNK(status.st_mode):
             links.append(declared.host_path(path))
 
@@ -118,7 +124,8 @@ def _read(order: _Order, output: IO[bytes]) -> Findings:
         if count is None:
             break
         for path, entry in manifest.entries.items():
-            output.write(b"%b %b\n" % (entry.hex().encode(), path.replace(b"\n", b"\0")))
+            if path not in nested:
+                output.write(b"%b %b\n" % (entry.hex().encode(), path.replace(b"\n", b"\0")))
         manifest.entries.clear()
         manifest.contents.clear()
         due += count / order.bytes_per_s if order.bytes_per_s else 0.0
