@@ -60,6 +60,7 @@ nav:
       - Compose files: docs/programs/compose-files.md
       - Web stack: docs/programs/web-stack.md
       - Volumes: docs/programs/volumes.md
+      - Large volumes: docs/programs/large-volumes.md
       - Snapshots: docs/programs/snapshots.md
       - DNS names: docs/programs/dns-names.md
       - Resolvers and proxies: docs/programs/resolvers-and-proxies.md

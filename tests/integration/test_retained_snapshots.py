@@ -202,5 +202,7 @@ def test_a_btrfs_volume_comes_back_from_an_archive_and_from_a_backup(make_cluste
     (node,) = new.nodes
     restore = ("restore", backups, "--config", str(node.config_path), "--yes")
     muster(node, *restore)
-    muster(with_workers(new), *restore)
+    node.start_host()
+    new.wait_for_leader()
+    muster(node, *restore)
     assert files(node) == saved

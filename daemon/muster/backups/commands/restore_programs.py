@@ -210,7 +210,8 @@ def _place(
     got the fewest."""
     used_bytes = collections.Counter[tuple[str, int]]()
     for name in sorted(due, key=lambda name: -manifest.volumes[name].bytes):
-        size = manifest.volumes[name].bytes
+        image = due[name].image_rules
+        size = image.size_bytes if image else manifest.volumes[name].bytes
         rows = context.requests.with_timeout(REPLY_TIMEOUT_S).volumes_hosts(name=name).hosts
         hosts = [
             replace(row, free_bytes=row.free_bytes - used_bytes[row.node, row.device])

@@ -17,6 +17,7 @@ import trio
 
 from muster.base.world import Clock
 from muster.runtime.lines import Frames
+from muster.volumes.metadata import IMAGE, folder_of
 from muster.worker.admission import Admission
 from muster.worker.volumes.snapshots import START_POLL_INTERVAL_S, started
 from muster.worker.volumes.volumes import Volumes
@@ -99,7 +100,12 @@ class Archives:
         assert fit is not None, "no other check is under way"
         if fit.why_not and code_of(fit.reason) not in (Code.PULLING, Code.BUILDING):
             raise LocalError(fit.why_not)
-        free_bytes, device = await trio.to_thread.run_sync(_free_space, paths)
+        free_bytes, device = await trio.to_thread.run_sync(
+            _free_space, paths[:1] if request.rules else paths
+        )
+        image = trio.Path(folder_of(paths[0]), IMAGE)
+        if request.rules and await image.exists():  # an import uses it again
+            free_bytes += (await image.stat()).st_size
         return Capacity(free_bytes, device, dict(self._volumes.section.labels_by_name))
 
 
