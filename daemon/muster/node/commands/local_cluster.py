@@ -27,6 +27,7 @@ from muster.base.config.schema import API_PORT
 from muster.base.config.secret_file import write_secret_file
 from muster.base.config.text_files import parse_toml
 from muster.client.blocking import Client
+from muster.volumes.btrfs.mounting import release_all
 from muster_protocol.base.crypto.keyring import format_secrets
 from muster_protocol.errors import LocalError, MusterError
 from muster_protocol.text import toml_value
@@ -135,6 +136,7 @@ class LocalNode:
         self.socket = self.directory / "muster.sock"
         self.log_path = self.directory / "log"
         self.config_path = self.directory / "muster.toml"
+        self.data_below = self.directory / "data"
         self.secret_file = secret_file
         self.process: subprocess.Popen[bytes] | None = None
         self.worker: subprocess.Popen[bytes] | None = None
@@ -190,7 +192,7 @@ class LocalNode:
                 "state_dir": str(self.directory / "worker"),
                 "users": _worker_users(),
                 "data": ["/"],
-                "data_below": str(self.directory / "data"),
+                "data_below": str(self.data_below),
             },
         }
         if number > 1 and shutil.which("nvidia-smi"):
@@ -290,6 +292,12 @@ class LocalNode:
         wait_for(
             lambda: all(map(_has_ended, descendants)), STOP_TIMEOUT_S, "a killed process goes on"
         )
+        self.release_images()
+
+    def release_images(self) -> None:
+        """Unmount the btrfs images that the ended worker has left. Errors: OSError."""
+        if self.worker is not None:
+            release_all(str(self.data_below))
 
     def signal(self, number: int) -> None:
         """Send a signal to the process, if it runs."""
@@ -397,7 +405,7 @@ class LocalCluster:
             node.start()
 
     def close(self) -> None:
-        """End every process that was started here."""
+        """End every process that was started here, and unmount the images of volumes."""
         for node in self.nodes:
             if node.worker is not None:
                 node.worker.terminate()
@@ -413,6 +421,7 @@ class LocalCluster:
                     node.wait(5.0)
             if node.worker is not None:
                 node.worker.wait(STOP_TIMEOUT_S)
+            node.release_images()
 
     def running(self) -> list[LocalNode]:
         return [node for node in self.nodes if node.is_running]
