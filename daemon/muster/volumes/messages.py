@@ -23,7 +23,7 @@ from typing import Final
 import msgspec
 
 from muster.base.process_tree import Source
-from muster_protocol.programs.exchange import Pruning, SetAside
+from muster_protocol.programs.exchange import FinalStep, Pruning, SetAside
 from muster_protocol.programs.records import LIVE, NO_MARK, DataRules, VolumeVersion
 
 MESSAGE_BYTES_MAX: Final = 128 * 1024
@@ -72,6 +72,8 @@ class Begin(msgspec.Struct, frozen=True, omit_defaults=True):
     """The declared one, as in `Task.data_engine`."""
     rules: DataRules = DataRules()
     """For the size of an image, and the snapshots that it retains."""
+    container_mounts: tuple[dict[str, str], ...] = ()
+    """See `links.container_mounts`."""
 
     @property
     def sent_mark(self) -> VolumeVersion:
@@ -94,6 +96,8 @@ class TakeSnapshot(msgspec.Struct, frozen=True, omit_defaults=True):
     """Scrub the replica first, at full speed."""
     rules: DataRules | None = None
     """These replace `Begin.rules`."""
+    precopy: bool = False
+    """As in `DataOrder`."""
 
     @property
     def processes(self) -> Source | None:
@@ -152,6 +156,10 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     fault: str = ""
     pruned: Pruning | None = None
     """Both as in `HostData`."""
+    is_over_limit: bool = False
+    is_precopied: bool = False
+    final_step: FinalStep | None = None
+    """All three as in `SentReplica`."""
 
 
 REPORTS: Final = msgspec.json.Decoder(Report)

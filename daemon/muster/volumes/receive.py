@@ -6,6 +6,7 @@ this one volume.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import shutil
@@ -21,14 +22,14 @@ from muster.volumes import channel as wire
 from muster.volumes.channel import Channel, End, Record
 from muster.volumes.files import Volume, acl_value
 from muster.volumes.manifest import Manifest
-from muster.volumes.messages import HEARTBEAT_INTERVAL_S, Report
+from muster.volumes.messages import HEARTBEAT_INTERVAL_S, Report, reason
 from muster.volumes.metadata import VolumeMetadata, VolumeState
 from muster.volumes.replica import owner_of, replay_journal, store_snapshot, write
 from muster.volumes.scrub import Scrub
 from muster.volumes.seal import Seal
 from muster.volumes.snapshot import set_priority
 from muster_protocol.errors import LocalError, RemoteError, StorageCorrupt, UsageError
-from muster_protocol.programs.reasons import Code, TaggedError
+from muster_protocol.programs.reasons import Code, TaggedError, cause_of, reason_of
 from muster_protocol.programs.records import LIVE
 from muster_protocol.programs.wording import say
 from muster_protocol.volumes.start_rules import arrival
@@ -76,12 +77,23 @@ class Receiver:
             request = self._channel.request()
             self._heartbeat_at = time.monotonic()
             if request is None:
-                self._take_snapshot(is_last=False)
+                with self._refusing_at_once():
+                    self._take_snapshot(is_last=False)
             elif isinstance(request, wire.Last):
                 self._take_snapshot(is_last=True)
             else:
                 self._handle(request)
                 self._channel.put(End(self._latest.mark, self._latest.wall))
+
+    @contextlib.contextmanager
+    def _refusing_at_once(self) -> Iterator[None]:
+        """After a pre-copy, the sender's turn ends only when the program is down already."""
+        try:
+            yield
+        except (LocalError, OSError) as error:
+            with contextlib.suppress(RemoteError):  # the first error says more
+                self._channel.put(wire.Refused(reason(error), cause_of(reason_of(error))))
+            raise
 
     def _wait(self) -> bool:
         """Scrub until the sender sends something. False if it has closed the connection."""
@@ -190,8 +202,9 @@ class Receiver:
         is_final = end.mark.number >= LIVE - 1
         if is_final:  # an export may hold the files
             self._on_report(replace(self._latest, is_awaited=True))
+            set_priority(is_awaited=True)  # no `Last` comes after a pre-copy
         replay_journal(metadata, self._heartbeat)
-        self._last_ctime = None if is_last or self._last_ctime is None else self._last_change()[0]
+        self._last_ctime = None if is_final or self._last_ctime is None else self._last_change()[0]
         report = Report(end.mark, end.wall, True, end.size_bytes, aside=metadata.aside())
         self._report(replace(report, verified=0.0 if is_final else self._latest.verified))
 

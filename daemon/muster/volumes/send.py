@@ -6,6 +6,10 @@ planned move starts the program there. After a difference, the sender forgets wh
 replica, repairs it once, and counts that. Metadata that still differ are a warning: hosts may
 differ in users and file systems, and that must not refuse a move for ever.
 
+**A pre-copy** prepares the move of a volume that is too large for a snapshot. It is the beginning
+of the next snapshot, and has no `End`. The receiver therefore keeps it in an incomplete journal, or
+in a replica that is marked as incomplete, and no program can start from it.
+
 **A scrub** compares manifests while the program runs. Both hosts then read the files that differ
 again. The replica was damaged if such a file is not as it was sent. A change was missed if the file
 has changed under its stamp. The next snapshot repairs both.
@@ -13,6 +17,7 @@ has changed under its stamp. The next snapshot repairs both.
 
 from __future__ import annotations
 
+import itertools
 import select
 import time
 from collections.abc import Callable, Sequence
@@ -26,7 +31,7 @@ from muster.volumes import snapshot
 from muster.volumes.channel import Channel, End, Offer
 from muster.volumes.files import Volume
 from muster.volumes.links import outside
-from muster.volumes.manifest import Manifest, difference
+from muster.volumes.manifest import ENTRY_COST_BYTES, Manifest, difference
 from muster.volumes.messages import (
     HEARTBEAT_INTERVAL_S,
     Begin,
@@ -40,13 +45,17 @@ from muster.volumes.metadata import VolumeMetadata
 from muster.volumes.replica import replay_journal
 from muster.volumes.scrub import Scrub
 from muster.volumes.seal import Seal
-from muster.volumes.snapshot import Snapshots
-from muster_protocol.errors import Refused, UsageError
+from muster.volumes.snapshot import CONVERT, OverLimit, Snapshots
+from muster_protocol.errors import Refused, RemoteError, UsageError
+from muster_protocol.programs.exchange import FinalStep
 from muster_protocol.programs.reasons import Code
 from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
 
 FIRST_SCRUB_DELAY_S: Final = 60.0
 """The first scrub of a connection begins after this time, when the program has started up."""
+
+REFUSAL_TIMEOUT_S: Final = 0.5
+"""How long to listen after a pre-copy. A later refusal makes the final snapshot fail instead."""
 
 
 class Sender:
@@ -97,8 +106,10 @@ class Sender:
                 elif begin.copies_replica:
                     self._copy_replica()
                 else:
-                    self._snapshot(order)
+                    self._snapshot_or_precopy(order)
             except (UsageError, OSError) as error:
+                if not isinstance(error, OverLimit):
+                    self._reset_progress()
                 self._on_report(replace(self._latest, why_not=reason(error), is_lasting=True))
 
     def _check_seal(self, local: Report) -> None:
@@ -118,6 +129,7 @@ class Sender:
 
     def refused(self, error: Refused) -> None:
         """The receiver has ended the connection."""
+        self._reset_progress()
         if error.reason == Code.REPLICA_CHANGED:  # the next connection repairs it
             self._count_repair(str(error))
         is_lasting = error.reason not in (Code.REPLICA_CHANGED, Code.OTHER_DIRECTORIES)
@@ -138,11 +150,18 @@ class Sender:
     # --- reports ------------------------------------------------------------------------------
 
     def _report(self, pause_s: float = 0.0) -> None:
-        missing = self._snapshots.left_bytes if self._latest.mark == NO_MARK else 0
+        latest = self._latest
+        shows_progress = latest.mark == NO_MARK or latest.is_over_limit or latest.final_step
+        missing = self._snapshots.left_bytes if shows_progress else 0
         size = self._snapshots.size_bytes
         self._reported_at = time.monotonic()
         self._on_report(
             replace(self._latest, size_bytes=size, pause_s=pause_s, missing_bytes=missing)
+        )
+
+    def _reset_progress(self) -> None:
+        self._latest = replace(
+            self._latest, is_over_limit=False, is_precopied=False, final_step=None
         )
 
     def _heartbeat(self) -> None:
@@ -153,6 +172,7 @@ class Sender:
         """Report the newest snapshot that the receiver has acknowledged."""
         end = self._channel.end
         self._latest = replace(self._latest, mark=end.mark, wall=end.wall)
+        self._reset_progress()
         self._report(pause_s)
 
     def _count_repair(self, what: str) -> None:
@@ -180,6 +200,28 @@ class Sender:
         self._request(End(mark, wall, self._snapshots.size_bytes))
         self._is_in_turn = False
         return pause_s
+
+    def _snapshot_or_precopy(self, order: TakeSnapshot) -> None:
+        """Errors: also UsageError. OverLimit is raised even after a successful pre-copy."""
+        if not order.precopy:  # the move was cancelled, and a later one has to catch up
+            self._latest = replace(self._latest, is_precopied=False)
+        try:
+            self._snapshot(order)
+        except OverLimit:
+            self._latest = replace(self._latest, is_over_limit=True)
+            if order.precopy and order.processes and not self._latest.is_precopied:
+                self._snapshots.precopy(order.processes)
+                self._check_receiver()
+                self._latest = replace(self._latest, is_precopied=True)
+            raise
+
+    def _check_receiver(self) -> None:
+        """Do not let the program stop for a host that has refused the pre-copy. Errors: Refused."""
+        if self._verifies:
+            self._channel.put(wire.Entries())  # this flushes the records
+        while select.select([self._channel.socket], [], [], REFUSAL_TIMEOUT_S)[0]:
+            if not self._channel.read_heartbeat():
+                raise RemoteError("closed", "the other host closed the connection")
 
     def _snapshot(self, order: TakeSnapshot) -> None:
         """Send a snapshot of the running program, with the repairs of a scrub that has ended."""
@@ -224,7 +266,8 @@ class Sender:
         if files < snapshot.FILES_WARNING_FRACTION * limit:
             return ""
         has = f"it has {files:,} files{self._snapshots.busiest_folder()}"
-        return f"{has}; above {limit:,}, it is not replicated while it runs: remove files"
+        fix = f"remove files, or {CONVERT}"
+        return f"{has}; above {limit:,}, it is not replicated while it runs: {fix}"
 
     # --- scrubs -------------------------------------------------------------------------------
 
@@ -256,7 +299,7 @@ class Sender:
     def _finish(self) -> None:
         """Send the final snapshot. Errors: also UsageError if the replica stays different."""
         live = VolumeVersion(self._begin.term, LIVE)
-        self._latest = replace(self._latest, verified=0.0, warning="")
+        self._latest = replace(self._latest, verified=0.0, warning="", final_step=FinalStep.SEND)
         if not self._verifies:
             self._seal(self._manifest(may_reuse=True).read(self._heartbeat), verified=0.0)
             self._send(live)
@@ -298,9 +341,16 @@ class Sender:
         return Manifest(self._metadata.directories, is_numeric=self._begin.is_numeric, reuse=reuse)
 
     def _read_beside_receiver(self, manifest: Manifest) -> Manifest:
+        self._latest = replace(self._latest, final_step=FinalStep.VERIFY)
+        snapshots = self._snapshots
+        total = snapshots.size_bytes + snapshots.files * ENTRY_COST_BYTES
         try:
-            return manifest.read(self._heartbeat)
+            for done in itertools.accumulate(manifest.steps(is_live=False)):
+                snapshots.left_bytes = snapshots.size_bytes * max(0, total - done) // total
+                self._heartbeat()
+            return manifest
         finally:
+            snapshots.left_bytes = 0
             self._await_reply()
 
     def _seal(self, manifest: Manifest, *, verified: float) -> Seal:

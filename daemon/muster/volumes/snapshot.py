@@ -53,7 +53,7 @@ FILES_MAX: Final = 50_000
 FILES_WARNING_FRACTION: Final = 0.8
 """At this fraction of that limit, users get a warning."""
 
-MOVE_STOPPED: Final = "remove files, or stop the program: a stopped one moves whatever its size"
+CONVERT: Final = "convert the volume: muster run --replace … --data-engine btrfs --data-size SIZE"
 
 BUFFERED_BYTES_MAX: Final = 256 * 1024 * 1024
 """So many changes may wait in memory. A program that writes 100 MB/s left 54 MB."""
@@ -71,6 +71,10 @@ LEFT_OUT: Final = b"/postmaster.pid"
 _KINDS: Final = {stat.S_IFREG: File, stat.S_IFDIR: channel.Directory, stat.S_IFLNK: channel.Symlink}
 Listing = dict[bytes, tuple[os.stat_result, bytes]]
 """The status of each path, and the first name of its file."""
+
+
+class OverLimit(UsageError):
+    """The volume has too many files or changes for a snapshot while its program runs."""
 
 
 class Snapshots:
@@ -157,12 +161,18 @@ class Snapshots:
                 self._put(record)
         return wall, pause_s + self._waited_s
 
-    def _send(self, source: Source | None) -> bool:
+    def precopy(self, source: Source) -> None:
+        """Send the files of a running program after `take` has raised OverLimit. The result is not
+        consistent, so the caller must not end the snapshot."""
+        for _ in range(2):  # the second scan sends the changes made during the long first one
+            self._send(source, is_limited=False)
+
+    def _send(self, source: Source | None, *, is_limited: bool = True) -> bool:
         """Send all that differs now, and return whether anything did. `source`: what may run."""
         has_changed = False
         self._has_new_names = False
         self._largest = 0, TOP
-        for record in self._scan(source, is_quiescent=source is None):
+        for record in self._scan(source, is_quiescent=source is None, is_limited=is_limited):
             self._on_progress()
             if record is not None:
                 self._put(record)
@@ -184,15 +194,15 @@ class Snapshots:
                 continue
             size, path = self._largest
             if size < BUFFERED_BYTES_MAX // 8:
-                raise UsageError(f"{reason}, with {self.files:,} files: {MOVE_STOPPED}")
+                raise OverLimit(f"{reason}, with {self.files:,} files: remove files, or {CONVERT}")
             cause = f"{self._volume.display_path(path)} ({size // 10**6:,} MB) changes all the time"
-            raise UsageError(
-                f"{reason}, because {cause}: split that file, or replicate it otherwise"
-            )
+            raise OverLimit(f"{reason}, because {cause}: split that file, or {CONVERT}")
 
-    def _scan(self, source: Source | None, *, is_quiescent: bool) -> Iterator[Record | None]:
+    def _scan(
+        self, source: Source | None, *, is_quiescent: bool, is_limited: bool = True
+    ) -> Iterator[Record | None]:
         """All that differs now; None where nothing does, so that the caller can check its deadline.
-        `is_quiescent`: no write is under way.
+        `is_quiescent`: no write is under way. `is_limited`: `FILES_MAX` applies.
 
         The caller has to send what it gets, even if it then stops.
         """
@@ -207,10 +217,10 @@ class Snapshots:
             if _type(status) in _KINDS and not is_left_out:
                 listing[path] = status, target
         self.files = len(listing)
-        if source and self.files > FILES_MAX:
+        if source and is_limited and self.files > FILES_MAX:
             limit = f"at most {FILES_MAX:,} can be replicated while it runs"
             has = f"it has {self.files:,} files{self.busiest_folder(listing)}"
-            raise UsageError(f"{has}; {limit}: {MOVE_STOPPED}")
+            raise OverLimit(f"{has}; {limit}: remove files, or {CONVERT}")
         sizes = {path: space_of(each) for path, (each, first) in listing.items() if path == first}
         self.size_bytes = sum(sizes.values())
         self.left_bytes = self.size_bytes

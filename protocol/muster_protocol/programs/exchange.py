@@ -193,6 +193,13 @@ class SetAside(msgspec.Struct, frozen=True, array_like=True):
     wall: Wall
 
 
+class FinalStep(enum.StrEnum):
+    """The work on the final snapshot of a program that has ended."""
+
+    SEND = "send"
+    VERIFY = "verify"
+
+
 class SentReplica(msgspec.Struct, frozen=True, array_like=True):
     """A replica of a volume, as its sender knows it. `mark`: of the newest
     snapshot that is safe on that node's disk. `wall`: when that was taken. `missing_bytes`: how
@@ -209,6 +216,12 @@ class SentReplica(msgspec.Struct, frozen=True, array_like=True):
     """The newest `DataOrder.verify` that is answered."""
     is_verifying: bool = False
     """A planned move waits until this verification has ended."""
+    is_over_limit: bool = False
+    """The volume is beyond the default engine's limits for a running program."""
+    is_precopied: bool = False
+    """That node has most of the data for a move. This is no snapshot, so `mark` is unchanged."""
+    final_step: FinalStep | None = None
+    """During this step, and during a pre-copy, `missing_bytes` says how much work is left."""
 
 
 class Repair(msgspec.Struct, frozen=True, array_like=True):
@@ -312,6 +325,8 @@ class DataOrder(msgspec.Struct, frozen=True, array_like=True):
     """A rollback may still discard these data. So the instance does not get its address yet."""
     rules: DataRules | None = None
     """Set for a volume in an image."""
+    precopy: bool = False
+    """The program is about to move. If it is too large for a snapshot, copy it while it runs."""
 
 
 class RunInstance(msgspec.Struct, frozen=True, array_like=True, tag="run"):

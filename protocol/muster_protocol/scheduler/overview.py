@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from muster_protocol.base.wire.framing import Decoder
-from muster_protocol.programs.exchange import Gpu, HostData, InstanceState, Phase
+from muster_protocol.programs.exchange import FinalStep, Gpu, HostData, InstanceState, Phase
 from muster_protocol.programs.images import HostImage, ImageLookup
 from muster_protocol.programs.reasons import Cause, Code, Reason, cause_of
 from muster_protocol.programs.records import Allocation, Fence, NewestReplica, Program, ProgramName
@@ -119,6 +119,8 @@ class DataView(msgspec.Struct, frozen=True, array_like=True):
     """Why the final snapshot of its last run has not arrived on a host."""
     failed_on: tuple[str, ...] = ()
     cause: Cause | None = None
+    is_over_limit: bool = False
+    """It was too large for a snapshot when its program last ran, so a stop may take long."""
 
     @property
     def reason(self) -> Reason:
@@ -200,6 +202,19 @@ def is_gated(overview: Overview, name: str) -> bool:
     """Whether a program's version is on trial, and its replicas keep the snapshot from before."""
     rollout = overview.rollouts.get(name)
     return rollout is not None and rollout.is_gated
+
+
+def final_snapshot_note(overview: Overview, instance: InstanceView) -> str:
+    """Describe the work on an instance's final snapshot; "" if none is under way."""
+    report = overview.data.get(instance.name, DataView()).hosts.get(
+        NodeId(instance.allocation.node)
+    )
+    if report is None or instance.state is None or instance.state.phase is not Phase.STOPPING:
+        return ""
+    steps = [each.final_step for each in report.replicas]
+    if FinalStep.SEND in steps:
+        return "sending the final snapshot"
+    return "verifying the final snapshot" if FinalStep.VERIFY in steps else ""
 
 
 def gpus_in_use(overview: Overview) -> Mapping[str, int]:

@@ -25,7 +25,13 @@ from muster_protocol.programs.schedule import next_run, run_due
 from muster_protocol.scheduler.gpus import is_queued
 from muster_protocol.scheduler.instances import CLOCK_SKEW_S, FAILURES_MAX, STABLE_S, has_failed
 from muster_protocol.scheduler.kinds import kind_of
-from muster_protocol.scheduler.overview import DataView, InstanceView, Overview, unfenced
+from muster_protocol.scheduler.overview import (
+    DataView,
+    InstanceView,
+    Overview,
+    final_snapshot_note,
+    unfenced,
+)
 from muster_protocol.scheduler.progress_notes import health_note, reworded
 from muster_protocol.scheduler.rollout import MIN_HEALTHY_S
 from muster_protocol.types import NodeId, Severity
@@ -96,6 +102,7 @@ def problems_of_programs(
                     next_step = f"muster data use {instance.name} {names.get(best, best[:8])}"
                     problems[:] = [replace(each, next=next_step) for each in problems]
                 by_subject[f"data:{instance.name}"] = [
+                    *_of_downtime(program, instance, overview, wall),
                     *_of_obstacles(program, instance, view),
                     *_of_replicas(program, instance, view, names, wall),
                     *_of_lost_changes(program, instance, overview, names),
@@ -270,6 +277,19 @@ def _of_notes(program: Program, instance: InstanceView, wall: float) -> Iterator
             severity = Severity.WARNING
         text = f"{instance.name}: {reworded(instance.reason)}"
         yield _problem(instance, severity, text, "muster explain", wall)
+
+
+def _of_downtime(
+    program: Program, instance: InstanceView, overview: Overview, wall: float
+) -> Iterator[Problem]:
+    """A service with a volume beyond the limits, from its stop until it runs again."""
+    name = instance.name
+    is_up = instance.epoch and instance.state and instance.state.phase is Phase.RUNNING
+    if overview.data[name].is_over_limit and not is_up and not program.task.once:
+        step = final_snapshot_note(overview, instance)
+        text = f"{name} is down, and its volume is too large for a quick move"
+        text += f": {step}" if step else ""
+        yield Problem(f"data:{name}", "", Severity.ERROR, text, f"muster ps {name}", wall)
 
 
 def _of_obstacles(program: Program, instance: InstanceView, view: DataView) -> Iterator[Problem]:

@@ -149,6 +149,8 @@ class Replicas:
         """By program: the epoch of its last run, and the hosts that took no copy since."""
         self._failures: dict[str, dict[str, str]] = {}
         """`DataView.failure`, by program and name of the host."""
+        self._over_limit: dict[str, bool] = {}
+        """`DataView.is_over_limit`, by program."""
         self._wanted_replicas: dict[InstanceKey, None] = {}
         """Those for which the last decision has called `request_replica`."""
         self.hand_overs: dict[str, HandOver] = {}
@@ -177,6 +179,11 @@ class Replicas:
             wall=wall,
         )
         changes = self._events.new(self._hosts.name, wall)
+        self._over_limit = {
+            name: True
+            for name, is_over in self._over_limit.items()
+            if is_over and name in self._stored.programs
+        }
         self.waits = {}
         self.orders = {}
         self._previous_hand_overs = self.hand_overs
@@ -191,6 +198,7 @@ class Replicas:
             report = self._report(allocation, instance[0])
             changes += self._store_newest(instance[0], entry.revision, allocation, report)
             self._note_failure(instance[0], entry, report)
+            self._note_limit(instance[0], entry, report)
             is_trial = self._stored.is_gated(instance)
             to = tuple[NodeId, ...]()
             if not is_trial:  # else the replicas keep the snapshot from before
@@ -204,9 +212,29 @@ class Replicas:
                 verify=self._verify.get((instance[0], entry.revision), 0),
                 is_trial=is_trial,
                 rules=program.record.image_rules,
+                precopy=self._needs_precopy(instance, program.record),
             )
         self._wanted_replicas = {}
         return changes
+
+    def _note_limit(self, name: str, entry: StoredRecord[Allocation], report: HostData) -> None:
+        """Remember that a volume is beyond the limits, until its program runs without problems."""
+        state = self._sessions.workers[entry.record.session].states.get(entry.revision)
+        if any(each.is_over_limit for each in report.replicas):
+            self._over_limit[name] = True
+        elif state is not None and state.phase is Phase.RUNNING and not report.problem:
+            self._over_limit[name] = False
+
+    def _needs_precopy(self, instance: InstanceKey, program: Program) -> bool:
+        """Whether a program has to end on its host, but is too large for a snapshot."""
+        allocation = self._stored.allocations[instance].record
+        node = allocation.node
+        return self._over_limit.get(instance[0], False) and (
+            instance in self._stored.moves
+            or allocation.version != program.version
+            or self._hosts.drains(node)
+            or bool(self._hosts.why_not_here(instance[0], program, node))
+        )
 
     def _note_failure(self, name: str, entry: StoredRecord[Allocation], report: HostData) -> None:
         """Remember why a final snapshot has failed. The next run replaces this report."""
@@ -276,6 +304,9 @@ class Replicas:
         hosts = self._hosts
         node = entry.record.node
         sent = {each.node: each.why_not for each in report.replicas}
+        needs_precopy = self._needs_precopy(instance, program)
+        if needs_precopy:  # these hosts do not refuse, and must not be replaced during the copy
+            sent |= {each.node: "" for each in report.replicas if each.is_over_limit}
         receivers = self._receivers.get(instance)
         if receivers is None or receivers.epoch != entry.revision:
             receivers = Receivers(entry.revision, tuple(sent))
@@ -308,7 +339,9 @@ class Replicas:
             receivers.choose(others, wanted, boot_s=self._known.boot_s, now=now)
         move = self._stored.moves.get(instance)
         more = [each for each in self._known.members if move and hosts.name(each) == move.record]
-        return tuple(dict.fromkeys(each for each in (*receivers.to, *more) if each != node))
+        # The program would stay down until every other receiver has caught up, too.
+        to = more if needs_precopy and more else (*receivers.to, *more)
+        return tuple(dict.fromkeys(each for each in to if each != node))
 
     # --- programs that should start, or move ------------------------------------------------
 
@@ -494,7 +527,7 @@ class Replicas:
         """These choices, with the reason of each host that may not get the program because of its
         data."""
         if allocation.session:
-            lacks = self._lacks(instance, allocation)
+            lacks = self._lacks(instance, allocation) | self._lacks_precopy(instance, allocation)
         elif allocation.origin and self._hosts.is_checking(allocation.node, instance[0], program):
             # Its last host may have edits. Nothing else waits for a host that is drained.
             lacks = dict.fromkeys((each.node for each in choices), say(Code.UNCHECKED))
@@ -536,6 +569,21 @@ class Replicas:
                 lacks[each.node] = copying(self._hosts.name(each.node), each.missing_bytes)
         return lacks | {NodeId(allocation.node): ""}
 
+    def _lacks_precopy(self, instance: InstanceKey, allocation: Allocation) -> dict[NodeId, Reason]:
+        """Replaces the reasons of `_lacks` for the move of a volume beyond the limits. The program
+        runs until all receivers have their pre-copy, because each gets the final snapshot."""
+        order = self.orders.get(self._stored.allocations[instance].revision, DataOrder())
+        replicas = self._report(allocation, instance[0]).replicas
+        affected = [each for each in replicas if each.is_over_limit]
+        pending = [each for each in affected if each.node in order.to and not each.is_precopied]
+        ready = order.to if order.precopy and not pending else ()
+        return {
+            each.node: ""
+            if each.node in ready
+            else copying(self._hosts.name(each.node), each.missing_bytes)
+            for each in affected
+        }
+
     def views(self, sync: str, *, verify: bool = False) -> dict[str, DataView]:
         """All that users may see. `sync`: somebody wants a snapshot of this program at once.
         `verify`: after a scrub."""
@@ -567,5 +615,6 @@ class Replicas:
                 verify=self._verify.get((name, receivers.epoch), 0) if receivers else 0,
                 failure="; ".join(f"{host}: {text}" for host, text in failures.items()),
                 failed_on=tuple(failures),
+                is_over_limit=self._over_limit.get(name, False),
             )
         return views

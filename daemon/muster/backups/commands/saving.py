@@ -27,7 +27,7 @@ from muster.store.commands.store import save_store
 from muster.store.disaster_recovery import state_of
 from muster.store.disk.backups import read_backup
 from muster.volumes.archives.unpack import unpack
-from muster.volumes.links import outside_archive
+from muster.volumes.links import container_mounts, outside_archive
 from muster_protocol.errors import LocalError, MusterError, StorageCorrupt, UsageError
 from muster_protocol.programs.images import reference
 from muster_protocol.programs.records import SECRETS, Program
@@ -108,7 +108,7 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
                 reason = "a new version was deployed meanwhile, and may have migrated it"
                 missing[file] = f"{reason}: repeat the backup"
             else:
-                links += _links_outside(name, stage / file, part)
+                links += _links_outside(name, programs[name], stage / file, part)
                 is_earlier = predates_trial(context, state, name)
                 volumes[name] = msgspec.structs.replace(part, predates_trial=is_earlier)
         except MusterError as error:
@@ -184,11 +184,11 @@ def _save_volume(context: Context, name: str, path: Path, timeout_s: float | Non
     )
 
 
-def _links_outside(name: str, archive: Path, part: m.VolumePart) -> list[str]:
+def _links_outside(name: str, program: Program, archive: Path, part: m.VolumePart) -> list[str]:
     """A line if symbolic links lead out of this volume. The archive is the source, because hosts
     report such links only while they replicate a volume."""
     records = unpack(m.verified(archive, part), part.directories)
-    links = outside_archive(part.directories, records)
+    links = outside_archive(part.directories, records, container_mounts(program.task))
     return [f"the files behind these links of {name}: {listed(links)}"] if links else []
 
 

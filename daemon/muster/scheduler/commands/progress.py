@@ -78,6 +78,13 @@ def activity_of(row: ProgramRow, instance: InstanceRow) -> Activity | None:
     node = instance.node
     if code_of(instance.reason) is Code.UNRESPONSIVE:
         return Activity(name=name, text=f"{node} does not answer: waiting for the failover")
+    is_copying = code_of(instance.reason) is Code.COPYING
+    if instance.state == "stopping" and instance.volume_bytes and not is_copying:
+        total = instance.volume_bytes if instance.missing_bytes else 0
+        done = total - instance.missing_bytes  # of the final snapshot, which the note describes
+        return Activity(
+            name=name, text=instance.note, timeout_s=WORK_TIMEOUT_S, done=done, total=total
+        )
     if instance.state == "stopping" or instance.is_leaving:
         stop_s = row.program.task.stop_within_s if row.program is not None else 0.0
         limit = f", for up to {short_duration(stop_s)}" if stop_s > SLOW_STOP_S else ""

@@ -43,6 +43,7 @@ from muster_protocol.scheduler.overview import (
     InstanceView,
     Overview,
     choices_now,
+    final_snapshot_note,
     gpus_in_use,
 )
 from muster_protocol.scheduler.placement import NO_WORKER, Choice, is_refusal, mismatch, reasons
@@ -292,7 +293,9 @@ class ProgramRows:
             state = "waiting" if view.state is None else state
         # For an idle instance, `ended` and `next_wall` say more than the note.
         is_idle = state == "scheduled" or (program is not None and is_over(program, allocation))
-        note = "" if is_idle else view.reason or problem
+        is_unresponsive = code_of(problem) is Code.UNRESPONSIVE
+        final_note = "" if is_unresponsive else final_snapshot_note(self._overview, view)
+        note = "" if is_idle else final_note or view.reason or problem
         if state == "scheduled" and program and program.at_boot and not program.is_paused:
             note = f"it runs after the next boot of {self._name(NodeId(view.slot))}"
         code = code_of(note)
@@ -312,7 +315,7 @@ class ProgramRows:
             is_leaving=view.epoch in self._leaving,
             gpus=allocation.gpus if view.epoch else 0,
             pulling=list(self._overview.pulling.get(view.name, ())) if code is Code.PULLING else [],
-            **(self._copied(view.name) if code is Code.COPYING else {}),
+            **(self._copied(view.name) if final_note or code is Code.COPYING else {}),
             **(_metrics(view.state) if view.state is not None and view.epoch else {}),
         )
 

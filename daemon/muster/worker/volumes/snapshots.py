@@ -250,7 +250,9 @@ class Replicator:
             self._number += 1
             number = self._number
             verify = order.verify > self._replicas[node].verify
-            await process.send(TakeSnapshot(number, _encoded(source), verify, self._begin.rules))
+            await process.send(
+                TakeSnapshot(number, _encoded(source), verify, self._begin.rules, order.precopy)
+            )
             report = await self._await_reply(node, process, number)
             if not report.why_not:
                 self._data = replace(self._data, asked=max(self._data.asked, order.asked))
@@ -267,6 +269,8 @@ class Replicator:
             interval_s = max(every_s, pause_s * len(order.to) / fraction)
         with self._clock.move_on_at(began + interval_s):
             while not self._has_ended and self._order.asked == order.asked:
+                if self._order.precopy != order.precopy:
+                    break
                 await self._changed.wait()
 
     def _forget_replaced(self) -> None:
@@ -333,6 +337,14 @@ class Replicator:
                 data = replace(
                     data, verified=report.verified, is_original=not self._begin.hands_over
                 )
+        # A new connection knows nothing of the limit until it has tried a snapshot.
+        keeps_reason = not report.why_not and bool(self._replicas[node].why_not)
+        self._replicas[node] = replace(
+            self._replicas[node],
+            is_over_limit=report.is_over_limit or (keeps_reason and previous.is_over_limit),
+            is_precopied=report.is_precopied,
+            final_step=report.final_step,
+        )
         if report.repairs > self._repairs.get(node, 0):
             data = replace(data, repair=Repair(node, self._clock.wall(), report.repaired))
         self._repairs[node] = report.repairs

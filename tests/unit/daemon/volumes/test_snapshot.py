@@ -120,7 +120,7 @@ def test_too_many_files_are_refused_only_while_the_program_runs(original, record
     for name in "abc":
         (original / "mail" / name).touch()
     snapshots = Snapshots(Volume(original), records.append, lambda: None)
-    why = f"it has 5 files, 4 of them in {original}/mail; at most 3 can .* stop the program"
+    why = f"it has 5 files, 4 of them in {original}/mail; at most 3 can .* --data-engine btrfs"
     with pytest.raises(UsageError, match=why):
         snapshots._send(os.getpid())
     assert not records

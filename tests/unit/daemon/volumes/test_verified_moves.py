@@ -455,7 +455,7 @@ def test_a_warning_comes_before_the_limit_on_files(here, connection, monkeypatch
     for number in range(11):
         (here / str(number)).touch()
         report = connection.snapshot()
-        assert bool(report.warning) is (number >= 5)
+        assert ("--data-engine btrfs" in report.warning) is (number >= 5)
         assert bool(report.why_not) is report.is_lasting is (number >= 8)
     assert connection.finish().mark == SEALED
 

@@ -8,7 +8,14 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
-from muster_protocol.programs.exchange import HostData, InstanceState, Phase, SentReplica, SetAside
+from muster_protocol.programs.exchange import (
+    FinalStep,
+    HostData,
+    InstanceState,
+    Phase,
+    SentReplica,
+    SetAside,
+)
 from muster_protocol.programs.reasons import Code
 from muster_protocol.programs.records import (
     LIVE,
@@ -367,3 +374,19 @@ def test_an_agent_that_may_take_long_to_stop_is_listed(within_s: float) -> None:
         "wiki: it takes no calls while its running actions finish, for up to 120 s (--stop-after)"
     )
     assert [each.text for each in found] == ([text] if within_s > 10 else [])
+
+
+def test_a_program_beyond_the_limits_is_an_error_until_it_runs_again() -> None:
+    def in_phase(phase: Phase) -> InstanceView:
+        return replace(runs(node=HOST), state=InstanceState("wiki", "0", 7, phase, 1.0))
+
+    ordinary = sends(0.0, final_step=FinalStep.VERIFY)
+    large = replace(ordinary, is_over_limit=True)
+    text = "wiki is down, and its volume is too large for a quick move"
+    assert of_data(in_phase(Phase.STOPPING), large) == [
+        ("error", f"{text}: verifying the final snapshot", "muster ps wiki")
+    ]
+    for instance in (in_phase(Phase.ENDED), waits(ended=FAILED), in_phase(Phase.STARTING)):
+        assert ("error", text, "muster ps wiki") in of_data(instance, large)
+    assert of_data(in_phase(Phase.RUNNING), large) == []
+    assert of_data(in_phase(Phase.STOPPING), ordinary) == []
