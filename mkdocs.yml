@@ -62,6 +62,7 @@ nav:
       - Volumes: docs/programs/volumes.md
       - Large volumes: docs/programs/large-volumes.md
       - Snapshots: docs/programs/snapshots.md
+      - Change a volume's engine: docs/programs/conversion.md
       - DNS names: docs/programs/dns-names.md
       - Resolvers and proxies: docs/programs/resolvers-and-proxies.md
       - PostgreSQL: docs/programs/postgresql.md

@@ -12,8 +12,15 @@ from pathlib import Path
 
 import msgspec
 
-from muster.volumes.engines import look, prepare, receive, send, tend
-from muster.volumes.messages import HEARTBEAT_INTERVAL_S, MESSAGE_BYTES_MAX, Begin, Report, reason
+from muster.volumes.engines import copy_ahead, look, prepare, receive, send, tend
+from muster.volumes.messages import (
+    HEARTBEAT_INTERVAL_S,
+    MESSAGE_BYTES_MAX,
+    Begin,
+    Report,
+    next_order,
+    reason,
+)
 from muster_protocol.errors import MusterError
 
 
@@ -34,6 +41,10 @@ def main(kind: str, path: str, descriptor: str = "-1") -> None:
                 send_report(prepare(directory, begin))
             case "look":
                 send_report(look(directory, begin, _make_heartbeat(begin)))
+            case "convert" if (order := next_order(0)) and order.processes:
+                threading.Thread(target=_end_with_worker, daemon=True).start()
+                copy_ahead(directory, begin, order.processes, send_report)
+                send_report(Report())
             case "tend":
                 tend(directory, begin, send_report)
     except (MusterError, OSError) as error:

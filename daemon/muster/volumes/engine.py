@@ -74,8 +74,9 @@ class Engine(abc.ABC):
         """Yield a temporary folder, and paths of the directories into which it can be renamed."""
 
     @abc.abstractmethod
-    def retire(self) -> None:
-        """Set aside all that this engine stores, because another one has the volume from now on."""
+    def retire(self, *, is_converted: bool = False) -> None:
+        """Set aside all that this engine stores, because another one has the volume from now on.
+        `is_converted`: that one lacks nothing, so nobody has to be warned."""
 
     def check_start(self, report: Report) -> None:
         """Errors: LocalError if the program must not start with this volume."""

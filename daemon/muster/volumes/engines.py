@@ -16,6 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from muster.base.process_tree import Source
 from muster.volumes import conversion
 from muster.volumes.btrfs.engine import BtrfsEngine
 from muster.volumes.btrfs.store import read_catalog
@@ -24,7 +25,7 @@ from muster.volumes.engine import Engine, OnReport
 from muster.volumes.files_engine import FilesEngine
 from muster.volumes.messages import Begin, Report
 from muster.volumes.metadata import VolumeMetadata
-from muster_protocol.errors import LocalError, Refused
+from muster_protocol.errors import LocalError, MusterError, Refused
 from muster_protocol.programs.reasons import Code, TaggedError
 from muster_protocol.programs.wording import say
 
@@ -50,10 +51,24 @@ def prepare(directory: Path, begin: Begin) -> Report:
     metadata = VolumeMetadata.of(directory, begin)
     with metadata.locked(), stored(metadata, begin) as former:
         if former.name == begin.engine:
+            conversion.discard(former)
             return former.prepare()
-        engine = ENGINES[begin.engine](metadata, begin)
-        conversion.convert(former, engine)
-        return engine.prepare()
+        return conversion.convert(former, lambda: ENGINES[begin.engine](metadata, begin))
+
+
+def copy_ahead(directory: Path, begin: Begin, source: Source, on_report: OnReport) -> None:
+    """Begin the conversion of a running program's volume, or cancel it if the engine stays."""
+    metadata = VolumeMetadata.of(directory, begin)
+    with metadata.opened(), stored(metadata, begin) as former:
+        conversion.discard(former)
+        if former.name == begin.engine:
+            return
+        (metadata.path / conversion.STAMPS).touch()
+        try:
+            conversion.copy_ahead(former, ENGINES[begin.engine](metadata, begin), source, on_report)
+        except (MusterError, OSError):
+            conversion.discard(former)  # the program may need the space
+            raise
 
 
 def tend(directory: Path, begin: Begin, on_report: OnReport, orders: int = 0) -> None:
@@ -90,9 +105,10 @@ def receive(directory: Path, descriptor: int, begin: Begin, on_report: OnReport)
             with stored(metadata, begin) as former:
                 if offer.engine not in ("", begin.engine, former.name):
                     raise LocalError("the volume is not declared with that engine here")
+                conversion.discard(former)
                 engine = ENGINES[offer.engine](metadata, replace(begin, rules=offer.rules))
                 if former.name != engine.name:
-                    conversion.make_way(former, offer)
+                    on_report = conversion.make_way(former, offer, on_report)
                 engine.receive(channel, offer, on_report)
         except (LocalError, OSError) as error:
             channel.refuse(error)

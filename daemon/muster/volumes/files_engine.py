@@ -22,6 +22,7 @@ from muster.volumes.receive import Receiver
 from muster.volumes.send import Sender
 from muster_protocol.errors import LocalError, Refused, RemoteError, StorageCorrupt
 from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
+from muster_protocol.programs.rules.storage import CONVERTED_SUFFIX
 
 
 class FilesEngine(Engine):
@@ -118,7 +119,10 @@ class FilesEngine(Engine):
         with self.metadata.stages() as stages:
             yield stages[0].resolve(), self.metadata.directories
 
-    def retire(self) -> None:
+    def retire(self, *, is_converted: bool = False) -> None:
         with contextlib.suppress(StorageCorrupt):  # a damaged replica is a reason to replace it
             replica.replay_journal(self.metadata)
+        if is_converted:
+            self.metadata.write(VolumeState())
+            self.metadata.set_aside(CONVERTED_SUFFIX)
         self.metadata.retire()

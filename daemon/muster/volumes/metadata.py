@@ -10,6 +10,7 @@ For `/srv/wiki`, that is `/srv/.wiki.muster/`:
     clock      its time stamp is the present time of this file system
     stage      the files of an import, or the snapshot of an export, while that holds the lock
     btrfs.*    the image of the btrfs engine, and its catalog
+    conversion the copy for another engine, and its stamps (`conversion`)
     aside-…    a complete former directory; its time stamp is that of its contents, or 0 if no
                program of muster has written them
 
@@ -219,7 +220,7 @@ class VolumeMetadata:
             return state
         return VolumeState() if any(any(each.iterdir()) for each in existing) else None
 
-    def set_aside(self) -> None:
+    def set_aside(self, suffix: str = "") -> None:
         """Move all directories away; the caller writes the next version. A part of one would be
         worse than nothing: an old SQLite WAL beside a newer database silently replaces newer
         rows."""
@@ -228,12 +229,12 @@ class VolumeMetadata:
         if state.mark != NO_MARK:
             wall = state.wall or _newest(self._statuses().values())
         name = time.strftime("aside-%Y%m%d-%H%M%S")
-        if any((path / name).exists() for path in self.paths):
+        if any((path / (name + suffix)).exists() for path in self.paths):
             name += f".{time.time_ns() % 10**9:09}"
         for directory, path in zip(self.directories, self.paths, strict=True):
             if directory.exists():
                 os.utime(directory, (wall, wall))
-                directory.rename(path / name)
+                directory.rename(path / (name + suffix))
                 sync_directory(path)
                 sync_directory(directory.parent)
 

@@ -63,7 +63,7 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
     commands: Commands
     processes: Processes
     addresses: Addresses
-    inspect_volume: Callable[[CheckProgram], Awaitable[str]]
+    inspect_volume: Callable[[CheckProgram], Awaitable[Reason]]
     """Returns why this host takes no replica; "" if it does."""
     is_inspecting: Callable[[str], bool]
     """Whether `inspect_volume` still makes progress for this program."""

@@ -42,6 +42,8 @@ class Code(enum.StrEnum):
     GPUS_RESERVED = "gpus-reserved"
     NO_REPLICA = "no-replica"
     COPYING = "copying"
+    CONVERTING = "converting"
+    CANNOT_CONVERT = "cannot-convert"
     REPLICA_CHANGED = "replica-changed"
     OTHER_DIRECTORIES = "other-directories"
     UNRESPONSIVE = "unresponsive"

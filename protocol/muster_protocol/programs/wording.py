@@ -24,6 +24,8 @@ SENTENCES: Final = {
     Code.GPUS_RESERVED: "its free GPUs are reserved for programs that come first",
     Code.NO_REPLICA: "it has no replica of its volume yet",
     Code.COPYING: "its data go there first{left}",
+    Code.CONVERTING: "converting its volume ({detail})",
+    Code.CANNOT_CONVERT: "its volume cannot be converted: {detail}",
     Code.REPLICA_CHANGED: "somebody has changed the replica: {path}",
     Code.OTHER_DIRECTORIES: "the program is about to get another directory",
     Code.UNRESPONSIVE: "musterd does not answer there",

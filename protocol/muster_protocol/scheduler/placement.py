@@ -53,7 +53,7 @@ NAMED_MAX: Final = 3
 """A note names no more hosts that have the same reason. `muster explain` names all."""
 
 _PROGRESS: Final = (Code.PULLING, Code.LOAD_BLOCKED, Code.UNCHECKED, Code.CHECK_HANGS, Code.COPYING)
-_TRANSIENT: Final = (*_PROGRESS, *LOADS, Code.AWAITS_CHOSEN_HOST)
+_TRANSIENT: Final = (*_PROGRESS, *LOADS, Code.AWAITS_CHOSEN_HOST, Code.CONVERTING)
 
 Strategy = Literal["weighted", "least_connections", "round_robin"]
 

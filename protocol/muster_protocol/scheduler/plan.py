@@ -321,8 +321,7 @@ class Plan:
             decision.notes[instance] = note
             return None
         may_wait = waited_s < kind.check_timeout_s
-        for constraint in self._constraints[name]:
-            may_wait |= constraint.needs_all_answers
+        may_wait |= any(each.needs_all_answers for each in self._constraints[name])
         # The usual case: the first that fits is best.
         if self._favours_no_host(instance, allocation):
             best = self._hosts.best(name, program)
@@ -332,6 +331,8 @@ class Plan:
                 decision.notes[instance] = say(Code.CHECKING)
                 return None
         choices = self.choices(instance, allocation)
+        if self._awaits_conversion(instance, allocation, choices):
+            return None
         fitting = [choice for choice in choices if not choice.why_not]
         is_refused = all(is_refusal(choice.why_not) for choice in choices)
         if not (fitting or is_refused):
@@ -354,6 +355,19 @@ class Plan:
             if move is not None and choice.name == move.record:
                 return choice
         return kind.pick_host(decision, instance, allocation, fitting)
+
+    def _awaits_conversion(
+        self, instance: InstanceKey, allocation: Allocation, choices: list[Choice]
+    ) -> bool:
+        """Whether an instance stays, because its host has not copied its volume for a new engine.
+        Another host would have to copy all of it while the program is down."""
+        reason = next((each.why_not for each in choices if each.node == allocation.node), "")
+        if code_of(reason) not in (Code.CONVERTING, Code.CANNOT_CONVERT):
+            return False
+        self._decision.notes[instance] = reason
+        if is_refusal(reason):
+            self._decision.refused[instance] = None
+        return True
 
     def _wait(self, instance: InstanceKey, allocation: Allocation, choices: list[Choice]) -> Reason:
         """Let an instance wait that none of these hosts takes now. Returns its note."""

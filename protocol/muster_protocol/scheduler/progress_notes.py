@@ -24,7 +24,7 @@ _WAITS: Final = (Code.CHECKING, Code.NEW_LEADER, Code.FORMER_CLUSTER, Code.FENCI
 class Step(msgspec.Struct, frozen=True):
     """What the cluster does for an instance. `kind`: "check" while it waits for hosts to answer."""
 
-    kind: Literal["check", "pull", "copy", "import", "queue"]
+    kind: Literal["check", "pull", "copy", "convert", "import", "queue"]
     text: str
 
 
@@ -45,6 +45,8 @@ def step_of(note: Reason, *, pulling: Sequence[str] = (), size_bytes: int = 0) -
         return Step("check", say(Code.CHECKING).text)
     if code is Code.CHECK_HANGS:
         return Step("check", f"{say(Code.CHECKING)}: {SLOW_CHECK} a host")
+    if code is Code.CONVERTING:
+        return Step("convert", note.text)
     if code is Code.COPYING:
         what = format_value(size_bytes, "bytes") if size_bytes else note.cause.detail
         receiver = note.cause.host or "another host"

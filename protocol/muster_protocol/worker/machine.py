@@ -587,6 +587,8 @@ class WorkerMachine:
             return
         if fit.runs_unit:  # somebody should stop the unit: see that soon
             self._fit_at[key] = now + FAST_FIT_INTERVAL_S
+        if code_of(fit.reason) is Code.CONVERTING:
+            self._fit_at[key] = now + FAST_FIT_INTERVAL_S
         if code_of(fit.reason) in (*LOADS, Code.LOAD_BLOCKED):
             self._fit_at[key] = now + PENDING_FIT_INTERVAL_S
         if self._fits.get(key) != fit:

@@ -17,7 +17,7 @@ from muster.base.process_tree import Source
 from muster.volumes.btrfs import mounting, subvolumes, tools
 from muster.volumes.btrfs.receive import Receiver
 from muster.volumes.btrfs.send import Sender
-from muster.volumes.btrfs.store import CATALOG, Store, priority
+from muster.volumes.btrfs.store import CATALOG, Store, new_id, priority
 from muster.volumes.btrfs.upkeep import Upkeep
 from muster.volumes.channel import Channel, Offer
 from muster.volumes.engine import Engine, OnReport, give_to_user
@@ -25,6 +25,7 @@ from muster.volumes.messages import Begin, Report, next_order, reason
 from muster.volumes.metadata import VolumeMetadata, VolumeState
 from muster_protocol.errors import LocalError, MusterError
 from muster_protocol.programs.records import LIVE, VolumeVersion
+from muster_protocol.programs.rules.storage import CONVERTED_SUFFIX
 
 SEARCHED_FOLDERS_MAX: Final = 500
 SEARCHED_FOLDER_BYTES_MAX: Final = 500
@@ -150,13 +151,21 @@ class BtrfsEngine(Engine):
         finally:
             tools.run("rm", "-rf", folder)
 
-    def retire(self) -> None:
+    def retire(self, *, is_converted: bool = False) -> None:
         store = self.store
+        # The warning about changes that no other host has goes on, with the path of the image.
+        walls = [each.stat().st_mtime for each in store.top.glob("aside-*")]
+        if not is_converted:
+            walls.append(store.report(store.catalog()).wall)
+        wall = max(walls, default=0.0)
         mounting.release(store.top)
-        aside = store.folder / store.new_aside().name
-        aside.mkdir(exist_ok=True)
+        aside = store.folder / (store.new_aside().name + ("" if walls else CONVERTED_SUFFIX))
+        if aside.exists():
+            aside = aside.with_name(aside.name.replace("-", f"-{new_id()}-", 1))
+        aside.mkdir()
         for file in (store.image.file, store.folder / CATALOG):
             file.rename(aside / file.name)
+        os.utime(aside, (wall, wall))
         sync_directory(aside)
         sync_directory(store.folder)
 

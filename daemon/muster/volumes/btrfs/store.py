@@ -3,6 +3,7 @@
     live/         the writable subvolume, with a folder for each directory of the volume
     snapshots/    the read-only ones, as the catalog lists them
     stage/        a new volume that is not complete yet
+    conversion/   the copy of a volume that still has the default engine
     aside-…/      former volumes, which only an operator deletes
 
 No snapshot is ever made writable: an edited parent gives a wrong replica without any error. A
@@ -65,13 +66,21 @@ class Store:
 
     def open(self) -> None:
         """Mount the image, and create it if there is none."""
-        with self._locked():
+        with self.locked():
             if not self.image.file.exists():
                 mounting.release(self.top)  # somebody has deleted a mounted image
                 self.save(Catalog(new_id(), scrubbed_wall=time.time()))
                 self.image.create(self.rules.size_bytes, nocow=self.rules.nocow)
             self.image.mount()
             self.snapshots.mkdir(mode=0o700, exist_ok=True)
+
+    def delete_if_empty(self) -> None:
+        """Delete the image, unless it has a volume, a snapshot, or data that are kept aside."""
+        with self.locked():
+            if [*self.top.iterdir(), *self.snapshots.iterdir()] == [self.snapshots]:
+                mounting.release(self.top)
+                self.image.file.unlink()
+                (self.folder / CATALOG).unlink()
 
     def directories(self, subvolume: Path) -> list[Path]:
         """The directories of the volume in a subvolume."""
@@ -101,13 +110,13 @@ class Store:
     @contextlib.contextmanager
     def edited(self) -> Iterator[Catalog]:
         """The catalog, which is saved after this block. One process at a time is in it."""
-        with self._locked():
+        with self.locked():
             catalog = self.catalog()
             yield catalog
             self.save(catalog)
 
     @contextlib.contextmanager
-    def _locked(self) -> Iterator[None]:
+    def locked(self) -> Iterator[None]:
         with (self.folder / "btrfs.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             yield
@@ -214,17 +223,21 @@ class Store:
 
     def adopt_stage(self, catalog: Catalog, state: VolumeState) -> None:
         """Set the volume aside, and make `stage` the live subvolume."""
+        self.adopt(self.stage, catalog, state)
+        self.bind()
+
+    def adopt(self, subvolume: Path, catalog: Catalog, state: VolumeState) -> None:
+        """As `adopt_stage`, for any subvolume, and without a change to the directories."""
         self.set_aside(catalog)
         self.save(catalog)
         subvolumes.delete(self.live)  # as in `promote`
-        self.stage.rename(self.live)
+        subvolume.rename(self.live)
         subvolumes.sync(self.top)
         catalog.state = replace(state, more=self.metadata.more)
         catalog.has_live = True
         catalog.lineage = new_id()
         catalog.verified = 0.0
         self.save(catalog)
-        self.bind()
 
     # --- snapshots ----------------------------------------------------------------------------
 

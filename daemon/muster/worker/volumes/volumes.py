@@ -30,6 +30,7 @@ from muster.volumes.messages import Begin, Report
 from muster.volumes.metadata import IMAGE, folder_of
 from muster.worker import systemctl
 from muster.worker.instances import NOT_STARTED, ExitStatus, OrderedInstance, not_allowed
+from muster.worker.volumes.conversions import Converter
 from muster.worker.volumes.snapshots import PROGRESS_TIMEOUT_S, Connected, Replicator, started
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import LocalError
@@ -40,6 +41,7 @@ from muster_protocol.programs.exchange import (
     DataStreamWanted,
     HostData,
 )
+from muster_protocol.programs.reasons import Reason
 from muster_protocol.programs.records import LIVE, DataRules, Task
 from muster_protocol.types import NodeId
 from muster_protocol.worker.machine import FIT_INTERVAL_S
@@ -74,6 +76,7 @@ class Volumes:
         self._progress_at: dict[str, float] = {}
         """The last heartbeat of the process that inspects a volume."""
         self._running: dict[str, Replicator] = {}
+        self._converters: dict[str, Converter] = {}
         self._receiving: dict[str, trio.CancelScope] = {}
         self._sending: dict[str, tuple[CheckProgram, trio.CancelScope]] = {}
         """The volumes of programs that do not run, on their way to other hosts."""
@@ -116,7 +119,7 @@ class Volumes:
 
     # --- checks -------------------------------------------------------------------------------
 
-    async def inspect(self, check: CheckProgram) -> str:
+    async def inspect(self, check: CheckProgram) -> Reason:
         """Find out what this host has, unless that is known. Returns why it takes no replica."""
         name = check.name
         previous = self._checks.get(name)
@@ -158,7 +161,15 @@ class Volumes:
                 self._apply_report(name, report)
         self._checks[name] = check
         self._checked_at[name] = self._clock.now()
-        if check.rules is None:
+        reason = await self._why_no_image(check, first)
+        if converter := self._converters.get(name):
+            self._has_images |= bool(check.task.data_engine)
+            return converter.check(check, reason)
+        return reason
+
+    async def _why_no_image(self, check: CheckProgram, first: Path) -> str:
+        converter = self._converters.get(check.name)
+        if check.rules is None or (converter and converter.is_copying(check)):
             return ""
         try:
             return await trio.to_thread.run_sync(why_no_image, first, check.rules.size_bytes)
@@ -392,6 +403,8 @@ class Volumes:
             on_change=functools.partial(self._update, name),
         )
         self._running[name] = replicator
+        converter = Converter(run.task.data_engine, replicator.source, self._clock)
+        self._converters[name] = converter
         try:
             self._end_transfers(name)
             self._end_readers(name)
@@ -409,12 +422,22 @@ class Volumes:
             async with trio.open_nursery() as nursery:
                 directory = self._directory(run.task)
                 nursery.start_soon(replicator.run, self._known[name], directory, begin)
-                status = await run_processes()
-                killed()
-                replicator.end()
+                async with trio.open_nursery() as converting:
+                    converting.start_soon(converter.run, directory, begin)
+                    status = await run_processes()
+                    killed()
+                    replicator.end()
+                    converting.cancel_scope.cancel()
+                if converter.is_ready and not self._is_replicated(name, run.epoch):
+                    nursery.cancel_scope.cancel()  # the final snapshot would be a full copy
             return status
         finally:
             del self._running[name]
+            del self._converters[name]
+
+    def _is_replicated(self, name: str, epoch: int) -> bool:
+        replicas = self._known[name].replicas
+        return any(each.mark.term == epoch and not each.why_not for each in replicas)
 
     def follow(self, name: str, order: DataOrder | None) -> None:
         """See `InstanceVolume`."""

@@ -23,6 +23,9 @@ SIZE_BYTES_MIN: Final = 256 * 2**20
 RETAINED_MAX: Final = 500
 """Each transfer lists all snapshots, and btrfs deletes more slowly with each one."""
 
+CONVERTED_SUFFIX: Final = "-converted"
+"""It ends the name of a volume that is kept aside only because another engine has replaced it."""
+
 
 def frozen_fraction_max(engine: str) -> float:
     """The fraction of the time for which snapshots may freeze a program."""
