@@ -16,8 +16,7 @@ from muster.control.cli.parser import Parser
 from muster.runtime.queue import Queue
 from muster_protocol import limits
 from muster_protocol.membership.config import MembershipConfig
-from muster_protocol.programs.records import DIRECTORIES_MAX, DataRules, Health
-from muster_protocol.programs.rules.storage import frozen_fraction_max
+from muster_protocol.programs.records import DIRECTORIES_MAX, DataRules, Health, frozen_fraction_max
 from muster_protocol.store import leases, reserve
 
 PAGE = (Path(__file__).parents[2] / "docs/reference/limits.md").read_text(encoding="utf-8")
@@ -250,7 +249,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "changes read during a freeze": [daemon("volumes.snapshot:BUFFERED_BYTES_MAX")],
         "time between snapshots": [DataRules().every_s,
                                    100 * frozen_fraction_max("")],
-        "time between snapshots on btrfs": [protocol("programs.rules.storage:BTRFS_INTERVAL_S"),
+        "time between snapshots on btrfs": [protocol("programs.records:BTRFS_INTERVAL_S"),
                                             100 * frozen_fraction_max("btrfs")],
         "smallest btrfs image": [protocol("programs.rules.storage:SIZE_BYTES_MIN")],
         "use of a btrfs image": [100 * daemon("volumes.btrfs.upkeep:WARNING_FRACTION"),

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from muster.base.atomic_files import sync_directory
 from muster.base.process_tree import Source
 from muster.volumes import replica
-from muster.volumes.archives.live import live_snapshot
 from muster.volumes.channel import Channel, Offer
 from muster.volumes.engine import Engine, OnReport, give_to_user
+from muster.volumes.live import live_snapshot
 from muster.volumes.messages import Report
 from muster.volumes.metadata import VolumeState
 from muster.volumes.receive import Receiver

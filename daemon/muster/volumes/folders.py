@@ -11,6 +11,14 @@ from typing import Final
 
 OPEN_FOLDER: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
+IMAGE: Final = "btrfs.img"
+"""The image of the btrfs engine, in the metadata folder of the first directory."""
+
+
+def folder_of(directory: Path) -> Path:
+    """The metadata folder beside a directory."""
+    return directory.with_name(f".{directory.name}.muster")
+
 
 @contextlib.contextmanager
 def opened(directory: Path, folder: PurePosixPath, *, creates: bool = False) -> Iterator[int]:

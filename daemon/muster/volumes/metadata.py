@@ -41,6 +41,7 @@ from msgspec.structs import replace
 from muster.base.atomic_files import replacing, sync_directory
 from muster.base.mounts import mounts
 from muster.volumes.files import VANISHED, space_of, walk
+from muster.volumes.folders import IMAGE, folder_of
 from muster.volumes.links import outside
 from muster.volumes.manifest import stamp_of
 from muster.volumes.messages import Begin, Report
@@ -68,13 +69,7 @@ class VolumeState(msgspec.Struct, frozen=True, omit_defaults=True):
 
 _STATES: Final = msgspec.json.Decoder(VolumeState)
 STAGE: Final = "stage"
-IMAGE: Final = "btrfs.img"
 _FOLDER: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
-
-
-def folder_of(directory: Path) -> Path:
-    """The metadata folder beside a directory."""
-    return directory.with_name(f".{directory.name}.muster")
 
 
 class VolumeMetadata:

@@ -185,6 +185,15 @@ NO_MARK: Final = VolumeVersion()
 """Of a directory that somebody else has made."""
 
 
+BTRFS_INTERVAL_S: Final = 2.0
+"""The default of `--data-every` with btrfs."""
+
+
+def frozen_fraction_max(engine: str) -> float:
+    """The fraction of the time for which snapshots may freeze a program."""
+    return 0.2 if engine == "btrfs" else 0.02
+
+
 class DataRules(Record, frozen=True, kw_only=True):
     """How a program's volume (`Task.data`) is replicated to other hosts."""
 

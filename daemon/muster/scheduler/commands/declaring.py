@@ -18,6 +18,7 @@ from muster.scheduler.commands.option_tables import from_table
 from muster.scheduler.commands.run_options import add_options, fields_of, given
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import (
+    BTRFS_INTERVAL_S,
     NAME,
     Container,
     DataRules,
@@ -26,7 +27,6 @@ from muster_protocol.programs.records import (
     Program,
     Task,
 )
-from muster_protocol.programs.rules.storage import BTRFS_INTERVAL_S
 
 if TYPE_CHECKING:
     import argparse

@@ -10,7 +10,7 @@ from typing import Final
 from muster.base.atomic_files import sync_directory
 from muster.volumes.btrfs.mounting import device_at
 from muster.volumes.btrfs.tools import PACKAGES, run, search_path
-from muster.volumes.metadata import IMAGE, folder_of
+from muster.volumes.folders import IMAGE, folder_of
 from muster_protocol.errors import LocalError
 from muster_protocol.units import format_size
 

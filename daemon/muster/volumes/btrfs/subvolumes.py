@@ -105,5 +105,5 @@ def sync(path: Path) -> None:
 
 def nested(path: Path) -> list[bytes]:
     """The subvolumes in this one, from the top of the file system. Errors: also LocalError."""
-    lines = run("btrfs", "subvolume", "list", "-o", path).splitlines()
-    return [line.partition(b" path ")[2] for line in lines]
+    lines = run("btrfs", "subvolume", "list", "-o", path).split(b"\n")
+    return [line.partition(b" path ")[2] for line in lines if line]

@@ -17,7 +17,7 @@ import trio
 
 from muster.base.world import Clock
 from muster.runtime.lines import Frames
-from muster.volumes.metadata import IMAGE, folder_of
+from muster.volumes.folders import IMAGE, folder_of
 from muster.worker.admission import Admission
 from muster.worker.volumes.snapshots import START_POLL_INTERVAL_S, started
 from muster.worker.volumes.volumes import Volumes

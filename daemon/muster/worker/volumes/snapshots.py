@@ -30,8 +30,12 @@ from muster_protocol.programs.exchange import (
     Repair,
     SentReplica,
 )
-from muster_protocol.programs.records import LIVE, VolumeVersion
-from muster_protocol.programs.rules.storage import BTRFS_INTERVAL_S, frozen_fraction_max
+from muster_protocol.programs.records import (
+    BTRFS_INTERVAL_S,
+    LIVE,
+    VolumeVersion,
+    frozen_fraction_max,
+)
 from muster_protocol.types import NodeId
 from muster_protocol.worker.messages import DataStream
 

@@ -26,8 +26,8 @@ from muster.base.world import Clock
 from muster.runtime.lines import Frames
 from muster.volumes.btrfs.image import why_no_image
 from muster.volumes.btrfs.mounting import release_all
+from muster.volumes.folders import IMAGE, folder_of
 from muster.volumes.messages import Begin, Report
-from muster.volumes.metadata import IMAGE, folder_of
 from muster.worker import systemctl
 from muster.worker.instances import NOT_STARTED, ExitStatus, OrderedInstance, not_allowed
 from muster.worker.volumes.conversions import Converter

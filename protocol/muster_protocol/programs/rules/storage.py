@@ -14,9 +14,6 @@ from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import DataRules, Program
 from muster_protocol.units import format_size
 
-BTRFS_INTERVAL_S: Final = 2.0
-"""The default of `--data-every` with btrfs."""
-
 SIZE_BYTES_MIN: Final = 256 * 2**20
 """In a smaller image, the reserves of btrfs leave almost nothing."""
 
@@ -25,11 +22,6 @@ RETAINED_MAX: Final = 500
 
 CONVERTED_SUFFIX: Final = "-converted"
 """It ends the name of a volume that is kept aside only because another engine has replaced it."""
-
-
-def frozen_fraction_max(engine: str) -> float:
-    """The fraction of the time for which snapshots may freeze a program."""
-    return 0.2 if engine == "btrfs" else 0.02
 
 
 def why_no_storage(program: Program) -> str:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from muster.volumes.archives import live
+from muster.volumes import live
 from muster.volumes.archives.pack import pack
 from muster.volumes.archives.unpack import unpack
 from muster.volumes.archives.volumes import replace_volume

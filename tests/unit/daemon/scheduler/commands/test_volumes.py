@@ -230,7 +230,7 @@ def test_the_options_become_rules(at: Muster, daemon: FakeDaemon, option: str) -
     (params,) = daemon.params("programs.put")
     assert params.program.task.data == "/srv/wiki"
     rules = {"every_s": 10.0, "copies": 0, "max_loss_s": 0.0, "use": "n2"}
-    assert asdict(params.program.data) == {**rules, "use_wall": 0.0}
+    assert asdict(params.program.data) == asdict(DataRules(**rules))
 
 
 @pytest.mark.parametrize("option", ["--data-replicas", "--data-copies"])
