@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from muster.control.cli.render import Block, Styled, Table, age, local_time
 from muster_protocol.health.signs import format_value
-from muster_protocol.programs.records import NO_MARK
-from muster_protocol.programs.rules.storage import CONVERTED_SUFFIX, frozen_fraction_max
+from muster_protocol.programs.records import NO_MARK, frozen_fraction_max
 from muster_protocol.units import format_duration
 
 if TYPE_CHECKING:
@@ -144,6 +143,8 @@ def replicas_text(row: DataRow, *, why: bool = True) -> str:
 
 
 def _set_aside(row: DataRow) -> list[Block]:
+    from muster_protocol.programs.rules.storage import CONVERTED_SUFFIX
+
     hint = " (the old engine's copy: you can delete it, unless you need its snapshots)"
     return [
         f"kept aside on {host.node}: {path}{hint if path.endswith(CONVERTED_SUFFIX) else ''}"
