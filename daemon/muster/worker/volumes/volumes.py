@@ -43,6 +43,7 @@ from muster_protocol.programs.exchange import (
 )
 from muster_protocol.programs.reasons import Reason
 from muster_protocol.programs.records import LIVE, DataRules, Task
+from muster_protocol.programs.rules.paths import container_mounts
 from muster_protocol.types import NodeId
 from muster_protocol.worker.machine import FIT_INTERVAL_S
 from muster_protocol.worker.messages import DATA_STREAMS, DataStream
@@ -271,6 +272,7 @@ class Volumes:
             shared=(*task.mounts, *(each.split(":")[1] for each in volumes if ":" in each)),
             scrub_every_s=section.scrub_every_s,
             scrub_bytes_per_s=section.scrub_mb_per_s * 1e6,
+            container_mounts=container_mounts(task),
             engine=task.data_engine,
             rules=rules or DataRules(),
         )
