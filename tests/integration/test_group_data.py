@@ -20,6 +20,7 @@ from muster_protocol.programs.exchange import Phase, RunInstance, StopInstance
 from muster_protocol.programs.records import ConfigFile, Health, Task
 from testkit.control_groups import delegated
 from testkit.daemons import IN_TIME_S, muster, with_workers
+from testkit.engines import needs_btrfs
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough]
 
@@ -42,6 +43,7 @@ TOML = f"""
 data = "/srv/game"
 data-every = "1s"
 prefer = "n1"
+{{engine}}
 
 [[game.members]]
 name = "ping"
@@ -54,14 +56,19 @@ command = ["sh", "-c", "exec {sys.executable} $MUSTER_FILES/player.py z a 0"]
 file = ["./player.py"]
 """
 
+BTRFS = 'data-engine = "btrfs"\ndata-size = "512M"'
 
+
+@pytest.mark.parametrize(
+    "engine", ["", pytest.param(BTRFS, marks=needs_btrfs)], ids=["files", "btrfs"]
+)
 def test_snapshots_show_all_members_at_one_moment_also_after_a_move(
-    make_cluster: Callable[..., LocalCluster], tmp_path: Path
+    make_cluster: Callable[..., LocalCluster], tmp_path: Path, engine: str
 ) -> None:
     cluster = make_cluster()
     first = with_workers(cluster)
     (tmp_path / "player.py").write_text(PLAYER)
-    (tmp_path / "game.toml").write_text(TOML)
+    (tmp_path / "game.toml").write_text(TOML.format(engine=engine))
     muster(first, "apply", "--yes", str(tmp_path / "game.toml"))
     wait_for((first.directory / "data/srv/game/z").exists, IN_TIME_S, "it does not start")
     seen = []

@@ -9,6 +9,7 @@ import pytest
 
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, wait_for
 from testkit.daemons import muster, with_workers
+from testkit.engines import needs_btrfs
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough]
 
@@ -67,6 +68,22 @@ def test_a_schedule_runs_its_earlier_command_after_a_rollback(host: LocalNode) -
     muster(host, "start", "web")
     logged = wait_for(lambda: muster(host, "logs", "-q", "web"), 20.0, "no run")
     assert logged == "first\n"
+
+
+@needs_btrfs
+def test_a_rollback_undoes_a_migration_on_btrfs(make_cluster: Callable[..., LocalCluster]) -> None:
+    cluster = make_cluster(2)
+    first = with_workers(cluster)
+    volume = "--data", "/srv/web", "--data-engine", "btrfs", "--data-size", "512M"
+    options = *volume, "--on-failure", "rollback"
+    declare(first, f"echo old >>$MUSTER_DATA/rows; {GOOD}", *options)
+    muster(first, "data", "sync", "web")
+    said = declare(first, f"echo migrated >$MUSTER_DATA/rows; {CRASHING}", *options, code=1)
+    (node,) = (each for each in cluster.nodes if f"version 1 again on {each.name}" in said)
+    assert (node.directory / "data/srv/web/rows").read_text() == "old\nold\n"
+    muster(first, "data", "sync", "web")
+    aside = cluster.directory.glob("*/data/run/muster-volumes/*/aside-*/data/rows")
+    assert {each.read_text() for each in aside} == {"migrated\n"}
 
 
 def test_a_trial_begins_although_the_host_dies_while_the_old_version_stops(

@@ -25,6 +25,9 @@ from testkit.volumes import Connection, Program, differences, never_frozen, tree
 
 IMAGE_BYTES = 256 * 2**20
 
+_WHY_NO_BTRFS = why_no_image(Path(tempfile.gettempdir(), "db"), 3 * IMAGE_BYTES)
+needs_btrfs = pytest.mark.skipif(bool(_WHY_NO_BTRFS), reason=_WHY_NO_BTRFS)
+
 
 class Host:
     """A volume of two directories. `data` is the first one."""
