@@ -27,6 +27,9 @@ PIN_EXPIRY_S: Final = 7 * DAY_S
 OUTDATED_AFTER_S: Final = 600.0
 """The same, when the image is nearly full."""
 
+PIN_RENEWAL_INTERVAL_S: Final = 60.0
+"""An idle volume's catalog is written only so often."""
+
 Stamp = tuple[str, int]
 """The uuid and the ctransid of the live subvolume. Each change of a file changes it."""
 
@@ -86,7 +89,20 @@ class Catalog(msgspec.Struct):
     def find(self, uuid: str) -> Snapshot | None:
         return next((each for each in self.snapshots if each.uuid == uuid), None)
 
+    def pin(self, host: str, pin: Pin) -> None:
+        """Record a transfer that begins now."""
+        self._clamp_pins(pin.wall)
+        last = self.pins.setdefault(host, pin)
+        if last.uuids != pin.uuids or pin.wall - last.wall > PIN_RENEWAL_INTERVAL_S:
+            self.pins[host] = pin
+
+    def _clamp_pins(self, wall: float) -> None:
+        """After a clock was set back, a pin from the future would make all others outdated."""
+        self.pins = {host: Pin(pin.uuids, min(pin.wall, wall)) for host, pin in self.pins.items()}
+
     def merge_pins(self, pins: Mapping[str, Pin]) -> None:
+        """Take over the sender's pins."""
+        self._clamp_pins(max((pin.wall for pin in pins.values()), default=0.0))
         for host, pin in pins.items():
             if host != self.host and pin.wall >= self.pins.get(host, pin).wall:
                 self.pins[host] = pin
@@ -98,8 +114,9 @@ class Catalog(msgspec.Struct):
 
     def needed(self) -> set[str]:
         """The snapshots that stay even if the image is full. During a trial, the snapshot for the
-        rollback is the `head` of the hosts that keep it."""
-        return {self.head, *(uuid for pin in self.pins.values() for uuid in pin.uuids)}
+        rollback is the `head` of the hosts that keep it. A running program needs no `head`."""
+        pinned = {uuid for pin in self.pins.values() for uuid in pin.uuids}
+        return pinned if self.has_live and self.sealed is None else {self.head, *pinned}
 
     def is_retention_due(self, keep: tuple[int, int] | None, wall: float) -> bool:
         return any(keep or ()) and wall // HOUR_S != self.retained_wall // HOUR_S

@@ -135,7 +135,8 @@ class Receiver:
             if parent is not None and not parent.is_received:
                 subvolumes.snapshot_as_received(store.path_of(parent), store.snapshots / new_id())
             if failure := self._apply(stream):
-                if self._upkeep.used_fraction() > PRUNING_FRACTION:
+                is_full = self._upkeep.used_fraction() > PRUNING_FRACTION
+                if is_full and not (parent and self._fits_full_copy(stream)):
                     raise LocalError(self._why_full())
                 return failure
             with_progress(lambda: subvolumes.sync(store.top), self._heartbeat)
@@ -156,7 +157,9 @@ class Receiver:
             assert child.process.stdin is not None
             while isinstance(message := self._channel.get(wire.REQUESTS), wire.Chunk):
                 if time.monotonic() >= tend_at:
-                    with_progress(self._upkeep.make_space, self._heartbeat)
+                    if child.process.poll() is None:
+                        with_progress(self._upkeep.make_space, self._heartbeat)
+                        self._upkeep.balancer.step()
                     self._heartbeat()
                     tend_at = time.monotonic() + HEARTBEAT_INTERVAL_S
                 with contextlib.suppress(BrokenPipeError):  # its exit code says why
@@ -164,10 +167,17 @@ class Receiver:
             child.process.stdin.close()
             failure = with_progress(child.wait, self._heartbeat)
         if failure or message != wire.StreamEnd(is_complete=True):
+            failure = failure.removeprefix(f"Chroot to {store.snapshots} ")  # despite --quiet
             return failure or "the stream is incomplete"
         if subvolumes.info(store.path_of(stream.snapshot)).uuid != stream.snapshot.uuid:
             return "the stream has another snapshot than announced"
         return ""
+
+    def _fits_full_copy(self, stream: wire.Stream) -> bool:
+        """A full copy can be smaller than an increment, which sends each new hole as zeros."""
+        self._discard_unrecorded()
+        with_progress(self._upkeep.await_free_space, self._heartbeat)
+        return stream.size_bytes <= PRUNING_FRACTION * shutil.disk_usage(self._store.top).free
 
     def _why_full(self) -> str:
         aside = min(self._store.top.glob("aside-*"), default=None)
@@ -214,6 +224,7 @@ class Receiver:
         with store.edited() as catalog:
             store.expire(catalog)
         self._upkeep.make_space()
+        self._upkeep.balancer.step()
         self._upkeep.check()
 
     # --- verification -------------------------------------------------------------------------

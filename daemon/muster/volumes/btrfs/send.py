@@ -163,7 +163,7 @@ class Sender:
                     stack.enter_context(store.reading(each))
                 may_discard = self._needs_repair or self._has_newer_replica(catalog)
                 uuids = tuple(each.uuid for each in (chain[0], head) if each)
-                catalog.pins[host] = Pin(uuids, time.time())
+                catalog.pin(host, Pin(uuids, time.time()))
             stream = wire.Stream(
                 snapshot=head,
                 parent="",

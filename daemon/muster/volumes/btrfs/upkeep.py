@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import shutil
 import time
 from typing import Final
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 from muster.base.process_tree import Source
 from muster.volumes.btrfs import subvolumes, tools
 from muster.volumes.btrfs.catalog import HOUR_S, OUTDATED_AFTER_S, Catalog, Snapshot
+from muster.volumes.btrfs.chunks import Balancer, allocation
 from muster.volumes.btrfs.store import Store
 from muster.volumes.messages import Begin, Report, reason
 from muster_protocol.errors import LocalError
@@ -51,6 +53,7 @@ class Upkeep:
         self._children = contextlib.ExitStack()
         self._scrub: tools.Child | None = None
         self._incomplete = ""
+        self.balancer = Balancer(store.top)
         self.warning = ""
         self.fault = ""
         self.pruned: Pruning | None = None
@@ -59,11 +62,13 @@ class Upkeep:
         if self._scrub is not None:  # older kernels ignore signals during a scrub
             tools.exit_code("btrfs", "scrub", "cancel", self._store.top)
         self._children.close()
+        self.balancer.close()
 
     def tend_live(self, source: Source | None) -> Report:
         """One round on the program's host. `source`: None while the program starts or stops."""
         store = self._store
         self.make_space()
+        self.balancer.step()
         if self.check():
             self._incomplete = store.why_incomplete()
         with store.edited() as catalog:
@@ -77,7 +82,6 @@ class Upkeep:
     # --- space --------------------------------------------------------------------------------
 
     def used_fraction(self) -> float:
-        """This is also 1 if only the space for metadata is used up."""
         usage = shutil.disk_usage(self._store.top)
         return usage.used / (usage.used + usage.free)
 
@@ -86,6 +90,12 @@ class Upkeep:
         store = self._store
         fix = f"delete files, or {GROW}"
         self.warning = ""
+        if os.statvfs(store.top).f_flag & os.ST_RDONLY:
+            self.warning = (
+                "its image has become read-only, and dmesg says why: "
+                "fix the cause, and restart muster-worker"
+            )
+            return
         if store.image.is_nocow() != store.rules.nocow:
             how = "without" if store.rules.nocow else "with"
             self.warning = (
@@ -103,6 +113,8 @@ class Upkeep:
                 fix += f"; {aside} is kept aside, and holds space too"
             size = format_size(shutil.disk_usage(store.top).total)
             self.warning = f"its image of {size} is {used * 100:.0f} % full: {fix}"
+        elif allocation(store.top).metadata_fraction >= WARNING_FRACTION:
+            self.warning = f"its image has little space left for metadata: {fix}"
 
     def _fills_quickly(self) -> bool:
         before, then = self._last_free

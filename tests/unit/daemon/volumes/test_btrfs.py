@@ -6,13 +6,16 @@ import contextlib
 import os
 import shutil
 import subprocess
+import time
 from random import Random
 
 import pytest
 from msgspec.structs import replace
 
+from muster.node.commands.local_cluster import wait_for
 from muster.volumes.btrfs import wire
 from muster.volumes.btrfs.catalog import HOUR_S, Catalog, Snapshot
+from muster.volumes.btrfs.chunks import allocation
 from muster.volumes.btrfs.owners import why_unequal
 from muster.volumes.btrfs.upkeep import Upkeep
 from muster.volumes.channel import Channel
@@ -201,3 +204,99 @@ def test_the_image_is_allocated_again_after_fstrim(hosts):
     assert image.stat().st_blocks * 512 < IMAGE_BYTES
     tend(a)
     assert image.stat().st_blocks * 512 >= IMAGE_BYTES
+
+
+def allocate(path, size_bytes):
+    with path.open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, size_bytes)
+
+
+@pytest.mark.parametrize("keep", [None, (24, 0)])
+def test_deleting_a_file_frees_its_space_without_a_replica(hosts, keep):
+    a = hosts[0]
+    a.rules = replace(a.rules, keep=keep)
+    allocate(a.data / "large", 230 * MIB)
+    with a.stored() as engine, engine.reading(VolumeVersion(), None):
+        (a.data / "large").unlink()
+    assert tend(a).warning == ""
+
+
+def leave_gaps_in_all_chunks(host):
+    for number in range(241):
+        allocate(host.data / f"large{number}", MIB)
+    for path in host.data.glob("large*[1-8]"):
+        path.unlink()
+    btrfs("filesystem", "sync", host.data)
+
+
+def write_metadata(host):
+    for number in range(2000):
+        (host.data / f"link{number}").symlink_to("x" * 3000)
+
+
+def test_metadata_get_the_space_that_deleted_files_have_left(hosts):
+    a = hosts[0]
+    leave_gaps_in_all_chunks(a)
+    with a.stored() as engine, contextlib.closing(Upkeep(engine.store, a.begin())) as upkeep:
+
+        def has_space():
+            upkeep.tend_live(None)
+            return allocation(a.data).unallocated_bytes > 16 * MIB
+
+        wait_for(has_space, 60, "no chunk is released")
+    write_metadata(a)
+
+
+def test_an_image_without_space_for_metadata_has_a_warning(hosts):
+    a = hosts[0]
+    leave_gaps_in_all_chunks(a)
+    with pytest.raises(OSError, match="No space"):
+        write_metadata(a)
+    assert "--data-size" in tend(a).warning
+
+
+def test_a_hole_that_is_larger_than_the_image_does_not_end_replication(hosts):
+    a, b, _ = hosts
+    with a.to(b, 1) as connection, (a.data / "sparse").open("wb", buffering=0) as file:
+        os.pwrite(file.fileno(), b"end", IMAGE_BYTES + MIB)
+        connection.snapshot()
+        file.truncate(0)
+        file.truncate(IMAGE_BYTES + 2 * MIB)
+        assert connection.finish().why_not == ""
+    assert b.prepare(2).size_bytes < 20 * MIB
+
+
+def test_increments_go_on_after_the_clock_was_set_back(hosts, sent):
+    a, b, c = hosts
+    with a.to(c, 1) as connection:
+        connection.snapshot()
+    with a.stored() as engine, engine.store.edited() as catalog:
+        next_year = time.time() + 365 * 24 * HOUR_S
+        catalog.pins = {host: replace(pin, wall=next_year) for host, pin in catalog.pins.items()}
+    with a.to(b, 1) as connection:
+        (a.data / "file").write_bytes(os.urandom(MIB))
+        connection.verify()
+        sent.clear()
+        (a.data / "new").touch()
+        a.exported()
+        tend(a)
+        connection.snapshot()
+    assert sum(sent) < MIB / 10
+
+
+def test_an_idle_volume_does_not_rewrite_the_catalog_of_its_host(hosts):
+    a, b, _ = hosts
+    catalog = a.folder / ".db.muster/btrfs.json"
+    with a.to(b, 1) as connection:
+        connection.verify()
+        versions = set()
+        for _ in range(4):
+            connection.snapshot()
+            versions.add(catalog.read_bytes())
+    assert len(versions) <= 2  # the pin is renewed once a minute
+
+
+def test_an_image_that_has_become_read_only_has_a_fix(hosts):
+    a = hosts[0]
+    subprocess.run(["mount", "-o", "remount,ro", a.data], check=True)
+    assert "read-only" in tend(a).warning
