@@ -8,6 +8,7 @@ held up by a large one. The worker starts it as
     python -m muster.volumes prepare DIRECTORY              before the program starts here
     python -m muster.volumes look DIRECTORY                 report what this host has
     python -m muster.volumes tend DIRECTORY                 while the program runs in an image
+    python -m muster.volumes convert DIRECTORY              copy the bulk for another engine
 
 Its standard input is a socket, which keeps messages apart. Over that, the worker sends one `Begin`,
 then one `TakeSnapshot` for each snapshot to `send`. The process sends a `Report` after each step.

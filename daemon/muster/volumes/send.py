@@ -208,7 +208,8 @@ class Sender:
         try:
             self._snapshot(order)
         except OverLimit:
-            self._latest = replace(self._latest, is_over_limit=True)
+            size = self._snapshots.size_bytes
+            self._latest = replace(self._latest, is_over_limit=True, size_bytes=size)
             if order.precopy and order.processes and not self._latest.is_precopied:
                 self._snapshots.precopy(order.processes)
                 self._check_receiver()

@@ -217,13 +217,13 @@ class Snapshots:
             if _type(status) in _KINDS and not is_left_out:
                 listing[path] = status, target
         self.files = len(listing)
+        sizes = {path: space_of(each) for path, (each, first) in listing.items() if path == first}
+        self.size_bytes = sum(sizes.values())
+        self.left_bytes = self.size_bytes
         if source and is_limited and self.files > FILES_MAX:
             limit = f"at most {FILES_MAX:,} can be replicated while it runs"
             has = f"it has {self.files:,} files{self.busiest_folder(listing)}"
             raise OverLimit(f"{has}; {limit}: remove files, or {CONVERT}")
-        sizes = {path: space_of(each) for path, (each, first) in listing.items() if path == first}
-        self.size_bytes = sum(sizes.values())
-        self.left_bytes = self.size_bytes
         yield from self._gone(listing)
         for path, (status, target) in listing.items():
             stamp = (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)

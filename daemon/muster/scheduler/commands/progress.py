@@ -113,6 +113,8 @@ def _noted(name: str, instance: InstanceRow) -> Activity | None:
         return None
     if step.kind == "queue":  # the jobs before it may run for days
         return Activity(name=name, text=step.text, timeout_s=math.inf)
+    if step.kind == "convert":  # a large volume takes hours
+        return Activity(name=name, text=step.text, timeout_s=math.inf, topic=step.kind)
     if step.kind == "check":
         return Activity(name=name, text=step.text)
     timeout_s = PULL_TIMEOUT_S if step.kind == "pull" else WORK_TIMEOUT_S

@@ -90,6 +90,8 @@ class Host:
         """How long a first instance takes to arrive here."""
         self.is_old = self.is_full = False
         """Its worker, or its disk, takes no instances."""
+        self.is_over_limit = False
+        """Its volumes are too large for snapshots of running programs."""
         self.is_broken = False
         """All instances fail here."""
         self.is_sick = False
@@ -168,6 +170,9 @@ class Host:
                 lacks = max(0, int(other.takes_s - at))
                 if other.is_up and other.is_full:
                     copies.append(SentReplica(other.node, why_not="its disk is full"))
+                elif other.is_up and self.is_over_limit and number != LIVE:
+                    sent = SentReplica(other.node, why_not="too many files", is_over_limit=True)
+                    copies.append(replace(sent, is_precopied=order.precopy and not lacks))
                 elif other.is_up and lacks:
                     copies.append(SentReplica(other.node, missing_bytes=lacks))
                 elif other.is_up:
@@ -662,3 +667,26 @@ def test_shards_do_not_return_to_a_host_where_they_have_failed() -> None:
     assert moved(600.0) == 0
     held = collections.Counter(each.record.node for each in cluster._stored().allocations.values())
     assert sorted(held.values()) == [32, 32]
+
+
+@pytest.mark.parametrize("command", ["move wiki/0 c", "a drained"])
+def test_a_program_beyond_the_limits_stops_only_after_its_precopy(command: str) -> None:
+    cluster = Cluster()
+    for event in ("hosts a b c", "leader", "run wiki data=wiki", "b takes 90", "c takes 90"):
+        cluster.play(event, 0.0)
+    home = cluster._by_name["a"]
+    home.is_over_limit = True
+
+    def until(at: float) -> list[str]:
+        return [line for _, lines in cluster.wait(at) for line in lines]
+
+    until(10.0)
+    assert not home.sends["wiki"].precopy
+    cluster.play(command, 10.0)
+    assert until(12.0) == []
+    (receiver,) = home.sends["wiki"].to
+    for at in range(20, 90, 10):
+        assert until(at) == []
+        assert home.sends["wiki"].to == (receiver,)
+    assert "settled" in until(100.0)
+    assert cluster._stored().allocations["wiki", "0"].record.node == receiver

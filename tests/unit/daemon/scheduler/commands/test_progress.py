@@ -21,7 +21,7 @@ from muster.client.blocking import Client
 from muster.client.errors import Unreachable
 from muster.control.cli.main import run
 from muster.control.cli.render import Terminal
-from muster.scheduler.commands.progress import Activity, Reporter
+from muster.scheduler.commands.progress import Activity, Reporter, activity_of
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.connection import Code
 from muster_protocol.control.methods import InfoResult
@@ -531,3 +531,10 @@ def test_a_hint_after_apply_names_the_file(at: Muster, daemon: FakeDaemon, tmp_p
 def test_an_unknown_value_names_its_option(at: Muster) -> None:
     outcome = at("run", "--on-failure", "revert", "--name", "web", "--", "serve")
     assert "muster run --on-failure: unknown value 'revert'" in outcome.stderr
+
+
+def test_a_stopping_instance_shows_the_progress_of_its_final_snapshot() -> None:
+    note = "verifying the final snapshot"
+    instance = on("n1", "stopping", note=note, volume_bytes=10, missing_bytes=3)
+    activity = activity_of(ProgramRow(name="wiki", state="stopping", copies=[]), instance)
+    assert (activity.text, activity.done, activity.total) == (note, 7, 10)
