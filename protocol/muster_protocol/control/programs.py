@@ -703,6 +703,8 @@ class DataRow(Result, frozen=True, kw_only=True):
     failed_on: list[str] = []
     """The hosts that `failure` is about."""
     engine: str = "files"
+    is_over_limit: bool = False
+    """It is too large for snapshots while it runs. A move or a drain copies it first."""
 
     @property
     def directories(self) -> list[str]:

@@ -282,7 +282,8 @@ def _drain(args: argparse.Namespace, context: Context) -> int:
     bound = [
         row.name
         for row in data_of(context, listed)
-        if row.node == host and not (row.kept_on or current_replicas(row))
+        if row.node == host
+        and not (row.kept_on or current_replicas(row) or (row.is_over_limit and row.rules.copies))
     ]
     if bound:
         context.terminal.note(f"no other host has the data of {', '.join(bound)}")

@@ -83,6 +83,7 @@ def data_row(overview: Overview, name: str, names: Mapping[NodeId, str]) -> Data
         warnings=list(filter(None, (here.fault, here.outside, here.warning))),
         home=allocation.node and known.label(allocation.node),
         failure=view.failure,
+        is_over_limit=view.is_over_limit,
         failed_on=list(view.failed_on),
         outside=here.outside,
         more_directories=list(program.task.more_data),

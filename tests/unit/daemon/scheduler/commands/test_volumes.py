@@ -277,6 +277,17 @@ def test_drain_asks_before_it_stops_what_has_its_data_there_only(
     assert [params.name for params in daemon.params("programs.stop")] == ["wiki"]
 
 
+def test_drain_does_not_stop_a_program_beyond_the_limits(at: Muster, daemon: FakeDaemon) -> None:
+    answer_run(daemon, replace(UP, node="n2"))
+    daemon.answers("info", InfoResult(member=a_member(1, name="n1")))
+    data = wiki(host("n1", 7, LIVE))
+    large = replace(data.programs[0], is_over_limit=True)
+    daemon.answers("programs.data", replace(data, programs=[large]))
+    daemon.answers("hosts.drain", DoneResult(message=""))
+    assert at("drain", "n1").code == 0
+    assert daemon.params("programs.stop") == []
+
+
 def test_drain_asks_nothing_if_there_is_a_replica(at: Muster, daemon: FakeDaemon) -> None:
     answer_run(daemon, replace(UP, node="n2"))
     daemon.answers("info", InfoResult(member=a_member(1, name="n1")))
