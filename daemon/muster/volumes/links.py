@@ -11,23 +11,12 @@ from typing import Final
 from muster.volumes.channel import Record, Symlink
 from muster.volumes.files import Volume
 from muster.volumes.messages import Begin, printable
-from muster_protocol.programs.records import Task
-from muster_protocol.programs.rules.paths import mounts_of
 
 NO_DATA: Final = re.compile(
     r"/(bin|boot|dev|etc|lib(32|64)?|nix|opt|proc|run|sbin|snap|sys|tmp|usr"
     r"|var/(cache|lock|log|run|tmp))(/|\Z)"
 )
 """Each host has its own programs, settings, logs and temporary files. A virtualenv links there."""
-
-
-def container_mounts(task: Task) -> tuple[dict[str, str], ...]:
-    """The `mounts_of` each container. A member's named volume is a folder of the group's volume."""
-    members = (
-        {at: source and str(Path(task.data, source)) for at, source in mounts_of(each).items()}
-        for each in task.members
-    )
-    return tuple(filter(None, (mounts_of(task), *members)))
 
 
 def outside(directories: Sequence[Path], links: Iterable[bytes], begin: Begin) -> str:

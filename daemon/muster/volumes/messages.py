@@ -74,7 +74,7 @@ class Begin(msgspec.Struct, frozen=True, omit_defaults=True):
     rules: DataRules = DataRules()
     """For the size of an image, and the snapshots that it retains."""
     container_mounts: tuple[dict[str, str], ...] = ()
-    """See `links.container_mounts`."""
+    """See `rules.paths.container_mounts`."""
 
     @property
     def sent_mark(self) -> VolumeVersion:

@@ -27,10 +27,11 @@ from muster.store.commands.store import save_store
 from muster.store.disaster_recovery import state_of
 from muster.store.disk.backups import read_backup
 from muster.volumes.archives.unpack import unpack
-from muster.volumes.links import container_mounts, outside_archive
+from muster.volumes.links import outside_archive
 from muster_protocol.errors import LocalError, MusterError, StorageCorrupt, UsageError
 from muster_protocol.programs.images import reference
 from muster_protocol.programs.records import SECRETS, Program
+from muster_protocol.programs.rules.paths import container_mounts
 from muster_protocol.scheduler.secret_files import sealed_with
 from muster_protocol.scheduler.stored import StoredReader, items
 from muster_protocol.units import short_size

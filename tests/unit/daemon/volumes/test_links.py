@@ -7,9 +7,10 @@ import os
 import pytest
 
 from muster.volumes.channel import PathMetadata, Symlink
-from muster.volumes.links import container_mounts, outside, outside_archive
+from muster.volumes.links import outside, outside_archive
 from muster.volumes.messages import Begin
 from muster_protocol.programs.records import Container, Task
+from muster_protocol.programs.rules.paths import container_mounts
 
 OTHERS = ("/mnt/media:/media", "/cache")
 SINGLE = Task(
