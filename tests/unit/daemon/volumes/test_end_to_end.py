@@ -58,7 +58,9 @@ def test_a_replica_is_complete_whenever_its_receiver_dies(tmp_path: Path, seed: 
             started("receive", metadata.directory, theirs) as (receiver, _),
         ):
             for _ in range(random.randrange(1, 4)):
-                confirmed = REPORTS.decode(sender.recv(MESSAGE_BYTES_MAX)).mark
+                while (reply := REPORTS.decode(sender.recv(MESSAGE_BYTES_MAX))).is_busy:
+                    pass  # heartbeats come first if the receiver starts slowly
+                confirmed = reply.mark
                 assert confirmed == newest
                 change(source, random)
                 number += 1
