@@ -46,6 +46,11 @@ TESTS: Final = {
         True,
         ("iproute2", "e2fsprogs", "mount", "postgresql", "redis-server"),
     ),
+    "cuts": Acceptance(
+        "--files 2000 --cuts 6 --image-mib 2048 --nocow",
+        True,
+        ("iproute2", "e2fsprogs", "mount", "postgresql", "btrfs-progs"),
+    ),
     "rollouts": Acceptance(
         "--only one/daemon/migrates,three/daemon/migrates",
         True,
@@ -69,6 +74,7 @@ PROGRAMS: Final = {
     "iproute2": "ip",
     "nftables": "nft",
     "e2fsprogs": "mkfs.ext4",
+    "btrfs-progs": "btrfs",
     "mount": "losetup",
     "postgresql": "initdb",
     "systemd-container": "systemd-nspawn",

@@ -118,11 +118,11 @@ class Bench:
         )
         program = Declared(task=task, data=rules)
         self.call("programs.put", name=ledger.name, program=program)
-        wait_for(lambda: self._fill(ledger), RECOVERY_TIMEOUT_S, f"{ledger.name} does not run")
+        wait_for(lambda: self.fill(ledger), RECOVERY_TIMEOUT_S, f"{ledger.name} does not run")
         ledger.start()
         self.ledgers.append(ledger)
 
-    def _fill(self, ledger: Ledger) -> bool:
+    def fill(self, ledger: Ledger) -> bool:
         for host in self.hosts.values():
             with contextlib.suppress(OSError), contextlib.closing(ledger.connect(host)) as made:
                 made.fill(ledger.pages)

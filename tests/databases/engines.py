@@ -49,7 +49,7 @@ class Broken(OSError):
     """The database has refused a request."""
 
 
-class _Stream:
+class Stream:
     """A connection, and what has arrived of its next answers."""
 
     def __init__(self, port: int) -> None:
@@ -75,7 +75,7 @@ def _content(page: int) -> str:
     return f"{random.getrandbits(PAGE_BYTES * 4):0{PAGE_BYTES}x}{page}"
 
 
-class _Sql(_Stream):
+class _Sql(Stream):
     """What both SQL databases have in common."""
 
     def ask(self, transaction: str) -> list[list[Any]]:
@@ -173,7 +173,7 @@ def _cells(body: bytes) -> list[str]:
     return cells
 
 
-class Redis(_Stream):
+class Redis(Stream):
     def __init__(self) -> None:
         super().__init__(6379)
 

@@ -25,6 +25,7 @@ from muster.node.commands.local_cluster import (
     launch,
     wait_for,
 )
+from muster_protocol.errors import LocalError
 from testkit.control_groups import delegated
 from testkit.namespaces import Lan, lan
 
@@ -99,16 +100,33 @@ class Host:
         """The disk of a host that runs, as this process sees it."""
         return Path(f"/proc/{self.node.pid}/root{DISK}")
 
+    @property
+    def workers_disk(self) -> Path:
+        """The same disk, with what the worker has mounted on it."""
+        assert self.node.worker is not None
+        return Path(f"/proc/{self.node.worker.pid}/root{DISK}")
+
+    def pids(self) -> list[int]:
+        files = self._group.rglob("cgroup.procs")
+        return [int(pid) for file in files for pid in file.read_text().split()]
+
     def cut_power(self) -> None:
-        """End all processes at once, and lose what the disk does not have yet. The network goes
-        first, because a host without power does not close its connections."""
-        self.cut_off()
+        """End all processes at once, and lose what the disk does not have yet.
+
+        They are frozen first and killed last, because their end would close their connections, and
+        would unmount and sync the images of volumes.
+        """
         disk = os.open(self.disk, os.O_RDONLY)
         try:
-            self._end_processes()
+            if os.fstat(disk).st_dev != Path(self._device).stat().st_rdev:
+                raise LocalError(f"{self.name} has not mounted its own disk")
+            (self._group / "cgroup.freeze").write_text("1")
             fcntl.ioctl(disk, SHUT_DOWN, LOSE_THE_LOG)
         finally:
             os.close(disk)
+        self.cut_off()
+        self._end_processes()
+        (self._group / "cgroup.freeze").write_text("0")
         mounted = Path("/sys/fs/ext4", Path(self._device).name)
         wait_for(lambda: not mounted.exists(), END_S, f"{self.name} still uses its disk")
 
