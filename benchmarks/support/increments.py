@@ -122,34 +122,44 @@ def change_files(directory: Path, count: int) -> None:
             file.write(b"changed")
 
 
-def measure_increments(top: Path, counts: Sequence[int], rounds: int, record: Record) -> None:
-    """One volume grows to each of the `counts`."""
-    rules = DataRules(size_bytes=image_bytes(counts[-1]))
+@contextlib.contextmanager
+def replicated_volume(top: Path, count: int) -> Iterator[tuple[Side, Side]]:
+    """A volume with so many files, and its replica of snapshot 1."""
+    print(f"creating and copying {count:,} files", flush=True)
+    rules = DataRules(size_bytes=image_bytes(count))
     begin = Begin(term=1, key=os.urandom(32), engine="btrfs", rules=rules)
-    source = Side(top / "source", begin)
-    replica = Side(top / "replica", begin)
-    numbers = itertools.count(1)
-    with contextlib.ExitStack() as stack:
-        for side in (source, replica):
-            stack.callback(mounting.release_all, str(side.below))
+    source = Side(top / f"source{count}", begin)
+    replica = Side(top / f"replica{count}", begin)
+    try:
         with source.process("prepare") as process:
             await_report(process, lambda _: True)
-        for before, count in itertools.pairwise([0, *counts]):
-            case = f"increment/{count}"
-            print(f"{case}: creating and copying the files", flush=True)
-            add_files(source.directory, range(before, count))
-            with connected(source, replica) as replicate:
-                replicate(next(numbers))
-            # New processes, because the peak of memory must not be that of the bulk copy.
-            with rsync_target(replica) as target, connected(source, replica) as replicate:
-                for turn in range(1 + rounds):
-                    change_files(source.directory, count)
-                    began = time.monotonic()
-                    replicate(next(numbers))
-                    between = time.monotonic()
-                    output_of("rsync", "--archive", "--delete", f"{source.directory}/", target)
-                    if turn:  # the first one fills the caches
-                        record.add(case, seconds=between - began)
-                        record.add(case, "rsync", seconds=time.monotonic() - between)
-                    subvolumes.sync(target)
-            record.add(case, mib=source.peak_mib() + replica.peak_mib())
+        add_files(source.directory, range(count))
+        with connected(source, replica) as replicate:
+            replicate(1)
+        yield source, replica
+    finally:
+        for side in (source, replica):
+            mounting.release_all(str(side.below))
+
+
+def measure_increments(top: Path, counts: Sequence[int], rounds: int, record: Record) -> None:
+    """The volumes of all `counts` take turns."""
+    with contextlib.ExitStack() as mounted, contextlib.ExitStack() as running:
+        volumes = {count: mounted.enter_context(replicated_volume(top, count)) for count in counts}
+        targets = {n: running.enter_context(rsync_target(volumes[n][1])) for n in counts}
+        # New processes, because the peak of memory must not be that of the bulk copy.
+        replicate = {n: running.enter_context(connected(*volumes[n])) for n in counts}
+        for turn, count in itertools.product(range(1 + rounds), counts):
+            directory = volumes[count][0].directory
+            change_files(directory, count)
+            began = time.monotonic()
+            replicate[count](2 + turn)
+            between = time.monotonic()
+            output_of("rsync", "--archive", "--delete", f"{directory}/", targets[count])
+            if turn:  # the first one fills the caches
+                record.add(f"increment/{count}", seconds=between - began)
+                record.add(f"increment/{count}", "rsync", seconds=time.monotonic() - between)
+            subvolumes.sync(targets[count])
+        running.close()
+        for count, sides in volumes.items():
+            record.add(f"increment/{count}", mib=sum(side.peak_mib() for side in sides))

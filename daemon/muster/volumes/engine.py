@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import abc
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path, PurePosixPath
 from typing import ClassVar
@@ -77,6 +77,10 @@ class Engine(abc.ABC):
     def retire(self, *, is_converted: bool = False) -> None:
         """Set aside all that this engine stores, because another one has the volume from now on.
         `is_converted`: that one lacks nothing, so nobody has to be warned."""
+
+    def with_space(self, parts: Iterable[bytes]) -> Iterator[bytes]:
+        """The parts of an archive for `replacing`. The engine may make space before each one."""
+        yield from parts
 
     def check_start(self, report: Report) -> None:
         """Errors: LocalError if the program must not start with this volume."""

@@ -40,7 +40,8 @@ def run_snapshots(args: argparse.Namespace, context: Context) -> int:
 
 def _view(result: SnapshotsResult) -> list[render.Block]:
     if not result.snapshots:
-        return [f"{result.name} has no retained snapshots: --data-keep 24h,7d retains them"]
+        hint = "--data-keep 24h,7d retains them, and muster events shows if they were pruned"
+        return [f"{result.name} has no retained snapshots: {hint}"]
     now = time.time()
     rows = [
         (render.local_time(each.wall), rounded_duration(max(0.0, now - each.wall)), each.id)

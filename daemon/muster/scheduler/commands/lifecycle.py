@@ -114,7 +114,10 @@ def _rm(args: argparse.Namespace, context: Context) -> int:
         if row := data.get(name):
             hosts = ", ".join(host.node for host in row.hosts)
             where = f" on {hosts}" if hosts else ""
-            message += f"; its data stay in {', '.join(row.directories)}{where}"
+            place = ", ".join(row.directories)
+            if row.engine == "btrfs":
+                place = f"a btrfs image beside {row.directory}"
+            message += f"; its data stay in {place}{where}"
         return message
 
     queues = [

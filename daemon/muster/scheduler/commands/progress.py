@@ -90,7 +90,7 @@ def activity_of(row: ProgramRow, instance: InstanceRow) -> Activity | None:
         limit = f", for up to {short_duration(stop_s)}" if stop_s > SLOW_STOP_S else ""
         text = f"stopping on {node}{limit}"
         return Activity(name=name, text=text, timeout_s=WORK_TIMEOUT_S + stop_s)
-    if (noted := _noted(name, instance)) is not None:
+    if (noted := _noted(row, instance)) is not None:
         return noted
     if row.program is None:
         return None
@@ -105,8 +105,10 @@ def activity_of(row: ProgramRow, instance: InstanceRow) -> Activity | None:
     return None
 
 
-def _noted(name: str, instance: InstanceRow) -> Activity | None:
+def _noted(row: ProgramRow, instance: InstanceRow) -> Activity | None:
     """The activity that the note of an instance reports."""
+    name = row.name
+    is_in_image = row.program is not None and row.program.image_rules is not None
     size = instance.volume_bytes
     step = step_of(instance.reason, pulling=instance.pulling, size_bytes=size)
     if step is None:
@@ -122,9 +124,11 @@ def _noted(name: str, instance: InstanceRow) -> Activity | None:
     done = max(0, total - instance.missing_bytes)
     is_build = code_of(instance.reason) is Code.BUILDING  # each of its steps is worth a line
     topic = re.sub(r"\d+ s", "", step.text) if is_build else step.kind
-    return Activity(
-        name=name, text=step.text, timeout_s=timeout_s, done=done, total=total, topic=topic
-    )
+    text = step.text
+    if step.kind == "copy" and is_in_image and not total:
+        text = "updating and verifying its replica"
+        topic = "verify"
+    return Activity(name=name, text=text, timeout_s=timeout_s, done=done, total=total, topic=topic)
 
 
 def _starting(name: str, program: Program, instance: InstanceRow) -> Activity:

@@ -24,7 +24,7 @@ def replace_volume(
         # If an image is in use, a start converts it.
         engine = former if former.name else ENGINES[begin.engine](metadata, begin)
         with engine.replacing(VolumeState()) as stages:
-            records = unpack(parts, declared, is_numeric=begin.is_numeric)
+            records = unpack(engine.with_space(parts), declared, is_numeric=begin.is_numeric)
             replica.write(stages[0], _accepted(records, begin.users), stages[1:])
 
 

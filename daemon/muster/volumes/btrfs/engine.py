@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import errno
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -137,8 +138,21 @@ class BtrfsEngine(Engine):
             yield store.directories(store.stage)
             with store.edited() as catalog:
                 store.adopt_stage(catalog, state)
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            fix = "free space on that host's disk, delete what is kept aside, or raise --data-size"
+            raise LocalError(f"the files do not fit into its image, {store.top}: {fix}") from error
         finally:
             subvolumes.delete(store.stage)
+
+    def with_space(self, parts: Iterable[bytes]) -> Iterator[bytes]:
+        with contextlib.closing(Upkeep(self.store, self.begin)) as upkeep:
+            upkeep.await_free_space()  # that of a failed import
+        make_space = self.store.image.for_second_copy(self.store.rules.size_bytes)
+        for part in parts:
+            make_space(len(part))
+            yield part
 
     @contextlib.contextmanager
     def scratch(self) -> Iterator[tuple[Path, Sequence[Path]]]:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 from muster.base.atomic_files import sync_directory
+from muster.volumes.btrfs import subvolumes
 from muster.volumes.btrfs.mounting import device_at
 from muster.volumes.btrfs.tools import PACKAGES, run, search_path
 from muster.volumes.folders import IMAGE, folder_of
@@ -36,6 +39,9 @@ scattered writes of a database took twice as long."""
 
 HOST_RESERVE_BYTES: Final = 256 * 2**20
 """An image leaves so much of the host's disk free, for its catalog and for the cluster's log."""
+
+SECOND_COPY_MARGIN: Final = 0.2
+"""An image grows for a second copy when only this fraction is free, before pruning would begin."""
 
 _MIB: Final = 2**20
 _LABEL_OFFSET: Final = 0x1012B
@@ -111,6 +117,27 @@ class Image:
         if shutil.disk_usage(self.top).total < size_bytes:
             run("losetup", "--set-capacity", device_at(self.top))
             run("btrfs", "filesystem", "resize", "max", self.top)
+
+    def for_second_copy(self, size_bytes: int) -> Callable[[int], None]:
+        """A function to call with the size of each part, while another volume arrives. If that does
+        not fit beside the present contents, which have to stay, the image grows by their size."""
+        old_bytes = shutil.disk_usage(self.top).used
+        margin_bytes = size_bytes * SECOND_COPY_MARGIN
+        may_grow = old_bytes > margin_bytes / 2
+        unsynced_bytes = margin_bytes
+
+        def make_space(part_bytes: int) -> None:
+            nonlocal may_grow, unsynced_bytes
+            unsynced_bytes += part_bytes
+            if may_grow and unsynced_bytes > min(margin_bytes / 4, 256 * _MIB):
+                unsynced_bytes = 0
+                subvolumes.sync(self.top)  # buffered writes still count as free space
+            if may_grow and shutil.disk_usage(self.top).free < margin_bytes:
+                may_grow = False
+                with contextlib.suppress(LocalError):  # it may still fit, or else a write fails
+                    self.grow(size_bytes + old_bytes)
+
+        return make_space
 
     def limit_scrub(self, bytes_per_s: float) -> None:
         """Linux has this limit since 5.14, and a container may be unable to set it."""

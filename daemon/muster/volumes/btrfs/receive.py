@@ -153,9 +153,15 @@ class Receiver:
         store = self._store
         argv = "btrfs", "--quiet", "receive", "--chroot", store.snapshots
         tend_at = 0.0
+        is_second_copy = not stream.parent and any(
+            (*store.catalog().snapshots, *store.top.glob("aside-*"))
+        )
+        make_space = store.image.for_second_copy(store.rules.size_bytes)
         with tools.started(*argv, stdin=subprocess.PIPE) as child:
             assert child.process.stdin is not None
             while isinstance(message := self._channel.get(wire.REQUESTS), wire.Chunk):
+                if is_second_copy:
+                    make_space(len(message.data))
                 if time.monotonic() >= tend_at:
                     if child.process.poll() is None:
                         with_progress(self._upkeep.make_space, self._heartbeat)

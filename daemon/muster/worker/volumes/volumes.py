@@ -322,7 +322,8 @@ class Volumes:
         """Take snapshots until the connection ends, or the program is about to start here."""
         task = self._checks[name].task
         self._end_transfers(name)
-        if not task.once:  # nobody waits for the final snapshot of a job
+        # Nobody waits for the final snapshot of a job, and on btrfs an export holds nothing up.
+        if not task.once and not task.data_engine:
             self._end_readers(name)
         with trio.CancelScope() as scope:
             self._receiving[name] = scope

@@ -13,7 +13,7 @@ from muster.volumes.fill import fill
 from muster.volumes.metadata import VolumeMetadata
 from muster_protocol.errors import LocalError, MusterError
 from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
-from testkit.engines import move_at_random, three_hosts
+from testkit.engines import IMAGE_BYTES, move_at_random, three_hosts
 
 pytestmark = pytest.mark.slow
 
@@ -148,6 +148,20 @@ def test_an_import_replaces_the_volume_only_if_it_is_complete(hosts):
     replace_volume(metadata, [archive], ["/db", "/uploads"], a.begin())
     assert (a.data / "file").read_text() == "first"
     assert a.kept_aside("file") == ["second"]
+
+
+def test_an_import_fits_and_is_replicated_although_the_old_files_fill_half_an_image(hosts):
+    a, b, _ = hosts
+    (a.data / "large").write_bytes(b"x" * (IMAGE_BYTES // 2))
+    with a.to(b, 1) as connection:
+        connection.finish()
+    declared = ["/db", "/uploads"]
+    parts = list(map(bytes, pack(Volume(*a.directories), declared)))
+    replace_volume(VolumeMetadata(*a.directories), parts, declared, a.begin())
+    a.prepare(2)
+    with a.to(b, 2, lost=((NO_MARK, FINAL),)) as connection:
+        assert not connection.snapshot().why_not
+    assert a.kept_aside("file") == b.kept_aside("file") == ["first"]
 
 
 def test_an_appended_directory_and_a_folder_from_an_image_are_replicated(hosts, tmp_path):
