@@ -145,7 +145,8 @@ def replicas_text(row: DataRow, *, why: bool = True) -> str:
 def _set_aside(row: DataRow) -> list[Block]:
     from muster_protocol.programs.rules.storage import CONVERTED_SUFFIX
 
-    hint = " (the old engine's copy: you can delete it, unless you need its snapshots)"
+    unless = "" if row.engine == "btrfs" else ", unless you need its snapshots"
+    hint = f" (the old engine's copy: you can delete it{unless})"
     return [
         f"kept aside on {host.node}: {path}{hint if path.endswith(CONVERTED_SUFFIX) else ''}"
         for host in row.hosts

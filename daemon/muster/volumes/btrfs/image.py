@@ -122,8 +122,8 @@ class Image:
         """A function to call with the size of each part, while another volume arrives. If that does
         not fit beside the present contents, which have to stay, the image grows by their size."""
         old_bytes = shutil.disk_usage(self.top).used
-        margin_bytes = size_bytes * SECOND_COPY_MARGIN
-        may_grow = old_bytes > margin_bytes / 2
+        margin_bytes = int(size_bytes * SECOND_COPY_MARGIN)
+        may_grow = True
         unsynced_bytes = margin_bytes
 
         def make_space(part_bytes: int) -> None:
@@ -135,7 +135,8 @@ class Image:
             if may_grow and shutil.disk_usage(self.top).free < margin_bytes:
                 may_grow = False
                 with contextlib.suppress(LocalError):  # it may still fit, or else a write fails
-                    self.grow(size_bytes + old_bytes)
+                    # The files of a full image may need a little more in another one.
+                    self.grow(size_bytes + old_bytes + margin_bytes)
 
         return make_space
 

@@ -6,7 +6,6 @@ import posixpath
 import re
 from collections.abc import Sequence
 from itertools import combinations
-from pathlib import PurePosixPath
 from typing import Final
 
 from muster_protocol.programs.records import DIRECTORIES_MAX, Task
@@ -169,10 +168,7 @@ def _why_no_file(path: str, *, is_inside: bool) -> str:
 def container_mounts(task: Task) -> tuple[dict[str, str], ...]:
     """The `mounts_of` each container. A member's named volume is a folder of the group's volume."""
     members = (
-        {
-            at: source and str(PurePosixPath(task.data, source))
-            for at, source in mounts_of(each).items()
-        }
+        {at: source and posixpath.join(task.data, source) for at, source in mounts_of(each).items()}
         for each in task.members
     )
     return tuple(filter(None, (mounts_of(task), *members)))

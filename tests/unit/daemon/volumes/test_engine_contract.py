@@ -164,6 +164,17 @@ def test_an_import_fits_and_is_replicated_although_the_old_files_fill_half_an_im
     assert a.kept_aside("file") == b.kept_aside("file") == ["first"]
 
 
+def test_the_backup_of_a_full_image_can_be_imported(empty_hosts):
+    a, b, _ = empty_hosts
+    for directory in b.directories:
+        directory.mkdir(parents=True)
+    (b.data / "large").write_bytes(b"x" * IMAGE_BYTES)
+    declared = ["/db", "/uploads"]
+    parts = map(bytes, pack(Volume(*b.directories), declared))
+    replace_volume(VolumeMetadata(*a.directories), parts, declared, a.begin())
+    assert (a.data / "large").stat().st_size == IMAGE_BYTES
+
+
 def test_an_appended_directory_and_a_folder_from_an_image_are_replicated(hosts, tmp_path):
     a, b, _ = hosts
     for host in (a, b):
