@@ -24,7 +24,8 @@ from muster_protocol.programs.records import (
 )
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.placement import Choice
-from muster_protocol.scheduler.replicas import UNVERIFIED, Receivers, Replicas
+from muster_protocol.scheduler.receivers import Receivers
+from muster_protocol.scheduler.replicas import UNVERIFIED, Replicas
 from muster_protocol.scheduler.stored import StoredPrograms
 from muster_protocol.types import NodeId
 from muster_protocol.volumes.start_rules import (
