@@ -11,20 +11,18 @@ import contextlib
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path, PurePosixPath
-from typing import Final
 
 from muster.base import libc
 from muster.volumes import folders
 from muster.volumes.btrfs import mounting, subvolumes, tools
 from muster.volumes.btrfs.catalog import Catalog, Snapshot
+from muster.volumes.btrfs.catalog_file import RENAME_EXCHANGE
 from muster.volumes.btrfs.engine import BtrfsEngine
 from muster.volumes.btrfs.store import CATALOG, Store
 from muster.volumes.messages import Begin
 from muster.volumes.metadata import VolumeMetadata
 from muster_protocol.errors import LocalError
 from muster_protocol.volumes.archives import ArchiveWanted, Restored, Retained
-
-_RENAME_EXCHANGE: Final = 2
 
 
 def reply_to(request: ArchiveWanted, metadata: VolumeMetadata, begin: Begin) -> Retained | Restored:
@@ -67,7 +65,7 @@ def _restore_volume(store: Store, catalog: Catalog, snapshot: Snapshot) -> Path:
     aside = store.new_aside()
     subvolumes.snapshot(store.path_of(snapshot), aside, read_only=False)
     with _unbound(store), subvolumes.opened(store.top) as top:
-        _rename(aside, top, store.live.name, _RENAME_EXCHANGE)
+        _rename(aside, top, store.live.name, RENAME_EXCHANGE)
     catalog.lineage = snapshot.lineage
     os.utime(aside, (wall, wall))
     subvolumes.sync(store.top)
@@ -96,7 +94,7 @@ def _restore_path(
         if len(target.parts) == 1:  # a mount would go on showing the replaced directory
             stack.enter_context(_unbound(store))
         with folders.opened(store.live, target.parent) as parent:
-            _rename(scratch / target, parent, target.name, 0 if missing else _RENAME_EXCHANGE)
+            _rename(scratch / target, parent, target.name, 0 if missing else RENAME_EXCHANGE)
     subvolumes.sync(store.top)
     return aside / path if aside else None
 

@@ -25,10 +25,9 @@ import msgspec
 import xxhash
 from msgspec.structs import replace
 
-from muster.base.atomic_files import replacing
 from muster.base.mounts import mounts
 from muster.base.process_tree import Source
-from muster.volumes.btrfs import mounting, subvolumes
+from muster.volumes.btrfs import catalog_file, mounting, subvolumes
 from muster.volumes.btrfs.catalog import PIN_EXPIRY_S, Catalog, Snapshot, Stamp
 from muster.volumes.btrfs.image import Image
 from muster.volumes.freeze import frozen
@@ -81,6 +80,7 @@ class Store:
                 mounting.release(self.top)
                 self.image.file.unlink()
                 (self.folder / CATALOG).unlink()
+                catalog_file.spare_of(self.folder / CATALOG).unlink(missing_ok=True)
 
     def directories(self, subvolume: Path) -> list[Path]:
         """The directories of the volume in a subvolume."""
@@ -101,11 +101,7 @@ class Store:
         return catalog
 
     def save(self, catalog: Catalog) -> None:
-        path = self.folder / CATALOG
-        data = msgspec.json.encode(catalog)
-        if not path.exists() or path.read_bytes() != data:
-            with replacing(path, temporary=path.with_suffix(".json.new")) as file:
-                file.write(data)
+        catalog_file.write(self.folder / CATALOG, msgspec.json.encode(catalog))
 
     @contextlib.contextmanager
     def edited(self) -> Iterator[Catalog]:
@@ -322,7 +318,7 @@ class Store:
 def read_catalog(metadata: VolumeMetadata) -> Catalog:
     """The catalog as it was written. Errors: StorageCorrupt, OSError."""
     try:
-        return msgspec.json.decode((metadata.path / CATALOG).read_bytes(), type=Catalog)
+        return msgspec.json.decode(catalog_file.read(metadata.path / CATALOG), type=Catalog)
     except (FileNotFoundError, msgspec.DecodeError) as error:
         fix = f"move {metadata.name} away, and this host gets a new replica"
         raise StorageCorrupt(f"{metadata.name / CATALOG} is missing or damaged: {fix}") from error

@@ -300,3 +300,20 @@ def test_an_image_that_has_become_read_only_has_a_fix(hosts):
     a = hosts[0]
     subprocess.run(["mount", "-o", "remount,ro", a.data], check=True)
     assert "read-only" in tend(a).warning
+
+
+def test_a_volume_moves_away_from_a_host_whose_disk_is_full(hosts, request):
+    _, b, c = hosts
+    c.folder.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=520M", "disk", c.folder], check=True)
+    request.addfinalizer(lambda: subprocess.run(["umount", "--lazy", c.folder], check=True))
+    c.prepare(1)
+    with c.to(b, 1) as connection:
+        connection.verify()
+        allocate(c.folder / "log", shutil.disk_usage(c.folder).free)
+        for number in range(3):
+            (c.data / "counter").write_text(str(number))
+            assert connection.snapshot().why_not == ""
+            tend(c)
+        assert connection.finish().why_not == ""
+    assert b.exported() == c.files()
