@@ -102,6 +102,7 @@ Section: net
 Priority: optional
 Depends: {python}, libc6 (>= {libc}), libgcc-s1, systemd (>= {systemd}), tzdata
 Recommends: default-dbus-system-bus | dbus-system-bus
+Suggests: btrfs-progs
 Installed-Size: {size_kib}
 Built-For: {suite}
 Commit: {commit}

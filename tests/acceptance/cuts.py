@@ -376,6 +376,8 @@ def parser() -> argparse.ArgumentParser:
 
 def main() -> int:
     args = parser().parse_args()
+    if args.pages % 100:
+        parser().error("--pages must be a multiple of 100")
     require("cuts")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so clean-up runs
     say(f"seed {args.seed}")

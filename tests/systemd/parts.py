@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from systemd import images, playbook, release, stack_hosts, upgrade
+from systemd import btrfs, images, playbook, release, stack_hosts, upgrade
 from systemd.api import api
 from systemd.builds import released_package, wheelhouse
 from systemd.cluster import cluster
@@ -77,6 +77,7 @@ DEFAULT: Final = {
     "deps": _one_host(deps, 9),
     "api": _one_host(api, 8),
     "data": Part(data, numbers=(6, 7), revisions=2),
+    "btrfs": Part(btrfs.btrfs, numbers=(6, 7), packages=btrfs.PACKAGES),
     "cluster": Part(cluster),
     "debian12": _release("bookworm", python="3.11"),
     "debian13": _release("trixie", python="3.13"),
