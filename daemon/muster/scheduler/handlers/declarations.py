@@ -39,6 +39,7 @@ from muster_protocol.programs.records import (
     Program,
     record_bytes,
 )
+from muster_protocol.programs.rules.storage import size_note
 from muster_protocol.scheduler.instances import may_move
 from muster_protocol.scheduler.stored import no_program
 
@@ -112,6 +113,7 @@ class DeclarationHandlers(LeaderHandlers):
                 break
         if params.dry_run and result.changes:
             result = replace(result, before=before, after=after)
+        note = note or size_note(before, after)
         note = note or _why_unprotected(versions, after) or await self._note(params, after)
         return replace(result, number=after.number, note=note)
 

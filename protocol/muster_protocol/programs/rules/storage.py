@@ -49,14 +49,21 @@ def check_change(wanted: Program, before: Program) -> None:
     if not wanted.task.data_engine:
         fix = "repeat --data-engine btrfs, or convert it with --data-engine files"
         raise UsageError(f"its volume is on btrfs: {fix}")
-    if new.size_bytes < old.size_bytes:
-        raise UsageError(f"its image has {format_size(old.size_bytes)}, and cannot shrink")
     if new.nocow != old.nocow:
         how = "with" if old.nocow else "without"
         raise UsageError(f"its image was created {how} --data-nocow, and that cannot be changed")
     if old.keep is not None and any(old.keep) and new.keep is None:
         fix = f"repeat --data-keep {old.keep[0]}h,{old.keep[1]}d, or delete them with --data-keep 0"
         raise UsageError(f"it retains snapshots: {fix}")
+
+
+def size_note(before: Program | None, after: Program) -> str:
+    """A smaller size is accepted, because a mistyped one would keep all new replicas away."""
+    old = before.image_rules if before is not None else None
+    new = after.image_rules
+    if old is None or new is None or new.size_bytes >= old.size_bytes:
+        return ""
+    return f"existing images cannot shrink, so only new ones get {format_size(new.size_bytes)}"
 
 
 def with_storage_of(program: Program, earlier: Program) -> Program:

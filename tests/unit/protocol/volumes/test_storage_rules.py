@@ -6,6 +6,7 @@ from muster_protocol.errors import UsageError
 from muster_protocol.programs import declare, history, rollouts
 from muster_protocol.programs.options import is_too_new
 from muster_protocol.programs.records import DataRules, Program, Task
+from muster_protocol.programs.rules.storage import size_note
 
 GIB = 2**30
 
@@ -30,7 +31,6 @@ def replaced_by(wanted):
         (program(), "needs a `data-size`"),
         (program("files", keep=(0, 0)), "`data-keep` needs `data-engine` btrfs"),
         (program(""), "repeat --data-engine btrfs"),
-        (program(size_bytes=GIB, keep=(24, 7)), "cannot shrink"),
         (program(size_bytes=2 * GIB), "repeat --data-keep 24h,7d"),
         (program(size_bytes=2 * GIB, keep=(24, 7), nocow=True), "cannot be changed"),
     ],
@@ -44,6 +44,12 @@ def test_only_another_engine_restarts_the_program():
     assert replaced_by(program(size_bytes=3 * GIB, keep=(0, 0))).version == RUNNING.version
     converted = replaced_by(program("files"))
     assert (converted.version, converted.task.data_engine) == (RUNNING.version + 1, "")
+
+
+def test_a_mistyped_size_can_be_lowered_with_a_note():
+    lowered = replaced_by(program(size_bytes=GIB, keep=(24, 7)))
+    assert "only new ones get 1" in size_note(RUNNING, lowered)
+    assert size_note(lowered, RUNNING) == ""
 
 
 def test_a_rollback_keeps_the_storage():
