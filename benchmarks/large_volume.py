@@ -43,7 +43,6 @@ from testkit.namespaces import can_make_namespaces
 from testkit.recording import Record, add_record_option, recording
 
 PARTS: Final = ("pgbench", "pause", "move", "failback", "increment")
-MODES: Final = {"cow": (), "nocow": ("--data-nocow",)}
 PACKAGES: Final = {
     "btrfs": "btrfs-progs",
     "rsync": "rsync",
@@ -58,10 +57,9 @@ DATABASE_BYTES: Final = 3 * 2**30
 class Scenario:
     """The parts that need a cluster, on one volume."""
 
-    def __init__(self, hosts: Hosts, mode: str, args: argparse.Namespace, record: Record) -> None:
+    def __init__(self, hosts: Hosts, args: argparse.Namespace, record: Record) -> None:
         self._hosts = hosts
         self._database = hosts.database
-        self._mode = mode
         self._args = args
         self._record = record
 
@@ -69,7 +67,7 @@ class Scenario:
         hosts = self._hosts
         args = self._args
         size_mib = (image_bytes(args.files) + DATABASE_BYTES) // MIB
-        options = "--data-size", f"{size_mib}M", *MODES[self._mode]
+        options = "--data-size", f"{size_mib}M"
         hosts.run(*options, "--data-replicas", "0")
         self._database.fill(args.scale)
         add_files(hosts.volume / "files", range(args.files))
@@ -93,9 +91,9 @@ class Scenario:
             raise LocalError(f"{count} of {args.files} files are left")
 
     def _add(self, case: str, **figures: float) -> None:
-        self._record.add(case, self._mode, **figures)
+        self._record.add(case, **figures)
         shown = ", ".join(f"{name} {value:.2f}" for name, value in figures.items())
-        print(f"{case}, {self._mode}: {shown}", flush=True)
+        print(f"{case}: {shown}", flush=True)
 
     def _rate(self, database: Database) -> float:
         """Each round begins after a checkpoint, so that both servers log as many full pages."""
@@ -170,11 +168,11 @@ def scratch() -> Iterator[Path]:
 
 
 def measure(args: argparse.Namespace, record: Record) -> None:
-    for mode in args.modes if set(args.parts) - {"increment"} else ():
+    if set(args.parts) - {"increment"}:
         with scratch() as top, plain_database(top / "plain") as plain, volume_hosts(top) as hosts:
             plain.fill(args.scale)
             record.versions["postgres"] = plain.query("SHOW server_version").split()[0]
-            Scenario(hosts, mode, args, record).run(plain)
+            Scenario(hosts, args, record).run(plain)
     if "increment" in args.parts:
         with scratch() as top:
             measure_increments(top, sorted(set(args.counts)), args.rounds, record)
@@ -192,7 +190,6 @@ def main() -> int:
     )
     add = parser.add_argument
     add("--parts", nargs="+", choices=PARTS, default=list(PARTS))
-    add("--modes", nargs="+", choices=MODES, default=list(MODES))
     add("--files", type=positive, default=300_000, help="beside PostgreSQL")
     add("--counts", type=positive, nargs="+", default=[100_000, 1_000_000], help="for increment")
     add("--rounds", type=positive, default=3)

@@ -180,12 +180,12 @@ def large_volume(records: Records) -> str:
         return "No run is recorded."
     samples = records["large_volume"].samples
     rows = [
-        [what, *(with_range(samples[case].get(mode, {}).get(figure)) for mode in ("cow", "nocow"))]
+        [what, with_range(samples[case]["muster"].get(figure))]
         for (case, figure), what in LARGE_VOLUME.items()
         if case in samples
     ]
     files = records["large_volume"].options["files"]
-    return table(f"{files:,} files, median (range) | default | `--data-nocow`", rows)
+    return table(f"{files:,} files | median (range)", rows)
 
 
 def increments(records: Records) -> str:

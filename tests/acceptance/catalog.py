@@ -47,7 +47,7 @@ TESTS: Final = {
         ("iproute2", "e2fsprogs", "mount", "postgresql", "redis-server"),
     ),
     "cuts": Acceptance(
-        "--files 2000 --cuts 6 --image-mib 2048 --nocow",
+        "--files 2000 --cuts 6 --image-mib 2048 --replicas 2",
         True,
         ("iproute2", "e2fsprogs", "mount", "postgresql", "btrfs-progs"),
     ),

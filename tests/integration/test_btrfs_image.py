@@ -20,11 +20,11 @@ def new_image(tmp_path):
     if reason := why_no_image(tmp_path / "volume", 2 * SIZE_BYTES):
         pytest.skip(reason)
 
-    def create(name: str, *, nocow: bool) -> Path:
+    def create(name: str) -> Path:
         folder = tmp_path / name
         folder.mkdir()
-        Image(folder, folder / "top").create(SIZE_BYTES, nocow=nocow)
-        Image(folder, folder / "top").mount()  # as after a reboot, only the file has the option
+        Image(folder, folder / "top").create(SIZE_BYTES)
+        Image(folder, folder / "top").mount()
         return folder / "top"
 
     yield create
@@ -40,10 +40,9 @@ def replicate(source: Path, target: Path, name: str, *options: str | Path) -> in
     return len(stream)
 
 
-@pytest.mark.parametrize("nocow", [False, True])
-def test_nocow_survives_a_failback_with_a_reflink_and_an_overwrite(new_image, nocow):
-    first = new_image("first", nocow=nocow)
-    second = new_image("second", nocow=nocow)
+def test_a_failback_with_a_reflink_and_an_overwrite_is_small(new_image):
+    first = new_image("first")
+    second = new_image("second")
     content = os.urandom(2**20)
     subvolumes.create(first / "live")
     (first / "live/table").write_bytes(content)
@@ -58,11 +57,9 @@ def test_nocow_survives_a_failback_with_a_reflink_and_an_overwrite(new_image, no
     assert replicate(second, first, "2", "-p", second / "1") < len(content) / 4
     assert (first / "2/table").read_bytes() == b"new" + content[3:]
     assert (first / "2/clone").read_bytes() == content
-    for path in (second / "live/table", first / "2/table", first / "2/clone"):
-        assert (b"C" in run("lsattr", path).split()[0]) == nocow
 
 
 def test_an_image_holds_the_longest_symbolic_link(new_image):
-    link = new_image("only", nocow=False) / "link"
+    link = new_image("only") / "link"
     link.symlink_to("x" * 4095)
     assert link.lstat().st_size == 4095

@@ -166,9 +166,6 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
                "grow while the program runs"),
         Option("data-keep", "data.keep", "retention", "N", since=6,
                help="with btrfs, retain this many hourly and daily snapshots, such as 24h,7d"),
-        Option("data-nocow", "data.nocow", "flag", since=6,
-               help="with btrfs, overwrite files in place and without checksums (nodatacow), for "
-               "a database; this cannot be changed later"),
         Option("data-replicas", "data.copies", "count", "N", old_key="data-copies",
                help="number of replicas on other hosts (default: 1); with 0, the volume stays on "
                "its host"),

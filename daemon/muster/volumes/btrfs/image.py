@@ -23,19 +23,12 @@ NODE_BYTES: Final = max(8192, os.sysconf("SC_PAGE_SIZE"))
 MKFS_OPTIONS: Final = ("--nodiscard", "--metadata", "single", "--nodesize", str(NODE_BYTES))
 """Each `fsync` writes some tree nodes. By default, they have 16 KiB and are written twice."""
 
-NOCOW_LABEL: Final = "nocow"
-"""An image with this label is always mounted with `nodatacow`.
-
-A stream does not carry that attribute, but the mount option gives it to each received file. It
-applies to the whole image and never changes, because `btrfs receive` fails at a reflink between a
-file with checksums and one without.
-"""
-
 MOUNT_OPTIONS: Final = "loop,noatime,nodiscard,nosuid,nodev,ssd"
 """With `loop`, mount reuses a device that has this file already. Two devices would corrupt it.
 Discards would undo the preallocation. A stream can bring setuid files and devices. Without `ssd`,
 an `fsync` may wait for others to join it. The device has no direct I/O, with which receiving the
-scattered writes of a database took twice as long."""
+scattered writes of a database took twice as long. Do not add `nodatacow`: with it, replicas
+differed after power cuts (`acceptance.cuts --replicas 2 --only both --seed 2`)."""
 
 HOST_RESERVE_BYTES: Final = 256 * 2**20
 """An image leaves so much of the host's disk free, for its catalog and for the cluster's log."""
@@ -44,8 +37,6 @@ SECOND_COPY_MARGIN: Final = 0.2
 """An image grows for a second copy when only this fraction is free, before pruning would begin."""
 
 _MIB: Final = 2**20
-_LABEL_OFFSET: Final = 0x1012B
-"""The position of the label in the first superblock."""
 
 
 def why_no_image(directory: Path, size_bytes: int) -> str:
@@ -81,23 +72,17 @@ class Image:
         self.file = folder / IMAGE
         self.top = top
 
-    def create(self, size_bytes: int, *, nocow: bool = False) -> None:
-        label = ("--label", NOCOW_LABEL) if nocow else ()
+    def create(self, size_bytes: int) -> None:
         new = self.file.with_suffix(".new")
         new.unlink(missing_ok=True)
         try:
             new.touch(mode=0o600)
             _allocate(new, size_bytes // _MIB * _MIB)
-            run("mkfs.btrfs", "--quiet", *MKFS_OPTIONS, *label, new)
+            run("mkfs.btrfs", "--quiet", *MKFS_OPTIONS, new)
             new.rename(self.file)
         finally:
             new.unlink(missing_ok=True)
         sync_directory(self.file.parent)
-
-    def is_nocow(self) -> bool:
-        expected = NOCOW_LABEL.encode() + b"\0"
-        with self.file.open("rb") as file:
-            return os.pread(file.fileno(), len(expected), _LABEL_OFFSET) == expected
 
     def mount(self) -> None:
         """Mount it, unless it is mounted."""
@@ -105,8 +90,7 @@ class Image:
             return
         self.top.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.top.mkdir(exist_ok=True)
-        options = MOUNT_OPTIONS + (",nodatacow" if self.is_nocow() else "")
-        run("mount", "--no-canonicalize", "-t", "btrfs", "-o", options, self.file, self.top)
+        run("mount", "--no-canonicalize", "-t", "btrfs", "-o", MOUNT_OPTIONS, self.file, self.top)
 
     def grow(self, size_bytes: int) -> None:
         """Grow to this size, and allocate again what `fstrim` has freed. It never shrinks."""

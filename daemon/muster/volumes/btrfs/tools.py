@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Final
 
+from muster.base.linux import memfd_create
 from muster_protocol.errors import LocalError
 
 PACKAGES: Final = {
@@ -49,7 +50,7 @@ def started(
 ) -> Iterator[Child]:
     """Start a program, which is killed when this block or this thread ends. Errors: OSError."""
     with (
-        os.fdopen(os.memfd_create("errors"), "w+b") as errors,
+        os.fdopen(memfd_create("errors"), "w+b") as errors,
         subprocess.Popen(  # noqa: S603 (our own argv)
             ["setpriv", "--pdeathsig", "KILL", *argv],  # noqa: S607 (each host has its own)
             stdin=stdin,

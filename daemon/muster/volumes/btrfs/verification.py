@@ -18,6 +18,7 @@ from typing import IO, Final
 
 import msgspec
 
+from muster.base.linux import memfd_create
 from muster.volumes.btrfs import owners, tools
 from muster.volumes.btrfs.store import Store
 from muster.volumes.files import Volume
@@ -59,7 +60,7 @@ class Reading:
                 path = stack.enter_context(store.reading(snapshot))
             self.snapshot = snapshot
             self.listing = stack.enter_context(tempfile.TemporaryFile(dir=f"{store.folder}/."))
-            self._findings = stack.enter_context(os.fdopen(os.memfd_create("findings"), "rb"))
+            self._findings = stack.enter_context(os.fdopen(memfd_create("findings"), "rb"))
             order = _Order(
                 list(map(str, store.directories(path))),
                 list(map(str, store.metadata.directories)),
