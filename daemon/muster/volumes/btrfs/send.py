@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from muster.volumes.btrfs import owners, tools, wire
 from muster.volumes.btrfs.catalog import OUTDATED_AFTER_S, Catalog, Pin, Snapshot
 from muster.volumes.btrfs.store import AWAITED_NICE, Store, priority
+from muster.volumes.btrfs.stream import with_reopened_files
 from muster.volumes.btrfs.upkeep import has_disk_errors
 from muster.volumes.btrfs.verification import Reading, first_difference
 from muster.volumes.channel import Channel, Offer, Refused
@@ -252,7 +253,8 @@ class Sender:
         with tools.started(*argv, stdout=subprocess.PIPE) as child:
             assert child.process.stdout is not None
             self._channel.put(replace(stream, parent=parent.uuid if parent else ""))
-            for data in self._chunks(child.process.stdout.fileno()):
+            chunks = self._chunks(child.process.stdout.fileno())
+            for data in with_reopened_files(chunks) if parent else chunks:
                 self._channel.put(wire.Chunk(data))
                 if parent is None:
                     missing_bytes = max(1, missing_bytes - len(data))

@@ -21,6 +21,7 @@ from muster.volumes.btrfs.upkeep import Upkeep
 from muster.volumes.channel import Channel
 from muster_protocol.programs.records import LIVE, VolumeVersion
 from testkit.engines import IMAGE_BYTES, three_hosts
+from testkit.volumes import differences
 
 pytestmark = pytest.mark.slow
 
@@ -97,6 +98,21 @@ def test_after_a_failover_each_host_gets_only_the_changes(hosts, sent, seed):
         assert other.exported() == b.files()
         tend(b)
     assert sum(sent) < MIB / 10
+
+
+def test_two_files_that_have_one_path_in_turn_get_their_own_contents(hosts):
+    a, b, _ = hosts
+    folder = a.data / "current"
+    folder.mkdir()
+    (a.data / "file").rename(folder / "log")  # a stream takes the older inode first
+    with a.to(b, 1) as connection:
+        connection.snapshot()
+        (folder / "log").write_bytes(os.urandom(MIB))
+        folder.rename(a.data / "previous")
+        folder.mkdir()
+        (folder / "log").write_text("new")
+        assert not connection.finish().repairs
+    assert not differences(a.files(), b.exported())
 
 
 def test_a_snapshot_that_was_not_recorded_is_received_again(hosts):
