@@ -59,6 +59,15 @@ def test_a_failback_with_a_reflink_and_an_overwrite_is_small(new_image):
     assert (first / "2/clone").read_bytes() == content
 
 
+def test_an_image_is_created_although_mkfs_fails_once(new_image, tmp_path, monkeypatch):
+    failing = tmp_path / "mkfs.btrfs"
+    failing.write_text('#!/bin/sh\nrm "$0"; exit 1\n')
+    failing.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    assert new_image("only").is_mount()
+    assert not failing.exists()
+
+
 def test_an_image_holds_the_longest_symbolic_link(new_image):
     link = new_image("only") / "link"
     link.symlink_to("x" * 4095)

@@ -12,7 +12,7 @@ from typing import Final
 from muster.base.atomic_files import sync_directory
 from muster.volumes.btrfs import subvolumes
 from muster.volumes.btrfs.mounting import device_at
-from muster.volumes.btrfs.tools import PACKAGES, run, search_path
+from muster.volumes.btrfs.tools import PACKAGES, exit_code, run, search_path
 from muster.volumes.folders import IMAGE, folder_of
 from muster_protocol.errors import LocalError
 from muster_protocol.units import format_size
@@ -22,6 +22,8 @@ NODE_BYTES: Final = max(8192, os.sysconf("SC_PAGE_SIZE"))
 
 MKFS_OPTIONS: Final = ("--nodiscard", "--metadata", "single", "--nodesize", str(NODE_BYTES))
 """Each `fsync` writes some tree nodes. By default, they have 16 KiB and are written twice."""
+
+MKFS_RETRIES: Final = 3
 
 MOUNT_OPTIONS: Final = "loop,noatime,nodiscard,nosuid,nodev,ssd"
 """With `loop`, mount reuses a device that has this file already. Two devices would corrupt it.
@@ -78,7 +80,7 @@ class Image:
         try:
             new.touch(mode=0o600)
             _allocate(new, size_bytes // _MIB * _MIB)
-            run("mkfs.btrfs", "--quiet", *MKFS_OPTIONS, new)
+            _format(new)
             new.rename(self.file)
         finally:
             new.unlink(missing_ok=True)
@@ -131,6 +133,13 @@ class Image:
             limit = device.parent.parent / "devinfo/1/scrub_speed_max"
             if os.access(limit, os.W_OK):
                 limit.write_text(str(int(bytes_per_s)))
+
+
+def _format(path: Path) -> None:
+    """`mkfs.btrfs` inspects all mounted images, and fails if one of them is just being released."""
+    argv = "mkfs.btrfs", "--quiet", "--force", *MKFS_OPTIONS, path
+    if all(exit_code(*argv) for _ in range(MKFS_RETRIES)):
+        run(*argv)
 
 
 def _allocate(path: Path, size_bytes: int) -> None:
