@@ -6,9 +6,15 @@ is on the disk. The reply to an empty line lists all names.
 
 import os
 import socketserver
+import threading
 from pathlib import Path
 
 PORT = 7001
+
+INCOMING = Path("incoming")
+"""If a power cut brought this name back as a hard link, an upload would overwrite an older one."""
+
+ONE_AT_A_TIME = threading.Lock()
 
 
 def sync(path: Path) -> None:
@@ -23,13 +29,11 @@ class Session(socketserver.StreamRequestHandler):
         for line in self.rfile:
             name, _, content = line.decode().strip().partition(" ")
             if name:
-                # After a power cut, btrfs can bring the old name back as a hard link. With one
-                # temporary name for all, the next upload would then overwrite an earlier one.
-                new = Path(f"{name}.new")
-                new.write_text(content)
-                sync(new)
-                new.rename(uploads / name)
-                sync(uploads)
+                with ONE_AT_A_TIME:
+                    INCOMING.write_text(content)
+                    sync(INCOMING)
+                    INCOMING.rename(uploads / name)
+                    sync(uploads)
             reply = name or " ".join(each.name for each in uploads.iterdir())
             self.wfile.write(reply.encode() + b"\n")
 

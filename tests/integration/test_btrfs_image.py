@@ -72,3 +72,24 @@ def test_an_image_holds_the_longest_symbolic_link(new_image):
     link = new_image("only") / "link"
     link.symlink_to("x" * 4095)
     assert link.lstat().st_size == 4095
+
+
+def test_a_moved_file_has_one_name_after_a_power_cut(new_image):
+    top = new_image("only")
+    live = top / "live"
+    subvolumes.create(live)
+    (live / "uploads").mkdir()
+    (live / "incoming").write_text("first")
+    subvolumes.snapshot(live, top / "1", read_only=True)
+    (live / "incoming").rename(live / "uploads/1")
+    run("sync", live / "uploads")
+
+    image = Image(top.parent, top)
+    at_the_cut = top.with_name("at-the-cut")
+    run("cp", image.file, at_the_cut)
+    mounting.release(top)
+    at_the_cut.replace(image.file)
+    image.mount()
+
+    (live / "incoming").write_text("second")
+    assert (live / "uploads/1").read_text() == "first"

@@ -25,12 +25,12 @@ MKFS_OPTIONS: Final = ("--nodiscard", "--metadata", "single", "--nodesize", str(
 
 MKFS_RETRIES: Final = 3
 
-MOUNT_OPTIONS: Final = "loop,noatime,nodiscard,nosuid,nodev,ssd"
+MOUNT_OPTIONS: Final = "loop,noatime,nodiscard,nosuid,nodev,ssd,notreelog"
 """With `loop`, mount reuses a device that has this file already. Two devices would corrupt it.
 Discards would undo the preallocation. A stream can bring setuid files and devices. Without `ssd`,
 an `fsync` may wait for others to join it. The device has no direct I/O, with which receiving the
-scattered writes of a database took twice as long. Do not add `nodatacow`: with it, replicas
-differed after power cuts (`acceptance.cuts --replicas 2 --only both --seed 2`)."""
+scattered writes of a database took twice as long. The replay of the tree log after a power cut can
+bring back the old name of a moved file, as a hard link."""
 
 HOST_RESERVE_BYTES: Final = 256 * 2**20
 """An image leaves so much of the host's disk free, for its catalog and for the cluster's log."""
