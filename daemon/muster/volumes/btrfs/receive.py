@@ -15,8 +15,8 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from muster.volumes.btrfs import subvolumes, tools, wire
-from muster.volumes.btrfs.catalog import Catalog
+from muster.volumes.btrfs import changes, subvolumes, tools, wire
+from muster.volumes.btrfs.catalog import Catalog, Snapshot
 from muster.volumes.btrfs.owners import Owners, why_unequal
 from muster.volumes.btrfs.store import AWAITED_NICE, Store, new_id, priority
 from muster.volumes.btrfs.upkeep import GROW, PRUNING_FRACTION, Upkeep
@@ -133,6 +133,7 @@ class Receiver:
                     self._discard_if_in_the_way(catalog, stream.size_bytes)
             stack.callback(self._discard_unrecorded)
             if parent is not None and not parent.is_received:
+                # `btrfs receive` 6.2 finds the source of a reflink only among received snapshots.
                 subvolumes.snapshot_as_received(store.path_of(parent), store.snapshots / new_id())
             if failure := self._apply(stream):
                 is_full = self._upkeep.used_fraction() > PRUNING_FRACTION
@@ -172,12 +173,20 @@ class Receiver:
                     child.process.stdin.write(message.data)
             child.process.stdin.close()
             failure = with_progress(child.wait, self._heartbeat)
+        failure = failure.removeprefix(f"Chroot to {store.snapshots} ")  # despite --quiet
+        while isinstance(message, wire.Changes):
+            failure = failure or self._why_differs(stream.snapshot, message)
+            self._heartbeat()
+            message = self._channel.get(wire.REQUESTS)
         if failure or message != wire.StreamEnd(is_complete=True):
-            failure = failure.removeprefix(f"Chroot to {store.snapshots} ")  # despite --quiet
             return failure or "the stream is incomplete"
         if subvolumes.info(store.path_of(stream.snapshot)).uuid != stream.snapshot.uuid:
             return "the stream has another snapshot than announced"
         return ""
+
+    def _why_differs(self, snapshot: Snapshot, expected: wire.Changes) -> str:
+        path = changes.first_difference(self._store.path_of(snapshot), expected.changes)
+        return "" if path is None else f"{self._store.declared_path(path)} differed"
 
     def _fits_full_copy(self, stream: wire.Stream) -> bool:
         """A full copy can be smaller than an increment, which sends each new hole as zeros."""

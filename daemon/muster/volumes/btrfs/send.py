@@ -1,9 +1,9 @@
 """Sends the snapshots of one volume to one host with `btrfs send`, and verifies that replica.
 
-Both hosts read a snapshot for verification while further ones are sent. This happens after a full
-copy, regularly, and on request. A move does not wait for its final snapshot to be read: that is
-verified when the program runs again. A replica that differs is repaired by a full copy, and so is
-one on which an increment fails.
+An increment counts only after both hosts have read its `changes`. They also read a whole snapshot
+for verification, while further ones are sent. This happens after a full copy, regularly, on
+request, and for the final snapshot of a move once the program runs again. A replica that differs is
+repaired by a full copy, and so is one on which an increment fails.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ from io import BytesIO
 
 from msgspec.structs import replace
 
-from muster.volumes.btrfs import owners, tools, wire
+from muster.volumes.btrfs import changes, owners, tools, wire
 from muster.volumes.btrfs.catalog import OUTDATED_AFTER_S, Catalog, Pin, Snapshot
+from muster.volumes.btrfs.private_copy import private_copy
 from muster.volumes.btrfs.store import AWAITED_NICE, Store, priority
 from muster.volumes.btrfs.stream import with_reopened_files
 from muster.volumes.btrfs.upkeep import has_disk_errors
@@ -245,27 +246,41 @@ class Sender:
             return
 
     def _send(self, stream: wire.Stream, parent: Snapshot | None) -> str:
-        """Returns why `btrfs send` or `btrfs receive` has failed; "" if neither has."""
+        """Returns why the snapshot has not arrived whole; "" if it has."""
+        store = self._store
+        failure = self._send_stream(stream, parent)
+        if parent is not None and not failure:
+            for batch in changes.between(store.path_of(parent), store.path_of(stream.snapshot)):
+                self._put_part(wire.Changes(batch))
+        self._request(wire.StreamEnd(is_complete=not failure))
+        self._latest = replace(self._latest, missing_bytes=0)
+        return failure or self._theirs.failure
+
+    def _send_stream(self, stream: wire.Stream, parent: Snapshot | None) -> str:
+        """Returns why `btrfs send` has failed; "" if it has not."""
         store = self._store
         options = ("-p", store.path_of(parent)) if parent else ()
-        argv = "btrfs", "--quiet", "send", *options, store.path_of(stream.snapshot)
         missing_bytes = stream.size_bytes
-        with tools.started(*argv, stdout=subprocess.PIPE) as child:
+        copy = private_copy(store.top, store.path_of(stream.snapshot))
+        with contextlib.ExitStack() as stack:
+            path = with_progress(lambda: stack.enter_context(copy), self._heartbeat)
+            argv = "btrfs", "--quiet", "send", *options, path
+            child = stack.enter_context(tools.started(*argv, stdout=subprocess.PIPE))
             assert child.process.stdout is not None
             self._channel.put(replace(stream, parent=parent.uuid if parent else ""))
             chunks = self._chunks(child.process.stdout.fileno())
             for data in with_reopened_files(chunks) if parent else chunks:
-                self._channel.put(wire.Chunk(data))
                 if parent is None:
                     missing_bytes = max(1, missing_bytes - len(data))
                     self._latest = replace(self._latest, missing_bytes=missing_bytes)
-                self._heartbeat()
-                if select.select([self._channel.socket], [], [], 0)[0]:
-                    self._next()  # a heartbeat, or a refusal
-            failure = child.wait()
-        self._request(wire.StreamEnd(is_complete=not failure))
-        self._latest = replace(self._latest, missing_bytes=0)
-        return failure or self._theirs.failure
+                self._put_part(wire.Chunk(data))
+            return child.wait()
+
+    def _put_part(self, message: wire.Chunk | wire.Changes) -> None:
+        self._channel.put(message)
+        self._heartbeat()
+        if select.select([self._channel.socket], [], [], 0)[0]:
+            self._next()  # a heartbeat, or a refusal
 
     def _chunks(self, pipe: int) -> Iterator[bytes]:
         """The kernel writes a few bytes at a time, and may compare trees for long between them."""

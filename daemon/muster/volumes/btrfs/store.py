@@ -2,6 +2,7 @@
 
     live/         the writable subvolume, with a folder for each directory of the volume
     snapshots/    the read-only ones, as the catalog lists them
+    sending-…/    the copy of a snapshot that `btrfs send` reads: see `private_copy`
     stage/        a new volume that is not complete yet
     conversion/   the copy of a volume that still has the default engine
     aside-…/      former volumes, which only an operator deletes
@@ -30,6 +31,7 @@ from muster.base.process_tree import Source
 from muster.volumes.btrfs import catalog_file, mounting, subvolumes
 from muster.volumes.btrfs.catalog import PIN_EXPIRY_S, Catalog, Snapshot, Stamp
 from muster.volumes.btrfs.image import Image
+from muster.volumes.btrfs.private_copy import delete_abandoned_copies
 from muster.volumes.freeze import frozen
 from muster.volumes.messages import Begin, Report, printable
 from muster.volumes.metadata import VolumeMetadata, VolumeState
@@ -85,6 +87,12 @@ class Store:
     def directories(self, subvolume: Path) -> list[Path]:
         """The directories of the volume in a subvolume."""
         return [subvolume / name for name in self._names]
+
+    def declared_path(self, path: bytes) -> str:
+        """A path in a subvolume, as users know it."""
+        name, _, rest = os.fsdecode(path).partition("/")
+        directories = dict(zip(self._names, self.metadata.directories, strict=True))
+        return printable(os.fsencode(directories.get(name, Path(name)) / rest))
 
     def path_of(self, snapshot: Snapshot) -> Path:
         return self.snapshots / snapshot.name
@@ -309,6 +317,7 @@ class Store:
         self.discard_unrecorded(catalog)
 
     def discard_unrecorded(self, catalog: Catalog) -> None:
+        delete_abandoned_copies(self.top)
         recorded = {each.name for each in catalog.snapshots}
         for path in sorted(self.snapshots.iterdir()):
             if path.name not in recorded:

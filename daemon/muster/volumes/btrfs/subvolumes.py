@@ -73,11 +73,7 @@ def snapshot(source: Path, path: Path, *, read_only: bool) -> None:
 
 
 def snapshot_as_received(source: Path, path: Path) -> None:
-    """Make a read-only copy of a snapshot that was taken here, as if it had been received.
-
-    `btrfs receive` 6.2 finds the source of a reflink only among received snapshots. In a failback,
-    that source is one of this host's own.
-    """
+    """Make a read-only copy of a snapshot that keeps its `Info.uuid`, as a received one does."""
     original = info(source)
     snapshot(source, path, read_only=False)
     with opened(path) as copy:

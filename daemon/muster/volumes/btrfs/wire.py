@@ -2,7 +2,8 @@
 
 The receiver replies with `Holdings` to the `Offer`, and to each of these:
 
-    Stream, Chunk …, StreamEnd   one snapshot. It is synced and recorded before the reply
+    Stream, Chunk …, StreamEnd   one snapshot. It is synced and recorded before the reply. The
+                                 chunks of an increment are followed by its `Changes`
     Commit                       a recorded snapshot becomes the replica
     Verify                       begin to read a snapshot
     Compare                      send the listing of that snapshot, in `Chunk`s
@@ -18,6 +19,7 @@ from typing import Final
 import msgspec
 
 from muster.volumes.btrfs.catalog import Pin, Snapshot
+from muster.volumes.btrfs.changes import Change
 from muster.volumes.btrfs.owners import Owners
 from muster.volumes.channel import Refused
 from muster_protocol.base.wire.framing import Decoder
@@ -47,6 +49,12 @@ class Chunk(_Message, frozen=True):
     """The next bytes of a stream, or whole lines of a listing."""
 
     data: bytes
+
+
+class Changes(_Message, frozen=True):
+    """Some of what the receiver has to find in the new snapshot."""
+
+    changes: list[Change]
 
 
 class StreamEnd(_Message, frozen=True):
@@ -106,7 +114,7 @@ class Holdings(_Message, frozen=True):
     failure: str
 
 
-Request = Stream | Chunk | StreamEnd | Commit | Verify | Compare | Verdict
+Request = Stream | Chunk | Changes | StreamEnd | Commit | Verify | Compare | Verdict
 Reply = Holdings | Chunk | Heartbeat | Refused
 
 REQUESTS: Final[Decoder[Request]] = Decoder(Request)
