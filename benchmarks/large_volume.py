@@ -3,7 +3,8 @@
 Run as root by `make bench NAME=large_volume`. PostgreSQL runs beside many small files, and pgbench
 keeps it busy. Both hosts, a third voter and pgbench share this machine's cores and disk.
 
-    pgbench     transactions a second, in turns with the plain disk; without and with a replica
+    pgbench     transactions a second, in turns with the plain disk; without and with a replica,
+                and with synchronous_commit=off. Only this part runs in all --modes
     pause       how long each snapshot freezes the program, as `muster data` reports it
     move        the time from the program's exit on one host to its start on the other
     failback    the bytes that a failed host receives until it runs the program again
@@ -43,6 +44,11 @@ from testkit.namespaces import can_make_namespaces
 from testkit.recording import Record, add_record_option, recording
 
 PARTS: Final = ("pgbench", "pause", "move", "failback", "increment")
+MODES: Final = {
+    "default": (),
+    "treelog": ("--data-treelog",),
+    "nocow": ("--data-treelog", "--data-nocow"),
+}
 PACKAGES: Final = {
     "btrfs": "btrfs-progs",
     "rsync": "rsync",
@@ -57,9 +63,10 @@ DATABASE_BYTES: Final = 3 * 2**30
 class Scenario:
     """The parts that need a cluster, on one volume."""
 
-    def __init__(self, hosts: Hosts, args: argparse.Namespace, record: Record) -> None:
+    def __init__(self, hosts: Hosts, mode: str, args: argparse.Namespace, record: Record) -> None:
         self._hosts = hosts
         self._database = hosts.database
+        self._mode = mode
         self._args = args
         self._record = record
 
@@ -67,7 +74,7 @@ class Scenario:
         hosts = self._hosts
         args = self._args
         size_mib = (image_bytes(args.files) + DATABASE_BYTES) // MIB
-        options = "--data-size", f"{size_mib}M"
+        options = "--data-size", f"{size_mib}M", *MODES[self._mode]
         hosts.run(*options, "--data-replicas", "0")
         self._database.fill(args.scale)
         add_files(hosts.volume / "files", range(args.files))
@@ -80,6 +87,9 @@ class Scenario:
         self._add("first copy", seconds=time.monotonic() - began, mib=mib)
         if "pgbench" in args.parts:
             self._pgbench("pgbench", plain)
+            self._pgbench("pgbench async", plain, is_async=True)
+        if self._mode != "default":
+            return
         if "pause" in args.parts:
             self._pauses()
         for _ in range(args.rounds if "move" in args.parts else 0):
@@ -91,23 +101,24 @@ class Scenario:
             raise LocalError(f"{count} of {args.files} files are left")
 
     def _add(self, case: str, **figures: float) -> None:
-        self._record.add(case, **figures)
+        self._record.add(case, self._mode, **figures)
         shown = ", ".join(f"{name} {value:.2f}" for name, value in figures.items())
-        print(f"{case}: {shown}", flush=True)
+        print(f"{case}, {self._mode}: {shown}", flush=True)
 
-    def _rate(self, database: Database) -> float:
+    def _rate(self, database: Database, *, is_async: bool) -> float:
         """Each round begins after a checkpoint, so that both servers log as many full pages."""
         database.query("CHECKPOINT")
         output_of("sync", "--file-system", self._hosts.volume, database.directory)
         if self._hosts.row().rules.copies:  # a transfer would slow the plain disk down
             self._hosts.await_replica()
         seconds: int = self._args.seconds
-        return acknowledged(database.pgbench(self._args.clients, seconds)) / seconds
+        pgbench = database.pgbench(self._args.clients, seconds, is_async=is_async)
+        return acknowledged(pgbench) / seconds
 
-    def _pgbench(self, case: str, plain: Database) -> None:
+    def _pgbench(self, case: str, plain: Database, *, is_async: bool = False) -> None:
         for _ in range(self._args.rounds):
-            plain_rate = self._rate(plain)
-            rate = self._rate(self._database)
+            plain_rate = self._rate(plain, is_async=is_async)
+            rate = self._rate(self._database, is_async=is_async)
             self._add(case, rate=rate, plain_rate=plain_rate, ratio=rate / plain_rate)
 
     def _pauses(self) -> None:
@@ -168,11 +179,13 @@ def scratch() -> Iterator[Path]:
 
 
 def measure(args: argparse.Namespace, record: Record) -> None:
-    if set(args.parts) - {"increment"}:
+    for mode in args.modes:
+        if not set(args.parts) & ({*PARTS} - {"increment"} if mode == "default" else {"pgbench"}):
+            continue
         with scratch() as top, plain_database(top / "plain") as plain, volume_hosts(top) as hosts:
             plain.fill(args.scale)
             record.versions["postgres"] = plain.query("SHOW server_version").split()[0]
-            Scenario(hosts, args, record).run(plain)
+            Scenario(hosts, mode, args, record).run(plain)
     if "increment" in args.parts:
         with scratch() as top:
             measure_increments(top, sorted(set(args.counts)), args.rounds, record)
@@ -190,6 +203,7 @@ def main() -> int:
     )
     add = parser.add_argument
     add("--parts", nargs="+", choices=PARTS, default=list(PARTS))
+    add("--modes", nargs="+", choices=MODES, default=list(MODES))
     add("--files", type=positive, default=300_000, help="beside PostgreSQL")
     add("--counts", type=positive, nargs="+", default=[100_000, 1_000_000], help="for increment")
     add("--rounds", type=positive, default=3)

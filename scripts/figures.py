@@ -57,11 +57,20 @@ LARGE_VOLUME: Final = {
     ("first copy", "seconds"): "first copy with its verification, s",
     ("first copy", "mib"): "first copy, MiB",
     ("failback", "mib"): "failback, MiB",
-    ("pgbench", "plain_rate"): "pgbench on the plain disk, transactions a second",
-    ("pgbench", "ratio"): "pgbench ÷ plain disk, with a replica on the same machine",
-    ("pgbench alone", "ratio"): "pgbench ÷ plain disk, without a replica or snapshots",
 }
 """The rows of that table, by case and figure."""
+
+PGBENCH: Final = {
+    ("pgbench", "plain_rate"): "plain disk, transactions a second",
+    ("pgbench", "ratio"): "÷ plain disk, with a replica on the same machine",
+    ("pgbench alone", "ratio"): "÷ plain disk, without a replica or snapshots",
+    ("pgbench async", "ratio"): "÷ plain disk, with a replica and `synchronous_commit = off`",
+}
+PGBENCH_MODES: Final = {
+    "default": "default",
+    "treelog": "`--data-treelog`",
+    "nocow": "also `--data-nocow`",
+}
 
 HEADLINES: Final = ("64 B, 1/3", "64 B, 256/3", "call", "512/1000", "eight")
 HOST_FAILURES: Final = ("killed", "leader", "cut")
@@ -176,16 +185,23 @@ def volumes(records: Records) -> str:
 
 
 def large_volume(records: Records) -> str:
-    if "large_volume" not in records:
-        return "No run is recorded."
-    samples = records["large_volume"].samples
-    rows = [
-        [what, with_range(samples[case]["muster"].get(figure))]
-        for (case, figure), what in LARGE_VOLUME.items()
-        if case in samples
-    ]
     files = records["large_volume"].options["files"]
-    return table(f"{files:,} files | median (range)", rows)
+    return table(f"{files:,} files | median (range)", by_mode(records, LARGE_VOLUME, ["default"]))
+
+
+def pgbench(records: Records) -> str:
+    head = " | ".join(["pgbench, median (range)", *PGBENCH_MODES.values()])
+    return table(head, by_mode(records, PGBENCH, list(PGBENCH_MODES)))
+
+
+def by_mode(
+    records: Records, rows: dict[tuple[str, str], str], modes: Sequence[str]
+) -> list[list[str]]:
+    samples = records["large_volume"].samples
+    return [
+        [what, *(with_range(samples.get(case, {}).get(mode, {}).get(figure)) for mode in modes)]
+        for (case, figure), what in rows.items()
+    ]
 
 
 def increments(records: Records) -> str:
@@ -299,6 +315,7 @@ BLOCKS: Final[Mapping[str, Callable[[Records], str]]] = {
             leader,
             volumes,
             large_volume,
+            pgbench,
             increments,
             latencies,
             thirty,

@@ -88,8 +88,11 @@ class Database:
     def transactions(self) -> int:
         return int(self.query("SELECT count(*) FROM pgbench_history"))
 
-    def pgbench(self, clients: int, seconds: float) -> subprocess.Popen[str]:
+    def pgbench(
+        self, clients: int, seconds: float, *, is_async: bool = False
+    ) -> subprocess.Popen[str]:
         argv = self._argv("pgbench", "--no-vacuum", f"--client={clients}", f"--time={seconds:.0f}")
+        argv[-1] += " options=-csynchronous_commit=off" if is_async else ""
         return subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
     def moment(self, name: str) -> float:

@@ -165,8 +165,9 @@ class Trial:
     def start(self) -> None:
         args = self.args
         database = DATABASES[args.database]
+        server = uploads.SERVER + " --unique-names" * args.treelog
         task = DeclaredTask(
-            command=("sh", "-c", f"{uploads.SERVER} &\n{database.script}"),
+            command=("sh", "-c", f"{server} &\n{database.script}"),
             user=database.user,
             data=f"/{NAME}",
             data_engine="btrfs",
@@ -175,6 +176,8 @@ class Trial:
             every_s=SNAPSHOT_INTERVAL_S,
             copies=args.replicas,
             size_bytes=args.image_mib * MIB,
+            nocow=args.nocow,
+            treelog=args.treelog,
         )
         program = Declared(task=task, data=rules, on=tuple(each.name for each in self.hosts))
         self.bench.call("programs.put", name=NAME, program=program)
@@ -271,6 +274,10 @@ class Trial:
                 diff("--exclude=library", original, copy)
                 uploads.write_expected(original / "uploads", self.expected)
                 diff(self.expected, original / "uploads")
+                for top in (original, copy):
+                    flags = subprocess.check_output(["lsattr", top / "library/0/0"]).split()[0]
+                    if (b"C" in flags) != self.args.nocow:
+                        raise Violation(f"a file in {top} has the attributes {flags}")
         with self.bench.cluster.nodes[-1].client() as client:
             for repair in client.stream("events", pattern="program.repaired"):
                 raise Violation(repair.words)
@@ -362,6 +369,8 @@ def parser() -> argparse.ArgumentParser:
         "--replicas", type=int, choices=(1, 2), default=1, help="with 1, n3 only votes"
     )
     made.add_argument("--image-mib", type=positive, default=7168)
+    made.add_argument("--nocow", action="store_true", help="use --data-nocow")
+    made.add_argument("--treelog", action="store_true", help="use --data-treelog")
     made.add_argument("--logs", type=Path, help="keep what the hosts logged in this directory")
     made.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**6))
     add_record_option(made)

@@ -2,17 +2,18 @@
 
 Each request on port 7001 is a line with a name and the content, and its reply means that the file
 is on the disk. The reply to an empty line lists all names.
+
+All uploads have one temporary name, unless the argument is `--unique-names`. If a power cut brought
+that name back as a hard link, the next upload would overwrite an older one.
 """
 
 import os
 import socketserver
+import sys
 import threading
 from pathlib import Path
 
 PORT = 7001
-
-INCOMING = Path("incoming")
-"""If a power cut brought this name back as a hard link, an upload would overwrite an older one."""
 
 ONE_AT_A_TIME = threading.Lock()
 
@@ -29,10 +30,11 @@ class Session(socketserver.StreamRequestHandler):
         for line in self.rfile:
             name, _, content = line.decode().strip().partition(" ")
             if name:
+                new = Path(f"{name}.new" if "--unique-names" in sys.argv else "incoming")
                 with ONE_AT_A_TIME:
-                    INCOMING.write_text(content)
-                    sync(INCOMING)
-                    INCOMING.rename(uploads / name)
+                    new.write_text(content)
+                    sync(new)
+                    new.rename(uploads / name)
                     sync(uploads)
             reply = name or " ".join(each.name for each in uploads.iterdir())
             self.wfile.write(reply.encode() + b"\n")

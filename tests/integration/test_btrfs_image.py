@@ -20,10 +20,10 @@ def new_image(tmp_path):
     if reason := why_no_image(tmp_path / "volume", 2 * SIZE_BYTES):
         pytest.skip(reason)
 
-    def create(name: str) -> Path:
+    def create(name: str, *, nocow: bool = False) -> Path:
         folder = tmp_path / name
         folder.mkdir()
-        Image(folder, folder / "top").create(SIZE_BYTES)
+        Image(folder, folder / "top").create(SIZE_BYTES, nocow=nocow)
         Image(folder, folder / "top").mount()
         return folder / "top"
 
@@ -40,9 +40,10 @@ def replicate(source: Path, target: Path, name: str, *options: str | Path) -> in
     return len(stream)
 
 
-def test_a_failback_with_a_reflink_and_an_overwrite_is_small(new_image):
-    first = new_image("first")
-    second = new_image("second")
+@pytest.mark.parametrize("nocow", [False, True])
+def test_a_failback_with_a_reflink_and_an_overwrite_is_small(new_image, nocow):
+    first = new_image("first", nocow=nocow)
+    second = new_image("second", nocow=nocow)
     content = os.urandom(2**20)
     subvolumes.create(first / "live")
     (first / "live/table").write_bytes(content)
@@ -57,6 +58,8 @@ def test_a_failback_with_a_reflink_and_an_overwrite_is_small(new_image):
     assert replicate(second, first, "2", "-p", second / "1") < len(content) / 4
     assert (first / "2/table").read_bytes() == b"new" + content[3:]
     assert (first / "2/clone").read_bytes() == content
+    for path in (second / "live/table", first / "2/table", first / "2/clone"):
+        assert (b"C" in run("lsattr", path).split()[0]) == nocow
 
 
 def test_an_image_is_created_although_mkfs_fails_once(new_image, tmp_path, monkeypatch):
@@ -72,6 +75,19 @@ def test_an_image_holds_the_longest_symbolic_link(new_image):
     link = new_image("only") / "link"
     link.symlink_to("x" * 4095)
     assert link.lstat().st_size == 4095
+
+
+def test_the_tree_log_is_switched_while_the_image_keeps_its_other_options(new_image):
+    top = new_image("only", nocow=True)
+
+    def options():
+        return set(run("findmnt", "--noheadings", "--output=OPTIONS", top).strip().split(b","))
+
+    before = options()
+    Image(top.parent, top).set_tree_log(is_on=True)
+    assert options() ^ before == {b"notreelog"}
+    Image(top.parent, top).set_tree_log(is_on=False)
+    assert options() == before
 
 
 def test_a_moved_file_has_one_name_after_a_power_cut(new_image):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -206,3 +207,21 @@ def test_a_btrfs_volume_comes_back_from_an_archive_and_from_a_backup(make_cluste
     new.wait_for_leader()
     muster(node, *restore)
     assert files(node) == saved
+
+
+def test_the_tree_log_is_switched_while_the_program_runs(make_cluster):
+    node = with_workers(make_cluster(1))
+    command = ("--data-replicas", "0", "--", "sh", "-c", "echo $$ >> $MUSTER_DATA/pids; sleep 600")
+    volume = node.directory / "data/srv/app"
+
+    def has_tree_log():
+        return b"notreelog" not in subprocess.check_output(["findmnt", "-o", "OPTIONS", volume])
+
+    muster(node, *BTRFS, *command)
+    assert not has_tree_log()
+    muster(node, *BTRFS, "--data-treelog", *command)
+    wait_for(has_tree_log, IN_TIME_S, "the option has no effect")
+    muster(node, *BTRFS, *command)
+    wait_for(lambda: not has_tree_log(), IN_TIME_S, "the option stays")
+    assert "cannot be changed" in muster(node, *BTRFS, "--data-nocow", *command, code=2)
+    assert len((volume / "pids").read_text().split()) == 1

@@ -20,6 +20,8 @@ class Mount(msgspec.Struct, frozen=True):
     """Whether it shows a whole file system, or a subvolume of btrfs, and not a directory of it."""
     can_write: bool
     """Whether the file system is mounted for writing. This process may see it read-only."""
+    options: tuple[str, ...] = ()
+    """Those of the file system, which all its mounts share."""
 
 
 def mounts(root: str = "") -> list[Mount]:
@@ -35,7 +37,7 @@ def _mount(line: str) -> Mount:
     kind, source, settings = map(_unescaped, system.split(" ", 2))
     options = settings.split(",")
     is_whole = part == "/" or f"subvol={part}" in options
-    return Mount(device, path, kind, source, is_whole, "ro" not in options)
+    return Mount(device, path, kind, source, is_whole, "ro" not in options, tuple(options))
 
 
 def _unescaped(word: str) -> str:

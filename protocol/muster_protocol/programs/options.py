@@ -166,6 +166,12 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
                "grow while the program runs"),
         Option("data-keep", "data.keep", "retention", "N", since=6,
                help="with btrfs, retain this many hourly and daily snapshots, such as 24h,7d"),
+        Option("data-treelog", "data.treelog", "flag", since=6,
+               help="with btrfs, make fsync faster, for a database; after a power cut, a file that "
+               "was just moved to another directory may have both names"),
+        Option("data-nocow", "data.nocow", "flag", since=6,
+               help="with btrfs, overwrite files in place and without checksums (nodatacow); this "
+               "cannot be changed later"),
         Option("data-replicas", "data.copies", "count", "N", old_key="data-copies",
                help="number of replicas on other hosts (default: 1); with 0, the volume stays on "
                "its host"),

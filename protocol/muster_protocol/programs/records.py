@@ -212,6 +212,10 @@ class DataRules(Record, frozen=True, kw_only=True):
     """The size of the image, for the btrfs engine. It can grow while the program runs."""
     keep: tuple[UInt, UInt] | None = None
     """How many hourly and daily snapshots the btrfs engine retains."""
+    nocow: bool = False
+    """The image is mounted with `nodatacow`, so its files have no checksums."""
+    treelog: bool = False
+    """An `fsync` writes the tree log of btrfs, and does not commit a whole transaction."""
 
 
 class Container(Record, frozen=True, kw_only=True):

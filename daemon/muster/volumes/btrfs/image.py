@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from muster.base.atomic_files import sync_directory
+from muster.base.mounts import mounts
 from muster.volumes.btrfs import subvolumes
 from muster.volumes.btrfs.mounting import device_at
 from muster.volumes.btrfs.tools import PACKAGES, exit_code, run, search_path
@@ -25,6 +26,14 @@ MKFS_OPTIONS: Final = ("--nodiscard", "--metadata", "single", "--nodesize", str(
 
 MKFS_RETRIES: Final = 3
 
+NOCOW_LABEL: Final = "nocow"
+"""An image with this label is always mounted with `nodatacow`.
+
+A stream does not carry that attribute, but the mount option gives it to each received file. It
+applies to the whole image and never changes, because `btrfs receive` fails at a reflink between a
+file with checksums and one without.
+"""
+
 MOUNT_OPTIONS: Final = "loop,noatime,nodiscard,nosuid,nodev,ssd,notreelog"
 """With `loop`, mount reuses a device that has this file already. Two devices would corrupt it.
 Discards would undo the preallocation. A stream can bring setuid files and devices. Without `ssd`,
@@ -39,6 +48,8 @@ SECOND_COPY_MARGIN: Final = 0.2
 """An image grows for a second copy when only this fraction is free, before pruning would begin."""
 
 _MIB: Final = 2**20
+_LABEL_OFFSET: Final = 0x1012B
+"""The position of the label in the first superblock."""
 
 
 def why_no_image(directory: Path, size_bytes: int) -> str:
@@ -74,17 +85,22 @@ class Image:
         self.file = folder / IMAGE
         self.top = top
 
-    def create(self, size_bytes: int) -> None:
+    def create(self, size_bytes: int, *, nocow: bool = False) -> None:
         new = self.file.with_suffix(".new")
         new.unlink(missing_ok=True)
         try:
             new.touch(mode=0o600)
             _allocate(new, size_bytes // _MIB * _MIB)
-            _format(new)
+            _format(new, NOCOW_LABEL if nocow else "")
             new.rename(self.file)
         finally:
             new.unlink(missing_ok=True)
         sync_directory(self.file.parent)
+
+    def is_nocow(self) -> bool:
+        expected = NOCOW_LABEL.encode() + b"\0"
+        with self.file.open("rb") as file:
+            return os.pread(file.fileno(), len(expected), _LABEL_OFFSET) == expected
 
     def mount(self) -> None:
         """Mount it, unless it is mounted."""
@@ -92,7 +108,14 @@ class Image:
             return
         self.top.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.top.mkdir(exist_ok=True)
-        run("mount", "--no-canonicalize", "-t", "btrfs", "-o", MOUNT_OPTIONS, self.file, self.top)
+        options = MOUNT_OPTIONS + (",nodatacow" if self.is_nocow() else "")
+        run("mount", "--no-canonicalize", "-t", "btrfs", "-o", options, self.file, self.top)
+
+    def set_tree_log(self, *, is_on: bool) -> None:
+        device = device_at(self.top)
+        was_on = any(each.source == device and "notreelog" not in each.options for each in mounts())
+        if is_on != was_on:
+            run("mount", "-o", "remount,treelog" if is_on else "remount,notreelog", self.top)
 
     def grow(self, size_bytes: int) -> None:
         """Grow to this size, and allocate again what `fstrim` has freed. It never shrinks."""
@@ -135,9 +158,9 @@ class Image:
                 limit.write_text(str(int(bytes_per_s)))
 
 
-def _format(path: Path) -> None:
+def _format(path: Path, label: str) -> None:
     """`mkfs.btrfs` inspects all mounted images, and fails if one of them is just being released."""
-    argv = "mkfs.btrfs", "--quiet", "--force", *MKFS_OPTIONS, path
+    argv = "mkfs.btrfs", "--quiet", "--force", *MKFS_OPTIONS, "--label", label, path
     if all(exit_code(*argv) for _ in range(MKFS_RETRIES)):
         run(*argv)
 

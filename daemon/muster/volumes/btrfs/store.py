@@ -71,7 +71,7 @@ class Store:
             if not self.image.file.exists():
                 mounting.release(self.top)  # somebody has deleted a mounted image
                 self.save(Catalog(new_id(), scrubbed_wall=time.time()))
-                self.image.create(self.rules.size_bytes)
+                self.image.create(self.rules.size_bytes, nocow=self.rules.nocow)
             self.image.mount()
             self.snapshots.mkdir(mode=0o700, exist_ok=True)
 

@@ -96,6 +96,13 @@ class Upkeep:
                 "fix the cause, and restart muster-worker"
             )
             return
+        store.image.set_tree_log(is_on=store.rules.treelog)
+        if store.image.is_nocow() != store.rules.nocow:
+            how = "without" if store.rules.nocow else "with"
+            self.warning = (
+                f"its image was created {how} --data-nocow, and stays so: declare the program "
+                f"{how} it, or export the volume and import it at a new --data directory"
+            )
         try:
             store.image.grow(store.rules.size_bytes)
         except (LocalError, OSError) as error:

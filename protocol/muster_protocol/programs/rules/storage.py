@@ -31,7 +31,8 @@ def why_no_storage(program: Program) -> str:
     if engine and not program.task.data:
         return "`data-engine` needs a volume: name it as `data`"
     if engine != "btrfs":
-        given = {"size": rules.size_bytes, "keep": rules.keep}
+        given = {"size": rules.size_bytes, "keep": rules.keep, "nocow": rules.nocow}
+        given["treelog"] = rules.treelog
         return next((f"`data-{key}` needs `data-engine` btrfs" for key in given if given[key]), "")
     if rules.size_bytes < SIZE_BYTES_MIN:
         return f"the btrfs engine needs a `data-size` of {format_size(SIZE_BYTES_MIN)} or more"
@@ -49,6 +50,9 @@ def check_change(wanted: Program, before: Program) -> None:
     if not wanted.task.data_engine:
         fix = "repeat --data-engine btrfs, or convert it with --data-engine files"
         raise UsageError(f"its volume is on btrfs: {fix}")
+    if new.nocow != old.nocow:
+        how = "with" if old.nocow else "without"
+        raise UsageError(f"its image was created {how} --data-nocow, and that cannot be changed")
     if old.keep is not None and any(old.keep) and new.keep is None:
         fix = f"repeat --data-keep {old.keep[0]}h,{old.keep[1]}d, or delete them with --data-keep 0"
         raise UsageError(f"it retains snapshots: {fix}")
@@ -64,10 +68,16 @@ def size_note(before: Program | None, after: Program) -> str:
 
 
 def with_storage_of(program: Program, earlier: Program) -> Program:
-    """An earlier declaration, with the present engine, size and retention."""
+    """An earlier declaration, with the present engine, size, retention and mount options."""
     if program.data is None or earlier.data is None:
         return earlier
-    rules = replace(earlier.data, size_bytes=program.data.size_bytes, keep=program.data.keep)
+    rules = replace(
+        earlier.data,
+        size_bytes=program.data.size_bytes,
+        keep=program.data.keep,
+        nocow=program.data.nocow,
+        treelog=program.data.treelog,
+    )
     if earlier.task.data_engine != program.task.data_engine:
         rules = replace(rules, every_s=program.data.every_s)
     task = replace(earlier.task, data_engine=program.task.data_engine)

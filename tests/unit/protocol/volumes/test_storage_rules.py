@@ -30,8 +30,10 @@ def replaced_by(wanted):
     [
         (program(), "needs a `data-size`"),
         (program("files", keep=(0, 0)), "`data-keep` needs `data-engine` btrfs"),
+        (program("files", treelog=True), "`data-treelog` needs `data-engine` btrfs"),
         (program(""), "repeat --data-engine btrfs"),
         (program(size_bytes=2 * GIB), "repeat --data-keep 24h,7d"),
+        (program(size_bytes=2 * GIB, keep=(24, 7), nocow=True), "cannot be changed"),
     ],
 )
 def test_a_change_without_effect_or_by_omission_is_refused(wanted, message):

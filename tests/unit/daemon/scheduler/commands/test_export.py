@@ -146,7 +146,9 @@ def generated(rng, n):
         "data-every": time(), "data-replicas": one(0, 2), "max-loss": one(0, time()),
         "data-from": "h1",
     }, 0.6)  # fmt: skip
-    btrfs = {"data-engine": "btrfs", "data-size": "1.5G"} | some({"data-keep": one("3h", "1h,7d")})
+    btrfs = {"data-engine": "btrfs", "data-size": "1.5G"} | some(
+        {"data-keep": one("3h", "1h,7d"), "data-nocow": True, "data-treelog": True}
+    )
     volume |= one({}, btrfs)
     schedule = {"cron": one("@daily", "1 2 * * *")} | some(
         {"zone": "Europe/Berlin", "random-delay": time(), "if-running": "wait"}, 0.7
