@@ -34,12 +34,18 @@ from muster_protocol.signals import signal as signals
 
 (DAEMON,) = (each for each in gc.get_objects() if isinstance(each, RunningAgents))
 
+# The process's own checks of an agent take the replies with its name, so all are noted here.
+ANSWERED = set()
+take_reply = DAEMON._answered
+DAEMON._answered = lambda key, reply: (ANSWERED.add(key), take_reply(key, reply))
+
 async def is_answered(request, key):
     # An answer would come before those to three later requests.
+    ANSWERED.discard(key)
     DAEMON.send(request)
     for _ in range(3):
         await DAEMON.ask(link.OpenAgent("plain/9", 0), "plain/9")
-    return DAEMON._replies.pop(key, None) is not None
+    return key in ANSWERED
 
 def signal(source, kind):
     made = signals.Signal(id=source + kind, source=f"n1/{source}", type=kind, time=0.0)
