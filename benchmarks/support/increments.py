@@ -20,6 +20,7 @@ from typing import Final
 
 import msgspec
 
+from muster.base.mounts import VOLUME_IMAGES
 from muster.volumes.btrfs import mounting, subvolumes
 from muster.volumes.messages import MESSAGE_BYTES_MAX, REPORTS, Begin, Report, TakeSnapshot
 from muster_protocol.errors import LocalError
@@ -73,7 +74,7 @@ class Side:
         return int((self.below / "memory").read_text()) / 1024
 
     def snapshots(self) -> list[Path]:
-        (top,) = Path(f"{self.below}{mounting.MOUNTS}").iterdir()
+        (top,) = Path(f"{self.below}{VOLUME_IMAGES}").iterdir()
         return list((top / "snapshots").iterdir())
 
 

@@ -5,8 +5,13 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from typing import Final
 
 import msgspec
+
+VOLUME_IMAGES: Final = "/run/muster-volumes"
+"""Where a worker mounts the images of volumes, below its `data_below`. This is not in its runtime
+directory, which is deleted with all its contents."""
 
 
 class Mount(msgspec.Struct, frozen=True):

@@ -2,6 +2,7 @@
 
 The file system of the state directory always counts. Others count, once each, if they are local and
 mounted for writing: reading the use of a network's or a program's (FUSE) file system may hang.
+The image of a volume does not count, because its program's problems report it, with the right fix.
 
 With `ProtectHome=yes`, systemd hides a file system of its own at /home from the daemon.
 """
@@ -11,7 +12,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Sequence
 
-from muster.base.mounts import Mount
+from muster.base.mounts import VOLUME_IMAGES, Mount
 
 
 def disk_signs(paths: Iterable[str]) -> dict[str, float]:
@@ -49,6 +50,8 @@ def watched_paths(mounted: Sequence[Mount], state_dir: str) -> list[str]:
 
 
 def _is_local(mount: Mount) -> bool:
+    if f"{VOLUME_IMAGES}/" in mount.path:
+        return False
     is_disk = mount.source.startswith("/dev/") or mount.kind == "zfs"
     return is_disk and mount.is_whole and mount.can_write and not mount.kind.startswith("fuse")
 

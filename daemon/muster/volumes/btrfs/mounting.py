@@ -13,12 +13,9 @@ from pathlib import Path
 from typing import Final
 
 from muster.base import libc
-from muster.base.mounts import mounts
+from muster.base.mounts import VOLUME_IMAGES, mounts
 from muster.volumes.btrfs.subvolumes import opened
 from muster.volumes.btrfs.tools import exit_code
-
-MOUNTS: Final = "/run/muster-volumes"
-"""This is not in the worker's runtime directory, which is deleted with all its contents."""
 
 _MS_BIND: Final = 4096
 _MNT_DETACH: Final = 2
@@ -62,7 +59,7 @@ def release(top: Path) -> None:
 def release_all(below: str = "") -> None:
     """Unmount all images of a worker. `below`: its `data_below`. Errors: OSError."""
     if os.geteuid() == 0:
-        for top in Path(below + MOUNTS).glob("*"):
+        for top in Path(below + VOLUME_IMAGES).glob("*"):
             release(top)
 
 

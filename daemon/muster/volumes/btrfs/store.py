@@ -26,7 +26,7 @@ import msgspec
 import xxhash
 from msgspec.structs import replace
 
-from muster.base.mounts import mounts
+from muster.base.mounts import VOLUME_IMAGES, mounts
 from muster.base.process_tree import Source
 from muster.volumes.btrfs import catalog_file, mounting, subvolumes
 from muster.volumes.btrfs.catalog import PIN_EXPIRY_S, Catalog, Snapshot, Stamp
@@ -59,7 +59,7 @@ class Store:
         self._names = ["data", *names[1:]]
         self.folder = Path(f"/proc/{os.getpid()}/fd/{metadata.path.name}")
         """The metadata folder, by a path that child processes can use."""
-        self.top = Path(begin.below + mounting.MOUNTS, names[0])
+        self.top = Path(begin.below + VOLUME_IMAGES, names[0])
         self.image = Image(self.folder, self.top)
         self.live = self.top / "live"
         self.stage = self.top / "stage"

@@ -14,6 +14,8 @@ SERVER = r"""
 28 1 254:0 / / ro,relatime shared:1 - ext4 /dev/vda rw
 30 28 254:0 /tmp/systemd-private-1/tmp /tmp rw - ext4 /dev/vda rw
 29 28 254:0 /var/lib/muster /var/lib/muster rw - ext4 /dev/vda rw
+60 28 0:80 / /run/muster-volumes/mail-1f rw - btrfs /dev/loop0 rw,subvol=/
+61 28 0:80 /live/data /srv/mail rw - btrfs /dev/loop0 rw,subvol=/live
 31 28 254:1 / /var/my\040data rw - xfs /dev/vdb rw
 32 28 254:1 / /srv/again rw - xfs /dev/vdb rw
 33 28 0:40 / /mnt/nfs rw - nfs4 server:/export rw
