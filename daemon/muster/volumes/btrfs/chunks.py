@@ -47,6 +47,7 @@ class Allocation(msgspec.Struct, frozen=True):
     unallocated_bytes: int
     data_bytes: int
     used_data_bytes: int
+    used_metadata_bytes: int
     metadata_fraction: float
 
 
@@ -71,6 +72,7 @@ def allocation(top: Path) -> Allocation:
         unallocated_bytes=unallocated_bytes,
         data_bytes=size(_DATA),
         used_data_bytes=used(_DATA),
+        used_metadata_bytes=used(_METADATA),
         metadata_fraction=metadata_bytes / (size(_METADATA) + unallocated_bytes),
     )
 

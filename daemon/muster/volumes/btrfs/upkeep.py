@@ -20,6 +20,7 @@ from muster.volumes.btrfs import subvolumes, tools
 from muster.volumes.btrfs.catalog import HOUR_S, OUTDATED_AFTER_S, Catalog, Snapshot
 from muster.volumes.btrfs.chunks import Balancer, allocation
 from muster.volumes.btrfs.store import Store
+from muster.volumes.btrfs.usage import held_bytes
 from muster.volumes.messages import Begin, Report, reason
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.exchange import Pruning
@@ -31,6 +32,12 @@ PRUNING_FRACTION: Final = 0.9
 PRUNING_LEAD_S: Final = 30.0
 """Above the warning, pruning also begins if the image would be full within this time. The kernel
 needs some seconds to free the space of each snapshot."""
+
+PRUNING_GAIN_FRACTION: Final = 0.01
+"""Retained snapshots that hold less of the image stay. Deleting them would help nobody."""
+
+MEASURING_TIME_FRACTION: Final = 0.1
+"""While pruning is useless, finding that out again may take so much of the time."""
 
 CHECK_INTERVAL_S: Final = 10.0
 """How often to run the programs that find checksum errors and nested subvolumes."""
@@ -50,6 +57,9 @@ class Upkeep:
         self._check_at = -math.inf
         self._last_free = 0, -math.inf
         """The free bytes, and when they were measured."""
+        self._held_bytes = 0
+        """The space that no pruning frees, as it was measured last."""
+        self._measure_at = -math.inf
         self._children = contextlib.ExitStack()
         self._scrub: tools.Child | None = None
         self._incomplete = ""
@@ -131,11 +141,13 @@ class Upkeep:
         if self.used_fraction() > fraction:
             self.await_free_space()  # snapshots that have expired may be enough
         while self.used_fraction() > fraction:
+            is_useful = self._would_free_space()
             with store.edited() as catalog:
-                if not self._spare(catalog):
+                if not self._spare(catalog, with_retained=is_useful):
                     for host in catalog.outdated(OUTDATED_AFTER_S):
                         del catalog.pins[host]
-                oldest = self._spare(catalog)[: max(1, count // 2)]
+                        self._measure_at = -math.inf
+                oldest = self._spare(catalog, with_retained=is_useful)[: max(1, count // 2)]
                 store.delete(catalog, oldest)
             if not oldest:
                 return
@@ -145,10 +157,27 @@ class Upkeep:
                 self.pruned = Pruning(time.time(), f"{count} up to {until}; to keep more, {GROW}")
             self.await_free_space()
 
-    def _spare(self, catalog: Catalog) -> list[Snapshot]:
+    def _would_free_space(self) -> bool:
+        """Whether the snapshots that may be pruned hold much that nothing else holds."""
+        store = self._store
+        with store.edited() as catalog:
+            spare = {store.path_of(each) for each in self._spare(catalog, with_retained=True)}
+        now = allocation(store.top)
+        gain_bytes_min = PRUNING_GAIN_FRACTION * shutil.disk_usage(store.top).total
+        useful_below = now.used_data_bytes + now.used_metadata_bytes - gain_bytes_min
+        began = time.monotonic()
+        if spare and (self._held_bytes < useful_below or began >= self._measure_at):
+            others = {*store.top.iterdir(), *store.snapshots.iterdir()} - spare
+            paths = sorted(each for each in others if each.is_dir() and not each.is_symlink())
+            self._held_bytes = held_bytes(paths, within_s=PRUNING_LEAD_S)
+            self._measure_at = began + (time.monotonic() - began) / MEASURING_TIME_FRACTION
+        return bool(spare) and self._held_bytes < useful_below
+
+    def _spare(self, catalog: Catalog, *, with_retained: bool) -> list[Snapshot]:
         """The snapshots that may be pruned, in that order."""
         needed = catalog.needed()
         spare = [each for each in catalog.snapshots if each.uuid not in needed]
+        spare = [each for each in spare if with_retained or not each.is_retained]
         spare.sort(key=lambda each: each.is_retained)
         return [each for each in spare if not self._store.is_being_read(each)]
 

@@ -1,0 +1,111 @@
+"""Retained snapshots are pruned only if that frees space."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import subprocess
+
+import pytest
+from msgspec.structs import replace
+
+from muster.node.commands.local_cluster import wait_for
+from muster.volumes.btrfs import subvolumes
+from muster.volumes.btrfs.catalog import HOUR_S
+from muster.volumes.btrfs.upkeep import Upkeep
+from muster.volumes.btrfs.usage import held_bytes
+from testkit.engines import three_hosts
+
+pytestmark = pytest.mark.slow
+
+MIB = 2**20
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    with three_hosts(tmp_path, "btrfs") as hosts:
+        hosts[0].rules = replace(hosts[0].rules, keep=(24, 0))
+        hosts[0].prepare(1)
+        yield hosts
+
+
+@pytest.fixture
+def tend(hosts):
+    a = hosts[0]
+    with a.stored() as engine, contextlib.closing(Upkeep(engine.store, a.begin())) as upkeep:
+
+        def tend(*, hours=0):
+            for hour in range(hours):
+                (a.data / "hour").write_text(str(hour))
+                with engine.store.edited() as catalog:
+                    catalog.retained_wall -= HOUR_S
+                upkeep.tend_live(os.getpid())
+            return upkeep.tend_live(None)
+
+        yield tend
+
+
+def retained(host) -> int:
+    with host.stored() as engine:
+        return sum(each.is_retained for each in engine.store.catalog().snapshots)
+
+
+def write(path, size_bytes):
+    path.write_bytes(bytes(size_bytes))
+    subvolumes.sync(path.parent)
+
+
+def fill(host):
+    write(host.data / "fill", shutil.disk_usage(host.data).free - 15 * MIB)
+
+
+def test_snapshots_stay_on_both_hosts_if_the_files_fill_the_image(hosts, tend):
+    a, b, _ = hosts
+    tend(hours=3)
+    fill(a)
+    report = tend()
+    assert (report.pruned, "% full" in report.warning) == (None, True)
+    with a.to(b, 1) as connection:
+        assert not connection.finish().why_not
+    assert min(retained(a), retained(b)) >= 3
+
+
+def test_pruning_ends_with_the_last_snapshot_that_holds_space(hosts, tend):
+    a = hosts[0]
+    write(a.data / "deleted", 6 * MIB)
+    tend(hours=2)
+    (a.data / "deleted").unlink()
+    tend(hours=3)
+    fill(a)
+    assert tend().pruned
+    assert retained(a) >= 3
+
+
+def test_deleting_files_from_a_full_image_frees_their_space(hosts, tend):
+    a = hosts[0]
+    fill(a)
+    assert tend(hours=2).warning
+    (a.data / "fill").unlink()
+    wait_for(lambda: not tend().warning, 60, "the snapshots keep the space")
+
+
+def test_snapshots_stay_if_data_that_are_kept_aside_fill_the_image(hosts, tend):
+    a = hosts[0]
+    tend(hours=3)
+    fill(a)
+    with a.stored() as engine:
+        subvolumes.snapshot(engine.store.live, engine.store.new_aside(), read_only=False)
+    (a.data / "fill").unlink()
+    assert tend().pruned is None
+
+
+def test_shared_blocks_count_once_and_holes_do_not_count(hosts):
+    data = hosts[0].data
+    write(data / "file", 20 * MIB)
+    subprocess.run(["cp", "--reflink=always", data / "file", data / "clone"], check=True)
+    os.truncate(data / "clone", 100 * MIB)
+    for number in range(1000):  # more than one reply of the kernel
+        (data / f"small{number}").write_bytes(b"x" * 1500)
+    write(data / "last", 10 * MIB)
+    assert 31 * MIB < held_bytes([data, data], within_s=600) < 35 * MIB
