@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import shutil
 from collections.abc import Callable
@@ -11,7 +12,7 @@ from typing import Final
 
 from muster.base.atomic_files import sync_directory
 from muster.base.mounts import mounts
-from muster.volumes.btrfs import subvolumes
+from muster.volumes.btrfs import flags, subvolumes
 from muster.volumes.btrfs.mounting import device_at
 from muster.volumes.btrfs.tools import PACKAGES, exit_code, run, search_path
 from muster.volumes.folders import IMAGE, folder_of
@@ -90,6 +91,7 @@ class Image:
         new.unlink(missing_ok=True)
         try:
             new.touch(mode=0o600)
+            _write_in_place(new)
             _allocate(new, size_bytes // _MIB * _MIB)
             _format(new, NOCOW_LABEL if nocow else "")
             new.rename(self.file)
@@ -156,6 +158,16 @@ class Image:
             limit = device.parent.parent / "devinfo/1/scrub_speed_max"
             if os.access(limit, os.W_OK):
                 limit.write_text(str(int(bytes_per_s)))
+
+
+def _write_in_place(path: Path) -> None:
+    """If the host's disk has btrfs too, each overwrite would need space beyond the preallocation.
+    The file has to be empty."""
+    try:
+        flags.change(path, add=flags.NO_COPY_ON_WRITE)
+    except OSError as error:
+        if error.errno not in (errno.ENOTTY, errno.EOPNOTSUPP, errno.EINVAL):  # it has no such flag
+            raise
 
 
 def _format(path: Path, label: str) -> None:
