@@ -126,6 +126,8 @@ class Image:
         if status.st_size < size_bytes or status.st_blocks * 512 < size_bytes:
             _allocate(self.file, size_bytes)
         if shutil.disk_usage(self.top).total < size_bytes:
+            # A balance prevents a resize, even if it is paused. This fails if there is none.
+            exit_code("btrfs", "balance", "cancel", self.top)
             run("losetup", "--set-capacity", device_at(self.top))
             run("btrfs", "filesystem", "resize", "max", self.top)
 

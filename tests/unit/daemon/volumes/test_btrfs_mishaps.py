@@ -9,9 +9,10 @@ import shutil
 import pytest
 from msgspec.structs import replace
 
-from muster.volumes.btrfs import subvolumes
+from muster.node.commands.local_cluster import wait_for
+from muster.volumes.btrfs import subvolumes, tools
 from muster.volumes.btrfs.upkeep import Upkeep
-from testkit.engines import Host, three_hosts
+from testkit.engines import IMAGE_BYTES, Host, three_hosts
 
 pytestmark = pytest.mark.slow
 
@@ -58,3 +59,20 @@ def test_an_image_on_a_full_btrfs_disk_takes_writes(hosts):
         assert tend(host).warning == ""
     finally:
         host.reboot()
+
+
+def test_an_image_grows_during_a_balance(hosts):
+    a = hosts[0]
+    (a.data / "large").write_bytes(bytes(100 * MIB))
+    subvolumes.sync(a.data)
+
+    def is_paused():
+        with tools.started("btrfs", "balance", "start", "--full-balance", a.data) as balance:
+            while balance.process.poll() is None:
+                tools.exit_code("btrfs", "balance", "pause", a.data)
+        return tools.exit_code("btrfs", "balance", "status", a.data) == 1
+
+    wait_for(is_paused, 60, "each balance ends before its pause")
+    a.rules = replace(a.rules, size_bytes=2 * IMAGE_BYTES)
+    assert tend(a).warning == ""
+    assert shutil.disk_usage(a.data).total == 2 * IMAGE_BYTES
