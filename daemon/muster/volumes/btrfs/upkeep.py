@@ -77,6 +77,8 @@ class Upkeep:
     def tend_live(self, source: Source | None) -> Report:
         """One round on the program's host. `source`: None while the program starts or stops."""
         store = self._store
+        with store.locked():
+            store.image.mount()  # somebody may have unmounted it
         self.make_space()
         self.balancer.step()
         if self.check():
@@ -85,6 +87,8 @@ class Upkeep:
             store.expire(catalog)
             if source and catalog.is_retention_due(store.rules.keep, time.time()):
                 store.take(catalog, source)
+            if catalog.has_live:
+                store.bind()  # or root could write to the bare directory, which has no replica
             report = store.report(catalog)
         fault = self._incomplete or self.fault
         return replace(report, warning=self.warning, fault=fault, pruned=self.pruned)

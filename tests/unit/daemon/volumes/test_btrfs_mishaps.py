@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import subprocess
 
 import pytest
 from msgspec.structs import replace
@@ -76,3 +77,13 @@ def test_an_image_grows_during_a_balance(hosts):
     a.rules = replace(a.rules, size_bytes=2 * IMAGE_BYTES)
     assert tend(a).warning == ""
     assert shutil.disk_usage(a.data).total == 2 * IMAGE_BYTES
+
+
+def test_a_volume_that_somebody_unmounts_is_mounted_again(hosts):
+    a = hosts[0]
+    with upkeep_of(a) as upkeep:
+        subprocess.run(["umount", a.data, top_of(a)], check=True)
+        (a.data / "stray").write_text("written meanwhile")
+        assert upkeep.tend_live(None).aside
+    assert (a.data / "file").read_text() == "first"
+    assert a.kept_aside("stray") == ["written meanwhile"]
