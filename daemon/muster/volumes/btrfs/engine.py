@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from muster.base.atomic_files import sync_directory
 from muster.base.process_tree import Source
-from muster.volumes.btrfs import mounting, subvolumes, tools
+from muster.volumes.btrfs import flags, mounting, subvolumes, tools
 from muster.volumes.btrfs.receive import Receiver
 from muster.volumes.btrfs.send import Sender
 from muster.volumes.btrfs.store import CATALOG, Store, new_id, priority
@@ -158,12 +158,12 @@ class BtrfsEngine(Engine):
     def scratch(self) -> Iterator[tuple[Path, Sequence[Path]]]:
         # A rename crosses neither mounts nor subvolumes.
         folder = self.store.live / "scratch"
-        tools.run("rm", "-rf", folder)
+        flags.remove_tree(folder)
         folder.mkdir(mode=0o700)
         try:
             yield folder, self.store.directories(self.store.live)
         finally:
-            tools.run("rm", "-rf", folder)
+            flags.remove_tree(folder)
 
     def retire(self, *, is_converted: bool = False) -> None:
         store = self.store

@@ -11,8 +11,11 @@ import pytest
 from msgspec.structs import replace
 
 from muster.node.commands.local_cluster import wait_for
-from muster.volumes.btrfs import subvolumes, tools
+from muster.volumes.btrfs import restore, subvolumes, tools
 from muster.volumes.btrfs.upkeep import Upkeep
+from muster.volumes.metadata import VolumeMetadata
+from muster_protocol.programs.records import Task
+from muster_protocol.volumes.archives import ArchiveWanted
 from testkit.engines import IMAGE_BYTES, Host, three_hosts
 
 pytestmark = pytest.mark.slow
@@ -87,3 +90,21 @@ def test_a_volume_that_somebody_unmounts_is_mounted_again(hosts):
         assert upkeep.tend_live(None).aside
     assert (a.data / "file").read_text() == "first"
     assert a.kept_aside("stray") == ["written meanwhile"]
+
+
+@pytest.mark.skipif(not shutil.which("chattr"), reason="needs chattr")
+def test_a_restore_replaces_a_folder_with_protected_files(hosts):
+    a = hosts[0]
+    a.rules = replace(a.rules, keep=(24, 0))
+    log = a.data / "folder/inner/log"
+    log.parent.mkdir(parents=True)
+    log.write_text("old")
+    tend(a)
+    log.write_text("new")
+    subprocess.run(["chattr", "+a", log], check=True)
+    subprocess.run(["chattr", "+i", log.parent], check=True)
+    (snapshot,) = top_of(a).glob("snapshots/*")
+    task = Task(data=str(a.data), more_data=(str(a.directories[1]),))
+    request = ArchiveWanted("restore", "app", 1, task, snapshot=snapshot.name, path="folder")
+    restore.reply_to(request, VolumeMetadata(*a.directories), a.begin())
+    assert (log.read_text(), a.kept_aside("log")) == ("old", ["new"])
