@@ -72,7 +72,12 @@ class Store:
                 mounting.release(self.top)  # somebody has deleted a mounted image
                 self.save(Catalog(new_id(), scrubbed_wall=time.time()))
                 self.image.create(self.rules.size_bytes, nocow=self.rules.nocow)
-            self.image.mount()
+            try:
+                self.image.mount()
+            except LocalError as error:
+                name = self.metadata.name
+                fix = f"if it is damaged, move {name} away, and this host gets a new replica"
+                raise LocalError(f"cannot mount its image ({fix}): {error}") from error
             self.snapshots.mkdir(mode=0o700, exist_ok=True)
 
     def delete_if_empty(self) -> None:

@@ -14,6 +14,7 @@ from muster.node.commands.local_cluster import wait_for
 from muster.volumes.btrfs import restore, subvolumes, tools
 from muster.volumes.btrfs.upkeep import Upkeep
 from muster.volumes.metadata import VolumeMetadata
+from muster_protocol.errors import LocalError
 from muster_protocol.programs.records import Task
 from muster_protocol.volumes.archives import ArchiveWanted
 from testkit.engines import IMAGE_BYTES, Host, three_hosts
@@ -108,3 +109,13 @@ def test_a_restore_replaces_a_folder_with_protected_files(hosts):
     request = ArchiveWanted("restore", "app", 1, task, snapshot=snapshot.name, path="folder")
     restore.reply_to(request, VolumeMetadata(*a.directories), a.begin())
     assert (log.read_text(), a.kept_aside("log")) == ("old", ["new"])
+
+
+def test_an_image_that_cannot_be_mounted_has_a_fix(hosts):
+    a = hosts[0]
+    a.reboot()
+    image = a.folder / ".db.muster/btrfs.img"
+    image.unlink()
+    image.write_bytes(bytes(MIB))
+    with pytest.raises(LocalError, match=f"move {image.parent} away"):
+        a.look()
