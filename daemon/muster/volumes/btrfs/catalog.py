@@ -63,6 +63,8 @@ class Catalog(msgspec.Struct):
 
     host: str
     """A random id of this image."""
+    place: str = ""
+    """Where the image was when it got that id. A copy needs its own, or both would share a pin."""
     state: VolumeState | None = None
     """None: the image has no complete volume. Its snapshots can still be parents."""
     snapshots: list[Snapshot] = []

@@ -79,6 +79,9 @@ class Store:
                 fix = f"if it is damaged, move {name} away, and this host gets a new replica"
                 raise LocalError(f"cannot mount its image ({fix}): {error}") from error
             self.snapshots.mkdir(mode=0o700, exist_ok=True)
+            place = f"{os.uname().nodename}:{self.image.file.stat().st_ino}"
+            if (catalog := read_catalog(self.metadata)).place != place:
+                self.save(replace(catalog, host=new_id(), place=place))
 
     def delete_if_empty(self) -> None:
         """Delete the image, unless it has a volume, a snapshot, or data that are kept aside."""

@@ -119,3 +119,20 @@ def test_an_image_that_cannot_be_mounted_has_a_fix(hosts):
     image.write_bytes(bytes(MIB))
     with pytest.raises(LocalError, match=f"move {image.parent} away"):
         a.look()
+
+
+def test_a_replica_that_was_copied_to_another_host_gets_increments_on_both(hosts):
+    a, b, c = hosts
+    with a.to(b, 1) as connection:
+        connection.verify()  # or a verification would hold the parent
+    b.reboot()
+    shutil.copytree(b.folder / ".db.muster", c.folder / ".db.muster")
+    a.prepare(2)
+    with a.to(b, 2) as to_b, a.to(c, 2) as to_c:
+        for number, connection in enumerate([to_c, to_b, to_b, to_c]):
+            (a.data / "file").write_text(str(number))
+            connection.snapshot()
+            tend(a)
+    with b.stored() as on_b, c.stored() as on_c:
+        snapshots = [*on_b.store.catalog().snapshots, *on_c.store.catalog().snapshots]
+    assert len({each.lineage for each in snapshots}) == 1  # a full copy begins a new one
