@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import itertools
-from collections.abc import Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -21,8 +21,10 @@ from muster.control.cli import render
 from muster.control.cli.context import Context, Exit
 from muster.control.cli.failover import Interrupted, repeated
 from muster.control.cli.failures import FailureKind, failure_kinds
+from muster.scheduler.commands import waiting
 from muster.scheduler.commands.archive_files import is_stream, parts_of, writing
 from muster.scheduler.commands.local_volume import local_export, local_volume
+from muster.scheduler.commands.progress import DETAIL_DELAY_S, Activity, Reporter
 from muster.scheduler.commands.run import await_start
 from muster.volumes.archives.volumes import replace_volume
 from muster.volumes.messages import Begin
@@ -57,6 +59,21 @@ class ExportResult(msgspec.Struct, frozen=True, kw_only=True):
     wall: float
     bytes: int
     sha256: str
+
+
+@contextlib.contextmanager
+def _progress(context: Context, name: str) -> Iterator[Callable[[str], None]]:
+    """Yield a function that shows how far a transfer is."""
+    reporter = Reporter(context)
+
+    def show(text: str) -> None:
+        activity = Activity(name=name, text=text, topic="transfer", delay_s=DETAIL_DELAY_S)
+        reporter.show([activity], now=waiting.now())
+
+    try:
+        yield show
+    finally:
+        reporter.clear()
 
 
 # --- export ---------------------------------------------------------------------------------------
@@ -128,8 +145,7 @@ def _export_once(
     size = 0
     node = ""
     wall = 0.0
-    with writing(file) as output, contextlib.closing(items), contextlib.ExitStack() as stack:
-        stack.callback(context.terminal.progress, "")
+    with writing(file) as output, contextlib.closing(items), _progress(context, name) as show:
         for item in items:
             if item.is_last:
                 break
@@ -138,7 +154,7 @@ def _export_once(
             output.write(item.data)
             digest.update(item.data)
             size += len(item.data)
-            context.terminal.progress(f"{name}: {short_size(size)} from {node}")
+            show(f"{short_size(size)} from {node}")
         else:
             raise Interrupted(ENDED)
     sha256 = digest.hexdigest()
@@ -190,8 +206,7 @@ def send_archive(context: Context, name: str, node: str, parts: Iterable[bytes])
     """Replace the volume on this host. If `parts` raises an error, or the archive is incomplete,
     the volume stays as it was. Errors: MusterError, and those of `parts`."""
     items = context.requests.with_timeout(REPLY_TIMEOUT_S).volumes_import(name=name, node=node)
-    with contextlib.closing(items), contextlib.ExitStack() as stack:
-        stack.callback(context.terminal.progress, "")
+    with contextlib.closing(items), _progress(context, name) as show:
         if (opened := next(items, None)) is None:
             raise Interrupted(ENDED)
         offset = 0
@@ -203,6 +218,6 @@ def send_archive(context: Context, name: str, node: str, parts: Iterable[bytes])
             except RequestError:
                 break  # the stream says why
             offset += len(data)
-            context.terminal.progress(f"{name}: {short_size(offset)} to {node}")
+            show(f"{short_size(offset)} to {node}")
         if not any(item.is_last for item in items):
             raise Interrupted(ENDED)

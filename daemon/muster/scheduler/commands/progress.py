@@ -42,6 +42,9 @@ CHANGE_DELAY_S: Final = 1.5
 DETAIL_DELAY_S: Final = 10.0
 """After this time, the user may wonder whether something is wrong, and gets the details."""
 
+REPEAT_INTERVAL_S: Final = 30.0
+"""Without a terminal, a long copy gets a line with its new numbers so often."""
+
 DETAILS_MAX: Final = 5
 """Lines with different details of one activity. A health check may answer differently each time."""
 
@@ -52,7 +55,8 @@ class Activity(msgspec.Struct, frozen=True, kw_only=True):
     `timeout_s`: how long it may take without advancing. `done`, `total`: for a bar; 0 if unknown.
     `topic`: equal for texts that are one piece of news; "" for the text itself. `is_routine`: it
     is a part of every start, so only a terminal shows it. `short`: replaces `text` on a terminal,
-    where another activity needs the space.
+    where another activity needs the space. `delay_s`: without a terminal, a shorter one is not
+    shown.
     """
 
     name: str
@@ -64,6 +68,7 @@ class Activity(msgspec.Struct, frozen=True, kw_only=True):
     detail: str = ""
     short: str = ""
     is_routine: bool = False
+    delay_s: float = CHANGE_DELAY_S
 
 
 def activities(instances: Iterable[tuple[ProgramRow, InstanceRow]]) -> list[Activity]:
@@ -163,6 +168,8 @@ class Reporter:
         """When each present activity began."""
         self._reported: dict[tuple[str, str], set[str]] = {}
         """The details with which each activity was printed; "" for none."""
+        self._last_lines: dict[tuple[str, str], tuple[str, float]] = {}
+        """The text with which each activity was printed last, and when."""
 
     def show(self, current: Sequence[Activity], *, now: float) -> None:
         """These are all activities now."""
@@ -179,18 +186,21 @@ class Reporter:
                 parts.setdefault(each.name, []).append(text)
             elif each.total or not each.is_routine:  # else "starting" beside "stopping"
                 parts.setdefault(each.name, []).append(each.short or text)
-            if age_s >= CHANGE_DELAY_S and not each.is_routine and not self._terminal.is_terminal:
-                self._report(each, text, each.detail if has_detail else "")
+            if age_s >= each.delay_s and not each.is_routine and not self._terminal.is_terminal:
+                self._report(each, text, each.detail if has_detail else "", now)
         counted = next((each for each in current if each.total), None)
         bar = f"{render.bar(counted.done, counted.total)} " if counted is not None else ""
         lines = [_named(name, "; ".join(texts)) for name, texts in parts.items()]
         self._terminal.progress(bar + "; ".join(lines))
 
-    def _report(self, activity: Activity, text: str, detail: str) -> None:
+    def _report(self, activity: Activity, text: str, detail: str, now: float) -> None:
         reported = self._reported.setdefault(_key(activity), set())
         news = re.sub(r"[\d.]+", "", detail)  # other numbers are no news
-        if news not in reported and len(reported) <= DETAILS_MAX:
+        last_text, last_at = self._last_lines.get(_key(activity), (activity.text, now))
+        has_advanced = activity.text != last_text and now - last_at >= REPEAT_INTERVAL_S
+        if has_advanced or (news not in reported and len(reported) <= DETAILS_MAX):
             reported.add(news)
+            self._last_lines[_key(activity)] = activity.text, now
             self._terminal.note(_named(activity.name, text))
 
     def clear(self) -> None:
