@@ -37,6 +37,8 @@ def main(kind: str, path: str, descriptor: str = "-1") -> None:
             case "receive":
                 threading.Thread(target=_end_with_worker, daemon=True).start()
                 receive(directory, int(descriptor), begin, send_report)
+            case "prepare" if begin.takes_progress:
+                send_report(prepare(directory, begin, send_report))
             case "prepare":
                 send_report(prepare(directory, begin))
             case "look":

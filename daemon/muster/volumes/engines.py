@@ -25,6 +25,7 @@ from muster.volumes.engine import Engine, OnReport
 from muster.volumes.files_engine import FilesEngine
 from muster.volumes.messages import Begin, Report
 from muster.volumes.metadata import VolumeMetadata
+from muster.volumes.progress import reporting_traffic
 from muster_protocol.errors import LocalError, MusterError, Refused
 from muster_protocol.programs.reasons import Code, TaggedError
 from muster_protocol.programs.wording import say
@@ -47,13 +48,15 @@ def look(directory: Path, begin: Begin, on_progress: Callable[[], None] = lambda
         return engine.inspect(on_progress)
 
 
-def prepare(directory: Path, begin: Begin) -> Report:
+def prepare(directory: Path, begin: Begin, on_report: OnReport = lambda _: None) -> Report:
+    """`on_report` gets heartbeats while the files are copied for another engine."""
     metadata = VolumeMetadata.of(directory, begin)
     with metadata.locked(), stored(metadata, begin) as former:
         if former.name == begin.engine:
             conversion.discard(former)
             return former.prepare()
-        return conversion.convert(former, lambda: ENGINES[begin.engine](metadata, begin))
+        with reporting_traffic(on_report):
+            return conversion.convert(former, lambda: ENGINES[begin.engine](metadata, begin))
 
 
 def copy_ahead(directory: Path, begin: Begin, source: Source, on_report: OnReport) -> None:

@@ -161,6 +161,8 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     is_precopied: bool = False
     final_step: FinalStep | None = None
     """All three as in `SentReplica`."""
+    read_bytes: int = 0
+    """In a heartbeat of `prepare`, whose `size_bytes` is what it has written."""
 
 
 REPORTS: Final = msgspec.json.Decoder(Report)

@@ -501,6 +501,8 @@ class HealthChecked(msgspec.Struct, frozen=True):
     epoch: int
     why: Reason
     may_go_on: bool = False
+    is_preparing: bool = False
+    """Its volume is being copied. That does not count towards its age, and so to no deadline."""
 
 
 class Measured(msgspec.Struct, frozen=True):

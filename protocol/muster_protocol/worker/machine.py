@@ -570,7 +570,9 @@ class WorkerMachine:
         if instance is None or instance.phase is Phase.STOPPING:
             return
         instance.problem = event.why  # the leader learns of this with the next renewal
-        if event.why:
+        if event.is_preparing:
+            instance.began = now
+        elif event.why:
             if not event.may_go_on:
                 self._fail(instance, now, event.why)
         elif instance.phase is Phase.STARTING:

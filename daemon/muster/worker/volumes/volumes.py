@@ -29,21 +29,30 @@ from muster.volumes.btrfs.mounting import release_all
 from muster.volumes.folders import IMAGE, folder_of
 from muster.volumes.messages import Begin, Report
 from muster.worker import systemctl
-from muster.worker.instances import NOT_STARTED, ExitStatus, OrderedInstance, not_allowed
+from muster.worker.instances import (
+    NOT_STARTED,
+    STOPPED_EARLY,
+    ExitStatus,
+    OrderedInstance,
+    not_allowed,
+)
 from muster.worker.volumes.conversions import Converter
 from muster.worker.volumes.snapshots import PROGRESS_TIMEOUT_S, Connected, Replicator, started
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import LocalError
+from muster_protocol.health.signs import format_value
 from muster_protocol.programs.exchange import (
     CheckProgram,
     DataKnown,
     DataOrder,
     DataStreamWanted,
+    HealthChecked,
     HostData,
 )
-from muster_protocol.programs.reasons import Reason
+from muster_protocol.programs.reasons import Code, Reason
 from muster_protocol.programs.records import LIVE, DataRules, Task
 from muster_protocol.programs.rules.paths import container_mounts
+from muster_protocol.programs.wording import say
 from muster_protocol.types import NodeId
 from muster_protocol.worker.machine import FIT_INTERVAL_S
 from muster_protocol.worker.messages import DATA_STREAMS, DataStream
@@ -232,12 +241,20 @@ class Volumes:
     def _directory(self, task: Task) -> str:
         return self.section.data_below + task.data
 
-    async def _run_process(self, kind: str, name: str, task: Task, begin: Begin) -> Report:
+    async def _run_process(
+        self,
+        kind: str,
+        name: str,
+        task: Task,
+        begin: Begin,
+        on_heartbeat: Callable[[Report], None] = lambda _: None,
+    ) -> Report:
         """Run a process that sends one report besides its heartbeats, and return that."""
         try:
             async with started(kind, self._directory(task), begin) as process:
                 while (report := await process.receive()).is_busy:
                     self._progress_at[name] = self._clock.now()
+                    on_heartbeat(report)
                 return report
         except OSError as error:
             return Report(why_not=f"cannot inspect {task.data}: {error}")
@@ -415,9 +432,9 @@ class Volumes:
                 begin = replace(await self.begin(run.task, order.rules), term=run.epoch)
             except LocalError as error:
                 return ExitStatus(NOT_STARTED, str(error))
-            report = await self._run_process(
-                "prepare", name, run.task, replace(begin, base=order.base)
-            )
+            report = await self._prepare(instance, replace(begin, base=order.base))
+            if report is None:
+                return ExitStatus(NOT_STARTED, STOPPED_EARLY)
             self._apply_report(name, replace(report, edits=0))
             if report.why_not:
                 return ExitStatus(NOT_STARTED, report.why_not)
@@ -437,6 +454,28 @@ class Volumes:
         finally:
             del self._running[name]
             del self._converters[name]
+
+    async def _prepare(self, instance: OrderedInstance, begin: Begin) -> Report | None:
+        """Copying the files may take hours. None: the instance has had to stop meanwhile."""
+        run = instance.run
+        begin = replace(begin, takes_progress=True)
+        copying = trio.CancelScope()
+
+        def on_heartbeat(report: Report) -> None:
+            written = format_value(report.size_bytes, "bytes")
+            read = format_value(report.read_bytes, "bytes")
+            detail = f"copying and verifying its files: {written} written, {read} read"
+            note = say(Code.LOADING, detail=detail)
+            instance.report(HealthChecked(run.epoch, note, is_preparing=True))
+            if instance.stopping.is_set():
+                copying.cancel()
+
+        with copying:
+            report = await self._run_process("prepare", run.name, run.task, begin, on_heartbeat)
+            instance.report(HealthChecked(run.epoch, "", is_preparing=True))
+            return report
+        self._checks.pop(run.name, None)  # the next check finds out how far it has come
+        return None
 
     def _is_replicated(self, name: str, epoch: int) -> bool:
         replicas = self._known[name].replicas
