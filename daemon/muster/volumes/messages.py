@@ -156,7 +156,8 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     """A verification for which somebody may wait goes on beside the next snapshots."""
     fault: str = ""
     pruned: Pruning | None = None
-    """Both as in `HostData`."""
+    image_bytes: int = 0
+    """All three as in `HostData`."""
     is_over_limit: bool = False
     is_precopied: bool = False
     final_step: FinalStep | None = None

@@ -671,6 +671,8 @@ class HostDataRow(Result, frozen=True, kw_only=True):
     highest count is newest."""
     is_original: bool = False
     """The program runs here, ran here last, or was moved here while it was stopped."""
+    image_bytes: int = 0
+    """The size of its btrfs image, if that is larger than `--data-size`; otherwise 0."""
 
 
 class DataRow(Result, frozen=True, kw_only=True):

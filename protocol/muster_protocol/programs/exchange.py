@@ -274,6 +274,8 @@ class HostData(msgspec.Struct, frozen=True, array_like=True):
     """Damage, or a part that snapshots leave out, with the fix."""
     pruned: Pruning | None = None
     """The newest one."""
+    image_bytes: UInt = 0
+    """The size of its btrfs image, when this host last inspected, received or started it."""
 
     @property
     def rank(self) -> tuple[VolumeVersion, int]:

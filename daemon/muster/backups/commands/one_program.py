@@ -19,6 +19,7 @@ from muster.client.errors import NotFound, RequestError
 from muster.control.cli import render
 from muster.control.cli.context import Context, Exit
 from muster.scheduler.commands.data_transfer import REPLY_TIMEOUT_S, send_archive
+from muster.scheduler.commands.volume_status import larger_images
 from muster.scheduler.commands.waiting import NotDone
 from muster.store.commands.contents import Contents, listed, programs_of
 from muster_protocol.base.crypto.keyring import Keyring
@@ -199,6 +200,8 @@ class _Restore:
         context.client.admin.rehome(
             name, list(program.on), prefer=list(program.prefer), is_wanted=False, use=host.node
         )
+        for line in larger_images(context.client.programs.volumes(name).programs[0]):
+            context.terminal.note(f"{name}: {line}")
         return host.node
 
 

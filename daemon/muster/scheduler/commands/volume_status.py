@@ -85,7 +85,17 @@ def _notes(row: DataRow) -> list[str]:
     is_new = not row.node or not (notes or row.kept_on or current_replicas(row))
     if row.why_not and is_new:
         notes.insert(0, row.why_not)
-    return [*notes, *row.warnings]
+    return [*notes, *row.warnings, *larger_images(row)]
+
+
+def larger_images(row: DataRow) -> list[str]:
+    """A line for each image that takes more of its host's disk than was declared."""
+    return [
+        f"the image on {host.node} has {format_value(host.image_bytes, 'bytes')}, "
+        "more than --data-size, and cannot shrink"
+        for host in row.hosts
+        if host.image_bytes and row.engine == "btrfs"
+    ]
 
 
 def details_view(result: DataResult) -> list[Block]:

@@ -55,8 +55,9 @@ def data_row(overview: Overview, name: str, names: Mapping[NodeId, str]) -> Data
     last = NodeId(allocation.ended.node if allocation.ended is not None else allocation.node)
     sent |= {replica.node: replica for replica in here.replicas}
     lost = allocation.origin.lost if allocation.origin is not None else ()
+    rules = program.data or DataRules()
     hosts = [
-        _host(names.get(each, each[:8]), view.hosts.get(each), sent.get(each), lost)
+        _host(names.get(each, each[:8]), view.hosts.get(each), sent.get(each), lost, rules)
         for each in {**view.hosts, **sent}
     ]
     if not node and allocation.ended and not view.hosts and not known.is_former(allocation.node):
@@ -76,7 +77,7 @@ def data_row(overview: Overview, name: str, names: Mapping[NodeId, str]) -> Data
         why_not=view.why_not,
         cause=cause_of(view.reason),
         pause_s=here.pause_s,
-        rules=program.data or DataRules(),
+        rules=rules,
         hosts=sorted(hosts, key=lambda host: (host.mark, host.edits), reverse=True),
         was_empty=allocation.origin is not None
         and not (allocation.origin.base.term or allocation.origin.wall),
@@ -92,7 +93,9 @@ def data_row(overview: Overview, name: str, names: Mapping[NodeId, str]) -> Data
     )
 
 
-def _host(node: str, data: HostData | None, sent: SentReplica | None, lost: Lost) -> HostDataRow:
+def _host(
+    node: str, data: HostData | None, sent: SentReplica | None, lost: Lost, rules: DataRules
+) -> HostDataRow:
     """What a host has, by its own report and by that of the host that sends it snapshots."""
     data = data or HostData("")
     sent = sent or SentReplica(NodeId(""))
@@ -116,6 +119,7 @@ def _host(node: str, data: HostData | None, sent: SentReplica | None, lost: Lost
         verified=max(data.verified, sent.verified),
         edits=data.edits,
         is_original=data.is_original,
+        image_bytes=data.image_bytes if data.image_bytes > rules.size_bytes else 0,
     )
 
 

@@ -144,6 +144,7 @@ class Store:
             mark=state.mark,
             wall=wall,
             size_bytes=shutil.disk_usage(self.top).used,
+            image_bytes=shutil.disk_usage(self.top).total,
             aside=(*self.metadata.aside(), *sorted(aside, key=lambda each: each.path)),
             verified=catalog.verified,
             edits=catalog.edits + (catalog.sealed is not None and catalog.sealed != self.stamp()),

@@ -124,6 +124,7 @@ class Volumes:
                 is_changed=report.is_changed,
                 outside=report.outside,
                 pruned=report.pruned,
+                image_bytes=report.image_bytes,
             )
         self._update(name, data if report.exists else None)
 
