@@ -416,6 +416,8 @@ class _Trial:
         directory = self.program.task.data
         above, last = posixpath.split(directory)
         where = f"is set aside on {host}, in {posixpath.join(above, f'.{last}.muster')}"
+        if self.program.task.data_engine:  # it is in the image
+            where = f"is set aside on {host}, at the path that muster data {self.name} shows"
         if node not in self.decision.hosts:  # only a new replica sets it aside
             where = f"stays on {host}, which is down, in {directory}"
         since = datetime.fromtimestamp(self.program.declared_wall)
