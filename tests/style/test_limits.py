@@ -253,7 +253,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
                                             100 * frozen_fraction_max("btrfs")],
         "smallest btrfs image": [protocol("programs.rules.storage:SIZE_BYTES_MIN")],
         "use of a btrfs image": [100 * daemon("volumes.btrfs.upkeep:WARNING_FRACTION"),
-                                 100 * daemon("volumes.btrfs.upkeep:PRUNING_FRACTION")],
+                                 100 * daemon("volumes.btrfs.upkeep:PRUNING_FRACTION"),
+                                 100 * daemon("volumes.btrfs.upkeep:PRUNING_GAIN_FRACTION")],
         "retained snapshots": [protocol("programs.rules.storage:RETAINED_MAX")],
         "time by which a btrfs replica can fall behind another one": [
             daemon("volumes.btrfs.catalog:PIN_EXPIRY_S"),
