@@ -51,6 +51,6 @@ def reporting_traffic(on_report: Callable[[Report], None]) -> Iterator[None]:
 def _traffic() -> tuple[int, int]:
     """The bytes that this process has written and read. Some kernels do not count them."""
     path = Path("/proc/self/io")
-    lines = path.read_text().splitlines() if path.exists() else []
-    counts = dict(line.split(": ") for line in lines)
-    return int(counts.get("wchar", 0)), int(counts.get("rchar", 0))
+    words = path.read_text().split() if path.exists() else []
+    counts = dict(zip(words[::2], words[1::2], strict=True))
+    return int(counts.get("wchar:", 0)), int(counts.get("rchar:", 0))
