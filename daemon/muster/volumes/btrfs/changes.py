@@ -1,9 +1,7 @@
 """Checks an increment by reading what has changed, on both hosts. All functions block.
 
 A stream can be wrong although its checksums are right, and both programs succeed: see `stream` and
-`private_copy`. So the sender finds the changes again without `btrfs send`. Each node of a btrfs
-tree, each inode and each extent records the transaction that wrote it, and the kernel's search
-skips the older nodes. The work therefore grows with the changes, and not with the volume.
+`private_copy`. So the sender finds the changes again in the snapshot's tree, without `btrfs send`.
 
 This covers the name, the size and the new contents of each changed file. Deletions, folders, links,
 reflinks and attributes are left to the verification of whole snapshots.
@@ -12,10 +10,8 @@ reflinks and attributes are left to the verification of whole snapshots.
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import stat
-import struct
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
@@ -23,7 +19,7 @@ from typing import Final
 import msgspec
 import xxhash
 
-from muster.volumes.btrfs import subvolumes
+from muster.volumes.btrfs import subvolumes, trees
 
 BATCH_BYTES: Final = 16 * 2**20
 """A batch ends when so much was read for it, so that both hosts keep sending heartbeats."""
@@ -32,26 +28,6 @@ ITEM_COST_BYTES: Final = 16 * 1024
 """Each file and each range counts as so many bytes more, which also bounds the size of a batch."""
 
 _READ_BYTES: Final = 2**20
-
-# From `linux/btrfs.h` and `linux/btrfs_tree.h`
-_TREE_SEARCH_V2: Final = 0xC0709411
-_INO_LOOKUP: Final = 0xD0009412
-_SEARCH: Final = struct.Struct("=7Q3I36xQ")
-_FOUND: Final = struct.Struct("=64xI")
-_HEADER: Final = struct.Struct("=8xQQII")
-_LOOKUP: Final = struct.Struct("=QQ4080s")
-_INODE: Final = struct.Struct("<8xQ36xI")
-"""The transaction and the mode."""
-_EXTENT: Final = struct.Struct("<QQ4xB")
-"""The transaction, the length of inline data, and the kind."""
-_ON_DISK: Final = struct.Struct("<21xQ16xQ")
-"""The address, which is 0 for a hole, and the length."""
-_INODE_ITEM: Final = 1
-_EXTENT_DATA: Final = 108
-_INLINE: Final = 0
-_REGULAR: Final = 1
-_RESULT_BYTES: Final = 2**18
-_LAST: Final = 2**64 - 1
 
 Range = tuple[int, int]
 """An offset and a length."""
@@ -72,7 +48,7 @@ def between(parent: Path, snapshot: Path) -> Iterator[list[Change]]:
         for batch in _batches(_new_ranges(top, since)):
             changes = []
             for inode, ranges in batch.items():
-                if path := _path_of(top, inode):
+                if path := trees.path_of(top, inode):
                     changes.append(Change(path, ranges, _digest(top, path, ranges)))
             yield changes
 
@@ -126,46 +102,13 @@ def _batches(found: Iterable[tuple[int, int, int]]) -> Iterator[dict[int, list[R
 def _new_ranges(top: int, since: int) -> Iterator[tuple[int, int, int]]:
     """The inode, offset and length of each new extent. Each changed file also has an empty one."""
     changed = 0
-    for inode, kind, offset, item in _items(top, since):
-        if kind == _INODE_ITEM:
-            transaction, mode = _INODE.unpack_from(item)
+    for inode, kind, offset, item in trees.items(top, since=since):
+        if kind == trees.INODE_ITEM:
+            transaction, mode = trees.inode_of(item)
             if transaction >= since and stat.S_ISREG(mode):
                 changed = inode
                 yield inode, 0, 0
-        elif kind == _EXTENT_DATA and inode == changed:
-            transaction, length, storage = _EXTENT.unpack_from(item)
-            address, length = (1, length) if storage == _INLINE else _ON_DISK.unpack_from(item)
-            if transaction >= since and address and storage in (_INLINE, _REGULAR):
-                yield inode, offset, length
-
-
-def _items(top: int, since: int) -> Iterator[tuple[int, int, int, memoryview]]:
-    """The keys and the contents of all items in the leaves that were written since then."""
-    request = bytearray(_SEARCH.size + _RESULT_BYTES)
-    inode = kind = offset = 0
-    while True:
-        bounds = inode, _LAST, offset, _LAST, since, _LAST, kind, 255
-        _SEARCH.pack_into(request, 0, 0, *bounds, 2**32 - 1, _RESULT_BYTES)
-        fcntl.ioctl(top, _TREE_SEARCH_V2, request)
-        (count,) = _FOUND.unpack_from(request)
-        if not count:
-            return
-        position = _SEARCH.size
-        for _ in range(count):
-            inode, offset, kind, length = _HEADER.unpack_from(request, position)
-            position += _HEADER.size + length
-            yield inode, kind, offset, memoryview(request)[position - length : position]
-        kind, offset = (kind + 1, 0) if offset == _LAST else (kind, offset + 1)
-
-
-def _path_of(top: int, inode: int) -> bytes:
-    """One name of a file; b"" if it is deleted but still open, or if the kernel cannot name it."""
-    request = bytearray(_LOOKUP.pack(0, inode, b""))
-    try:
-        fcntl.ioctl(top, _INO_LOOKUP, request)
-    except OSError as error:
-        if error.errno in (errno.ENOENT, errno.ENAMETOOLONG):
-            return b""
-        raise
-    path: bytes = _LOOKUP.unpack(request)[2]
-    return path.partition(b"\0")[0].removesuffix(b"/")
+        elif kind == trees.EXTENT_DATA and inode == changed:
+            extent = trees.extent_of(item)
+            if extent.transaction >= since and extent.has_data:
+                yield inode, offset, extent.length

@@ -85,6 +85,8 @@ class Upkeep:
             self._incomplete = store.why_incomplete()
         with store.edited() as catalog:
             store.expire(catalog)
+            if not (self.warning or any(each.is_retained for each in catalog.snapshots)):
+                catalog.retained_wall = 0.0  # all were pruned, so do not wait for the next hour
             if source and catalog.is_retention_due(store.rules.keep, time.time()):
                 store.take(catalog, source)
             if catalog.has_live:

@@ -8,27 +8,16 @@ from __future__ import annotations
 
 import collections
 import contextlib
-import fcntl
-import struct
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from muster.volumes.btrfs import subvolumes
+from muster.volumes.btrfs import subvolumes, trees
 
 TREE_BYTES_PER_ITEM_BYTE: Final = 2
 """Tree nodes are partly empty, and each extent has items in further trees."""
 
-_TREE_SEARCH_V2: Final = 0xC0709411
-_REPLY_BYTES: Final = 2**20
-_U64_MAX: Final = 2**64 - 1
-_REQUEST: Final = struct.Struct("=8xQQQQ8xQIII36xQ")
-_COUNT: Final = struct.Struct("=64xI")
-_HEADER: Final = struct.Struct("=8xQQII")
-_EXTENT: Final = struct.Struct("=20xBQQ")
-_EXTENT_DATA: Final = 108
-_INLINE: Final = 0
 _BLOCK_BYTES: Final = 4096
 _BLOCKS_PER_MASK: Final = 4096
 
@@ -42,36 +31,18 @@ def held_bytes(paths: Iterable[Path], *, within_s: float) -> int:
     tree_bytes = 0
     for path in paths:
         item_bytes = 0
-        with contextlib.suppress(FileNotFoundError):  # another process has deleted it
-            for kind, item in _items(path, deadline):
-                item_bytes += _HEADER.size + len(item)
-                if kind != _EXTENT_DATA or len(item) < _EXTENT.size:
+        # Another process may have deleted it.
+        with contextlib.suppress(FileNotFoundError), subvolumes.opened(path) as subvolume:
+            for _, kind, _, item in trees.items(subvolume):
+                if time.monotonic() >= deadline:
+                    break
+                item_bytes += trees.ITEM_HEADER_BYTES + len(item)
+                if kind != trees.EXTENT_DATA:
                     continue
-                extent_kind, address, size_bytes = _EXTENT.unpack_from(item)
-                index, bit = divmod(address // _BLOCK_BYTES, _BLOCKS_PER_MASK)
-                if extent_kind != _INLINE and address and not masks[index] >> bit & 1:
+                extent = trees.extent_of(item)
+                index, bit = divmod(extent.address // _BLOCK_BYTES, _BLOCKS_PER_MASK)
+                if extent.address and not masks[index] >> bit & 1:
                     masks[index] |= 1 << bit
-                    data_bytes += size_bytes
+                    data_bytes += extent.disk_bytes
         tree_bytes = max(tree_bytes, item_bytes * TREE_BYTES_PER_ITEM_BYTE)  # they share nodes
     return data_bytes + tree_bytes
-
-
-def _items(path: Path, deadline: float) -> Iterator[tuple[int, memoryview]]:
-    """The type and the contents of each item in the tree of a subvolume."""
-    buffer = memoryview(bytearray(_REQUEST.size + _REPLY_BYTES))
-    inode, kind, offset = 0, 0, -1
-    with subvolumes.opened(path) as subvolume:
-        while time.monotonic() < deadline:
-            if offset == _U64_MAX:
-                kind, offset = kind + 1, -1
-            bounds = inode, _U64_MAX, offset + 1, _U64_MAX, _U64_MAX, kind, 255
-            _REQUEST.pack_into(buffer, 0, *bounds, _REPLY_BYTES, _REPLY_BYTES)
-            fcntl.ioctl(subvolume, _TREE_SEARCH_V2, buffer)
-            (count,) = _COUNT.unpack_from(buffer)
-            if not count:
-                return
-            end = _REQUEST.size
-            for _ in range(count):
-                inode, offset, kind, length = _HEADER.unpack_from(buffer, end)
-                end += _HEADER.size + length
-                yield kind, buffer[end - length : end]

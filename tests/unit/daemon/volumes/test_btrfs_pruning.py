@@ -82,6 +82,21 @@ def test_pruning_ends_with_the_last_snapshot_that_holds_space(hosts, tend):
     assert retained(a) >= 3
 
 
+def test_a_snapshot_is_retained_as_soon_as_there_is_space_again(hosts, tend):
+    a = hosts[0]
+    fill(a)
+    tend(hours=1)
+    (a.data / "fill").unlink()
+    assert tend().pruned
+
+    def has_one():
+        with a.stored() as engine, contextlib.closing(Upkeep(engine.store, a.begin())) as upkeep:
+            upkeep.tend_live(os.getpid())
+        return retained(a) == 1
+
+    wait_for(has_one, 30, "it waits for the next hour")
+
+
 def test_deleting_files_from_a_full_image_frees_their_space(hosts, tend):
     a = hosts[0]
     fill(a)
