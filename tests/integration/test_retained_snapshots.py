@@ -225,3 +225,16 @@ def test_the_tree_log_is_switched_while_the_program_runs(make_cluster):
     wait_for(lambda: not has_tree_log(), IN_TIME_S, "the option stays")
     assert "cannot be changed" in muster(node, *BTRFS, "--data-nocow", *command, code=2)
     assert len((volume / "pids").read_text().split()) == 1
+
+
+def test_a_removed_program_loses_neither_its_engine_nor_its_snapshots_by_omission(make_cluster):
+    node = with_workers(make_cluster(1))
+    alone = ("--data-replicas", "0")
+    snapshot = retain(node, *alone)
+    muster(node, "rm", "app")
+    assert "repeat --data-engine btrfs" in muster(node, *RUN, *alone, *SLEEP, code=2)
+    assert "repeat --data-keep 24h,7d" in muster(node, *BTRFS, *alone, *SLEEP, code=2)
+    assert retain(node, *alone) == snapshot
+    muster(node, "rm", "app")
+    muster(node, *RUN, *alone, "--data-engine", "files", *SLEEP)
+    assert not (node.directory / "data/srv/app").is_mount()

@@ -49,3 +49,5 @@ def test_a_volume_is_converted_there_and_back_without_a_lost_write(make_cluster,
         muster(n1, "data", "verify", "app")
         assert "you can delete it" in muster(n1, "data", "app")
         wait_for(lambda: "HEALTHY" in muster(n1, "status"), IN_TIME_S, "it has a problem")
+    aside = [line for line in muster(n1, "data", "app").splitlines() if "aside on n2" in line]
+    assert ["its snapshots" in line for line in aside] == [False, True]

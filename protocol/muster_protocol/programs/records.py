@@ -662,6 +662,8 @@ class RemovedVolume(Record, frozen=True, kw_only=True):
     directory: str
     nodes: tuple[str, ...]
     tried_on: str = ""
+    image_rules: DataRules | None = None
+    """As in `Program`."""
 
 
 class WorkerSession(Record, frozen=True, kw_only=True):

@@ -74,7 +74,7 @@ def restore_one(args: argparse.Namespace, context: Context, backup: Path) -> int
         raise NotDone(f"the restore of {args.only} is unfinished: {error}", hint) from error
     context.client.admin.restore_finish(list(programs), backup=restore.backup_id)
     repeats = _repeats(restore.manifest.contents, programs)
-    when = render.local_time(restore.manifest.store.wall)
+    when = render.local_time(restore.manifest.volumes.get(args.only, restore.manifest.store).wall)
     lines = [
         render.Styled(f"{args.only} is restored as of {when}, and stopped", "good"),
         *([f"its volume is on {node}"] if node else []),

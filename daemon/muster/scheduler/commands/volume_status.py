@@ -153,12 +153,20 @@ def replicas_text(row: DataRow, *, why: bool = True) -> str:
 
 
 def _set_aside(row: DataRow) -> list[Block]:
-    from muster_protocol.programs.rules.storage import CONVERTED_SUFFIX
+    from muster_protocol.programs.rules.storage import CONVERTED_SUFFIX, IMAGE_MARK
 
-    unless = "" if row.engine == "btrfs" else ", unless you need its snapshots"
-    hint = f" (the old engine's copy: you can delete it{unless})"
+    unless = "unless you need its snapshots"
+    hints = {
+        IMAGE_MARK + CONVERTED_SUFFIX: f"the old image: you can delete it, {unless}",
+        IMAGE_MARK: "the old image, which may have data that no other host has",
+        CONVERTED_SUFFIX: "the old engine's copy: you can delete it",
+    }
+
+    def hint(path: str) -> str:
+        return next((f" ({text})" for suffix, text in hints.items() if path.endswith(suffix)), "")
+
     return [
-        f"kept aside on {host.node}: {path}{hint if path.endswith(CONVERTED_SUFFIX) else ''}"
+        f"kept aside on {host.node}: {path}{hint(path)}"
         for host in row.hosts
         for path in host.aside
     ]

@@ -15,7 +15,7 @@ from muster.base.config.schema import AlertsSection
 from muster.scheduler.handlers import images
 from muster.scheduler.handlers.deploy_rights import check_code, check_fallbacks, permitted
 from muster.scheduler.handlers.leader import LeaderHandlers
-from muster.scheduler.handlers.removed_volumes import check_removed
+from muster.scheduler.handlers.removed_volumes import check_removed, check_removed_image
 from muster.scheduler.handlers.versions import Versions
 from muster.store.handlers.stored_records import StoredRecords, until_cluster_version
 from muster_protocol.control import programs as p
@@ -82,6 +82,7 @@ class DeclarationHandlers(LeaderHandlers):
                 self._node, caller, before, resolved, has_new_files=has_new_files
             )
             await self._check_others(records, name, resolved, takes_address=params.takes_address)
+            await check_removed_image(records, resolved, before)
             if before is not None and not params.replace:
                 raise Refused("conflict", f"there is a program {name!r} already")
             updated = await self._with_new_images(params, caller, before, resolved)

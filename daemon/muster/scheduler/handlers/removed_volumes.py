@@ -36,6 +36,7 @@ from muster_protocol.programs.records import (
     allocation_key,
     record_bytes,
 )
+from muster_protocol.programs.rules.storage import check_nothing_omitted
 from muster_protocol.scheduler.overview import Overview
 from muster_protocol.types import NodeId
 from muster_protocol.volumes.start_rules import FORMER
@@ -59,7 +60,10 @@ async def remember_volume(
     """Store which hosts have the newest data of a program that is about to be removed. `gated`: its
     allocation, if the last start was provisional."""
     entry = await records.read(PROGRAMS + name)
-    volume = DECODERS[PROGRAMS].decode(entry.value).task.volume if entry is not None else ()
+    if entry is None:
+        return
+    program = DECODERS[PROGRAMS].decode(entry.value)
+    volume = program.task.volume
     nodes = await _newest_hosts(records, name) if volume else ()
     tried_on = ""
     if gated is not None and gated.origin is not None:
@@ -68,7 +72,13 @@ async def remember_volume(
     if not nodes:
         return
     new = {
-        _key(path): RemovedVolume(name=name, directory=path, nodes=nodes, tried_on=tried_on)
+        _key(path): RemovedVolume(
+            name=name,
+            directory=path,
+            nodes=nodes,
+            tried_on=tried_on,
+            image_rules=program.image_rules,
+        )
         for path in volume
     }
     others = [each for each in await records.list_prefix(REMOVED) if each.key not in new]
@@ -134,6 +144,17 @@ async def check_removed(
                 f"are on {' and '.join(unresponsive)}, where no worker answers: wait for that, "
                 "or start with what another host has: --data-from NODE"
             )
+
+
+async def check_removed_image(
+    records: StoredRecords, wanted: Program, before: Program | None
+) -> None:
+    """Check that a declaration does not convert a removed program's volume, or delete its retained
+    snapshots, only because it lacks an option. Errors: UsageError."""
+    directory = wanted.task.data
+    is_new = directory and (before is None or before.task.data != directory)
+    if is_new and (entry := await records.read(_key(directory))):
+        check_nothing_omitted(wanted, _REMOVED.decode(entry.value).image_rules)
 
 
 async def _unresponsive_hosts(

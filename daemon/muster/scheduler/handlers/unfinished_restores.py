@@ -27,5 +27,7 @@ async def refuse_unfinished_restore(
         return
     entry = await records.read(RESTORING + name)
     if entry is not None and entry.value.startswith(marker(program)):
-        fix = f"repeat muster restore --only, or give up with muster rm {name}"
+        fix = (
+            f"unless muster restore --only still runs, repeat it, or give up with muster rm {name}"
+        )
         raise Refused("conflict", f"the restore of {name} is unfinished: {fix}")

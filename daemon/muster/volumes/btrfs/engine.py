@@ -26,7 +26,7 @@ from muster.volumes.messages import Begin, Report, next_order, reason
 from muster.volumes.metadata import VolumeMetadata, VolumeState
 from muster_protocol.errors import LocalError, MusterError
 from muster_protocol.programs.records import LIVE, VolumeVersion
-from muster_protocol.programs.rules.storage import CONVERTED_SUFFIX
+from muster_protocol.programs.rules.storage import CONVERTED_SUFFIX, IMAGE_MARK
 
 SEARCHED_FOLDERS_MAX: Final = 500
 SEARCHED_FOLDER_BYTES_MAX: Final = 500
@@ -173,7 +173,8 @@ class BtrfsEngine(Engine):
             walls.append(store.report(store.catalog()).wall)
         wall = max(walls, default=0.0)
         mounting.release(store.top)
-        aside = store.folder / (store.new_aside().name + ("" if walls else CONVERTED_SUFFIX))
+        suffix = IMAGE_MARK if walls else IMAGE_MARK + CONVERTED_SUFFIX
+        aside = store.folder / (store.new_aside().name + suffix)
         if aside.exists():
             aside = aside.with_name(aside.name.replace("-", f"-{new_id()}-", 1))
         aside.mkdir()

@@ -23,6 +23,9 @@ RETAINED_MAX: Final = 500
 CONVERTED_SUFFIX: Final = "-converted"
 """It ends the name of a volume that is kept aside only because another engine has replaced it."""
 
+IMAGE_MARK: Final = "-image"
+"""It is in the name of a folder that is kept aside with a whole image, before any suffix."""
+
 
 def why_no_storage(program: Program) -> str:
     """Why these options do not fit together."""
@@ -43,16 +46,22 @@ def why_no_storage(program: Program) -> str:
 
 def check_change(wanted: Program, before: Program) -> None:
     """For a program that has run with its volume. Errors: UsageError."""
-    old = before.data or DataRules()
+    old = before.image_rules
+    new = wanted.image_rules
+    if old is not None and new is not None and new.nocow != old.nocow:
+        how = "with" if old.nocow else "without"
+        raise UsageError(f"its image was created {how} --data-nocow, and that cannot be changed")
+    check_nothing_omitted(wanted, old)
+
+
+def check_nothing_omitted(wanted: Program, old: DataRules | None) -> None:
+    """`old`: the `image_rules` with which its volume was used last. Errors: UsageError."""
     new = wanted.data or DataRules()
-    if before.task.data_engine != "btrfs" or wanted.task.data_engine == "files":
+    if old is None or wanted.task.data_engine == "files":
         return
     if not wanted.task.data_engine:
         fix = "repeat --data-engine btrfs, or convert it with --data-engine files"
         raise UsageError(f"its volume is on btrfs: {fix}")
-    if new.nocow != old.nocow:
-        how = "with" if old.nocow else "without"
-        raise UsageError(f"its image was created {how} --data-nocow, and that cannot be changed")
     if old.keep is not None and any(old.keep) and new.keep is None:
         fix = f"repeat --data-keep {old.keep[0]}h,{old.keep[1]}d, or delete them with --data-keep 0"
         raise UsageError(f"it retains snapshots: {fix}")
