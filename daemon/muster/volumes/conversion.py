@@ -7,6 +7,7 @@ is renamed. Until then, the old volume is only read. Afterwards, it is kept asid
 
 from __future__ import annotations
 
+import contextlib
 import math
 import shutil
 import time
@@ -28,7 +29,7 @@ from muster.volumes.freeze import frozen, mapped
 from muster.volumes.local_copy import CopyPass, Verified
 from muster.volumes.messages import HEARTBEAT_INTERVAL_S, Report
 from muster.volumes.metadata import VolumeState
-from muster_protocol.errors import LocalError
+from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.programs.records import NO_MARK
 from muster_protocol.units import format_size
 from muster_protocol.volumes.start_rules import arrival
@@ -46,6 +47,10 @@ PASSES_MAX: Final = 3
 SHORT_PASS_S: Final = 30.0
 """After a longer pass, much may have changed, so another one precedes the stop."""
 
+FREEZE_RETRIES: Final = 5
+FREEZE_RETRY_INTERVAL_S: Final = 10.0
+"""Each failed attempt pauses the program for `freeze.PAUSE_MAX_S`."""
+
 IMAGE_RESERVE_FRACTION: Final = 0.1
 """The copy leaves so much of an image free for what the program writes until it stops."""
 
@@ -60,8 +65,7 @@ def copy_ahead(former: Engine, engine: Engine, source: Source, on_report: OnRepo
         progress = _Progress(sum(each.size_bytes for each in passes), on_report)
         # Each write that the listed stamps do not show has to end before the files are read.
         time.sleep(STAMP_STEP_S)
-        with frozen(source, metadata.path / "freeze"):
-            inodes = mapped(source, only_writable=False)
+        inodes = _mapped_during_freeze(source, metadata.path / "freeze")
         for each, copy in zip(passes, copies, strict=True):
             _check_space(engine, copy, each.growth_bytes)
             each.copy(progress.advance)
@@ -72,6 +76,21 @@ def copy_ahead(former: Engine, engine: Engine, source: Source, on_report: OnRepo
             file.write(msgspec.msgpack.encode(verified))
         if time.monotonic() - began < SHORT_PASS_S:
             return
+
+
+def _mapped_during_freeze(source: Source, lock: Path) -> set[int]:
+    """A program freezes only after its present write, which a busy disk can delay. Errors:
+    UsageError if that happens each time."""
+
+    def attempt() -> set[int]:
+        with frozen(source, lock):
+            return mapped(source, only_writable=False)
+
+    for _ in range(FREEZE_RETRIES):
+        with contextlib.suppress(UsageError):
+            return attempt()
+        time.sleep(FREEZE_RETRY_INTERVAL_S)
+    return attempt()
 
 
 def convert(former: Engine, make_engine: Callable[[], Engine]) -> Report:

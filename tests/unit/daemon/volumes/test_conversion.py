@@ -12,7 +12,7 @@ import pytest
 
 from muster.volumes import conversion, engines
 from muster.volumes.local_copy import CopyPass
-from muster_protocol.errors import LocalError
+from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.programs.records import LIVE, VolumeVersion
 from testkit.engines import IMAGE_BYTES, three_hosts
 from testkit.volumes import Program, differences, tree
@@ -143,3 +143,22 @@ def test_a_kill_after_any_rename_loses_nothing(hosts, renames):
     a.prepare(3, base=FINAL)
     assert not differences(before, a.files())
     assert a.data.is_mount() == bool(a.engine)
+
+
+@pytest.mark.slow
+def test_a_program_that_is_slow_to_freeze_gets_further_chances(hosts, monkeypatch):
+    stalls = []
+
+    def frozen(*_):
+        if stalls:
+            raise stalls.pop()
+        return contextlib.nullcontext()
+
+    monkeypatch.setattr(conversion, "frozen", frozen)
+    monkeypatch.setattr(conversion, "FREEZE_RETRY_INTERVAL_S", 0)
+    toggle(hosts[0])
+    stalls += [UsageError("it does not freeze")] * (2 * conversion.FREEZE_RETRIES + 1)
+    with pytest.raises(UsageError, match="does not freeze"):
+        copy_ahead(hosts[0])
+    copy_ahead(hosts[0])
+    assert not stalls
