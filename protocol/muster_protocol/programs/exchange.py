@@ -116,6 +116,8 @@ class InstanceState(msgspec.Struct, frozen=True, array_like=True):
     """The part of `age_s` before it was `RUNNING`. 0 until then, and from an older worker."""
     cause: Cause | None = None
     problem_cause: Cause | None = None
+    down_s: Seconds = 0.0
+    """The part of `age_s` since its processes ended, in which it sends its final snapshot."""
 
     @property
     def problem_reason(self) -> Reason:

@@ -119,12 +119,15 @@ class DataView(msgspec.Struct, frozen=True, array_like=True):
     """Why the final snapshot of its last run has not arrived on a host."""
     failed_on: tuple[str, ...] = ()
     cause: Cause | None = None
-    is_over_limit: bool = False
-    """It was too large for a snapshot when its program last ran, so a stop may take long."""
 
     @property
     def reason(self) -> Reason:
         return received(self.why_not, self.cause, OF_NOTE)
+
+    @property
+    def is_over_limit(self) -> bool:
+        """Whether a sender has found it too large for a snapshot, so that a stop may take long."""
+        return any(each.is_over_limit for data in self.hosts.values() for each in data.replicas)
 
 
 class NamedProgram(msgspec.Struct, frozen=True, array_like=True):

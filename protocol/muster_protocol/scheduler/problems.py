@@ -43,6 +43,9 @@ FAILURES: Final = 3
 
 WAITING_S: Final = 120.0
 
+DOWN_S: Final = 5.0
+"""A service may wait so long for its volume. An ordinary move takes less."""
+
 REBOOT_S: Final = 840.0
 """The same if its hosts were stopped. The alert for a stopped host comes after 15 minutes, and
 includes its programs."""
@@ -282,14 +285,24 @@ def _of_notes(program: Program, instance: InstanceView, wall: float) -> Iterator
 def _of_downtime(
     program: Program, instance: InstanceView, overview: Overview, wall: float
 ) -> Iterator[Problem]:
-    """A service with a volume beyond the limits, from its stop until it runs again."""
+    """A service that is down because of its volume. Beyond the limits, that counts at once."""
     name = instance.name
-    is_up = instance.epoch and instance.state and instance.state.phase is Phase.RUNNING
-    if overview.data[name].is_over_limit and not is_up and not program.task.once:
-        step = final_snapshot_note(overview, instance)
-        text = f"{name} is down, and its volume is too large for a quick move"
-        text += f": {step}" if step else ""
-        yield Problem(f"data:{name}", "", Severity.ERROR, text, f"muster ps {name}", wall)
+    view = overview.data[name]
+    state = instance.state if instance.epoch else None
+    down_s, step = 0.0, ""
+    if state is None:
+        if (ended := instance.allocation.ended) and code_of(instance.reason) is Code.COPYING:
+            down_s, step = wall - ended.wall, instance.note
+    elif state.phase is Phase.STARTING:
+        local = view.hosts.get(NodeId(instance.allocation.node))
+        if local is not None and local.mark.term != instance.epoch:
+            down_s, step = state.age_s, "preparing its volume"
+    elif state.phase is not Phase.RUNNING:
+        down_s = state.down_s
+        step = final_snapshot_note(overview, instance) or "waiting for the final snapshot"
+    if step and (down_s > DOWN_S or view.is_over_limit) and not program.task.once:
+        text = f"{name} is down: {step}"
+        yield Problem(f"data:{name}", "", Severity.ERROR, text, f"muster ps {name}", wall - down_s)
 
 
 def _of_obstacles(program: Program, instance: InstanceView, view: DataView) -> Iterator[Problem]:

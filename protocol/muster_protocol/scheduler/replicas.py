@@ -84,8 +84,6 @@ class Replicas:
         """By program: the epoch of its last run, and the hosts that took no copy since."""
         self._failures: dict[str, dict[str, str]] = {}
         """`DataView.failure`, by program and name of the host."""
-        self._over_limit: dict[str, bool] = {}
-        """`DataView.is_over_limit`, by program."""
         self._wanted_replicas: dict[InstanceKey, None] = {}
         """Those for which the last decision has called `request_replica`."""
         self.hand_overs: dict[str, HandOver] = {}
@@ -114,11 +112,6 @@ class Replicas:
             wall=wall,
         )
         changes = self._events.new(self._hosts.name, wall)
-        self._over_limit = {
-            name: True
-            for name, is_over in self._over_limit.items()
-            if is_over and name in self._stored.programs
-        }
         self.waits = {}
         self.orders = {}
         self._previous_hand_overs = self.hand_overs
@@ -133,7 +126,6 @@ class Replicas:
             report = self._report(allocation, instance[0])
             changes += self._store_newest(instance[0], entry.revision, allocation, report)
             self._note_failure(instance[0], entry, report)
-            self._note_limit(instance[0], entry, report)
             is_trial = self._stored.is_gated(instance)
             to = tuple[NodeId, ...]()
             if not is_trial:  # else the replicas keep the snapshot from before
@@ -152,19 +144,12 @@ class Replicas:
         self._wanted_replicas = {}
         return changes
 
-    def _note_limit(self, name: str, entry: StoredRecord[Allocation], report: HostData) -> None:
-        """Remember that a volume is beyond the limits, until its program runs without problems."""
-        state = self._sessions.workers[entry.record.session].states.get(entry.revision)
-        if any(each.is_over_limit for each in report.replicas):
-            self._over_limit[name] = True
-        elif state is not None and state.phase is Phase.RUNNING and not report.problem:
-            self._over_limit[name] = False
-
     def _needs_precopy(self, instance: InstanceKey, program: Program) -> bool:
         """Whether a program has to end on its host, but is too large for a snapshot."""
         allocation = self._stored.allocations[instance].record
         node = allocation.node
-        return self._over_limit.get(instance[0], False) and (
+        replicas = self._report(allocation, instance[0]).replicas
+        return any(each.is_over_limit for each in replicas) and (
             instance in self._stored.moves
             or allocation.version != program.version
             or self._hosts.drains(node)
@@ -550,6 +535,5 @@ class Replicas:
                 verify=self._verify.get((name, receivers.epoch), 0) if receivers else 0,
                 failure="; ".join(f"{host}: {text}" for host, text in failures.items()),
                 failed_on=tuple(failures),
-                is_over_limit=self._over_limit.get(name, False),
             )
         return views

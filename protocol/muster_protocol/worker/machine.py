@@ -196,7 +196,7 @@ class WorkerMachine:
         elif isinstance(event, HealthChecked):
             self._health_checked(event, now)
         elif isinstance(event, Killed):
-            self._was_killed(event)
+            self._was_killed(event, now)
         elif isinstance(event, Fit):
             self._fit_checked(event, now)
         elif isinstance(event, Measured):
@@ -340,7 +340,7 @@ class WorkerMachine:
     def _set_watchdog(self) -> None:
         """Have the kernel kill this worker when its lease ends, if an instance must end with it."""
         at = None
-        may_live = any(not instance.is_killed for instance in self._lease_bound())
+        may_live = any(instance.killed is None for instance in self._lease_bound())
         if self._leased_from is not None and may_live:
             at = self._leased_from + LEASE_S
         if at != self._watchdog_at:
@@ -556,10 +556,10 @@ class WorkerMachine:
         self._set_watchdog()
         self._open_next(now)
 
-    def _was_killed(self, event: Killed) -> None:
+    def _was_killed(self, event: Killed, now: float) -> None:
         for instance in self._running():
             if instance.key == event.epoch:
-                instance.is_killed = True
+                instance.killed = now
                 instance.kill_at = None
                 instance.phase = Phase.STOPPING
                 self._has_changes = True

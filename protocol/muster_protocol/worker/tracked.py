@@ -20,8 +20,8 @@ class TrackedInstance(msgspec.Struct):
     ended: float = 0.0
     kill_at: float | None = None
     """When to kill it. None if it need not stop, or was killed already."""
-    is_killed: bool = False
-    """Whether it is certain that none of its processes goes on."""
+    killed: float | None = None
+    """Since when it is certain that none of its processes goes on."""
     was_asked_to_stop: bool = False
     """As in `InstanceState`."""
     code: int | None = None
@@ -67,4 +67,5 @@ class TrackedInstance(msgspec.Struct):
             cores=usage.cores,
             version=run.version,
             start_s=self.start_s,
+            down_s=0.0 if self.killed is None else max(0.0, until - self.killed),
         )

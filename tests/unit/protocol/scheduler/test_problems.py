@@ -16,7 +16,7 @@ from muster_protocol.programs.exchange import (
     SentReplica,
     SetAside,
 )
-from muster_protocol.programs.reasons import Code
+from muster_protocol.programs.reasons import Code, cause_of
 from muster_protocol.programs.records import (
     LIVE,
     NO_MARK,
@@ -35,7 +35,8 @@ from muster_protocol.programs.records import (
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.instances import FAILURES_MAX, freed
 from muster_protocol.scheduler.overview import DataView, InstanceView, Overview, instances_of
-from muster_protocol.scheduler.problems import REBOOT_S, WAITING_S, problems_of_programs
+from muster_protocol.scheduler.placement import copying
+from muster_protocol.scheduler.problems import DOWN_S, REBOOT_S, WAITING_S, problems_of_programs
 from muster_protocol.scheduler.stored import StoredPrograms
 from muster_protocol.types import NodeId
 
@@ -376,17 +377,36 @@ def test_an_agent_that_may_take_long_to_stop_is_listed(within_s: float) -> None:
     assert [each.text for each in found] == ([text] if within_s > 10 else [])
 
 
-def test_a_program_beyond_the_limits_is_an_error_until_it_runs_again() -> None:
-    def in_phase(phase: Phase) -> InstanceView:
-        return replace(runs(node=HOST), state=InstanceState("wiki", "0", 7, phase, 1.0))
+def in_phase(phase: Phase, age_s: float = 60.0, **state: Any) -> InstanceView:
+    return replace(runs(node=HOST), state=InstanceState("wiki", "0", 7, phase, age_s, **state))
 
-    ordinary = sends(0.0, final_step=FinalStep.VERIFY)
-    large = replace(ordinary, is_over_limit=True)
-    text = "wiki is down, and its volume is too large for a quick move"
-    assert of_data(in_phase(Phase.STOPPING), large) == [
-        ("error", f"{text}: verifying the final snapshot", "muster ps wiki")
-    ]
-    for instance in (in_phase(Phase.ENDED), waits(ended=FAILED), in_phase(Phase.STARTING)):
-        assert ("error", text, "muster ps wiki") in of_data(instance, large)
+
+def down(step: str) -> list[tuple[str, str, str]]:
+    return [("error", f"wiki is down: {step}", "muster ps wiki")]
+
+
+def test_a_long_wait_for_the_final_snapshot_is_an_error_whatever_its_reason() -> None:
+    waiting = in_phase(Phase.STOPPING, down_s=DOWN_S + 1)
+    assert of_data(waiting, sends(0.0)) == down("waiting for the final snapshot")
+    verifying = sends(0.0, final_step=FinalStep.VERIFY)
+    assert of_data(waiting, verifying) == down("verifying the final snapshot")
+    assert of_data(in_phase(Phase.STOPPING, down_s=DOWN_S - 1), verifying) == []
+
+
+def test_a_program_beyond_the_limits_is_an_error_as_soon_as_it_stops() -> None:
+    large = sends(0.0, is_over_limit=True)
+    assert of_data(in_phase(Phase.STOPPING), large) == down("waiting for the final snapshot")
     assert of_data(in_phase(Phase.RUNNING), large) == []
-    assert of_data(in_phase(Phase.STOPPING), ordinary) == []
+
+
+def test_a_long_preparation_of_a_volume_is_an_error_but_a_slow_start_is_not() -> None:
+    unprepared = DataView(hosts={NodeId(HOST): HostData("wiki", VolumeVersion(6, LIVE))})
+    assert of_data(in_phase(Phase.STARTING), unprepared) == down("preparing its volume")
+    assert of_data(in_phase(Phase.STARTING, DOWN_S - 1), unprepared) == []
+    assert of_data(in_phase(Phase.STARTING), sends(0.0)) == []
+
+
+def test_a_long_copy_between_two_runs_is_an_error() -> None:
+    note = copying("n2")
+    instance = replace(waits(str(note), ended=FAILED), cause=cause_of(note))
+    assert of_data(instance, sends(0.0)) == down(note)

@@ -267,5 +267,15 @@ def test_a_renewal_reports_what_each_instance_uses() -> None:
     ]
 
 
+def test_a_renewal_reports_how_long_an_instance_has_waited_for_its_final_snapshot() -> None:
+    machine = WorkerMachine(facts=HostFacts(boot="b"), fresh_id=lambda: "1" * 32, now=0.0)
+    first = _renewals(machine.handle(DeadlineReached(), now=0.0))[0].renew
+    orders = tuple(RunInstance(name, "0", epoch, 1, Task()) for epoch, name in enumerate("ab", 7))
+    machine.handle(RenewalReply(1, first.session, b"", orders, revision=1), now=0.1)
+    machine.handle(Killed(7), now=0.5)
+    renew = _renewals(machine.handle(DeadlineReached(), now=3.0))[0].renew
+    assert [state.down_s for state in renew.states] == [2.5, 0.0]
+
+
 def _renewals(effects: tuple[Effect, ...]) -> list[SendRenewal]:
     return [effect for effect in effects if isinstance(effect, SendRenewal)]
