@@ -12,6 +12,7 @@ and refuses then.
 
 Between two snapshots, the sender may send a `Request`, which the receiver answers with a turn.
 Release 3abc00f7 knows neither these nor `Entries`, so both sides announce them (`verifies`).
+The receiver also announces whether it knows `Precopy`, `ReadAhead` and `End.is_precopy`.
 
 Each message has four bytes of length, and then is MessagePack, sealed with AES-256-GCM. The key is
 fresh for each connection. The nonce is the number of the message, behind a prefix for each
@@ -114,6 +115,10 @@ class End(msgspec.Struct, frozen=True, array_like=True, tag="end"):
     size_bytes: int = 0
     verifies: bool = False
     """Only in the receiver's first reply."""
+    takes_precopy: bool = False
+    """In the receiver's first reply: it knows `Precopy`. In the reply to that: it has space."""
+    is_precopy: bool = False
+    """The sender's turn was no snapshot."""
 
 
 class PathMetadata(msgspec.Struct, frozen=True, array_like=True):
@@ -216,12 +221,23 @@ class Describe(msgspec.Struct, frozen=True, array_like=True, tag="describe"):
     paths: frozenset[bytes] | None = None
 
 
+class Precopy(msgspec.Struct, frozen=True, array_like=True, tag="precopy"):
+    """Prepare so much space for a pre-copy, and describe its files. All records go there until a
+    snapshot has ended."""
+
+    size_bytes: int
+
+
+class ReadAhead(msgspec.Struct, frozen=True, array_like=True, tag="ahead"):
+    """Compute the manifest of the pre-copy, for `Check` to reuse."""
+
+
 class Last(msgspec.Struct, frozen=True, array_like=True, tag="last"):
     """The final snapshot follows. This request has no reply."""
 
 
 class Check(msgspec.Struct, frozen=True, array_like=True, tag="check"):
-    """Compute a manifest, and send it. `may_reuse`: see `Scrub.reusable`."""
+    """Compute a manifest, and send it. `may_reuse`: see `Scrub.reusable` and `ReadAhead`."""
 
     may_reuse: bool
 
@@ -234,7 +250,7 @@ class Agreed(msgspec.Struct, frozen=True, array_like=True, tag="agreed"):
     is_original: bool
 
 
-Request = BeginScrub | EndScrub | Describe | Last | Check | Agreed
+Request = BeginScrub | EndScrub | Describe | Precopy | ReadAhead | Last | Check | Agreed
 Message = Record | End | Refused | Entries | Request
 
 _OFFERS: Final[Decoder[Offer]] = Decoder(Offer)

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from muster.base.atomic_files import sync_directory
 from muster.base.process_tree import Source
-from muster.volumes import replica
+from muster.volumes import precopy, replica
 from muster.volumes.channel import Channel, Offer
 from muster.volumes.engine import Engine, OnReport, give_to_user
 from muster.volumes.live import live_snapshot
@@ -32,6 +32,7 @@ class FilesEngine(Engine):
 
     def inspect(self, on_progress: Callable[[], None] = lambda: None) -> Report:
         self.metadata.remove_stale_stages()
+        precopy.discard(self.metadata, on_progress)
         return self.metadata.inspect(on_progress=on_progress)
 
     def prepare(self) -> Report:
@@ -69,6 +70,12 @@ class FilesEngine(Engine):
                 for _ in receiver.turn:  # the sender listens after its turn
                     pass
             raise
+        finally:
+            precopy.discard_locked(self.metadata, lambda: None)
+
+    def tend(self, orders: int, on_report: OnReport) -> None:  # noqa: ARG002 (it runs once)
+        precopy.discard(self.metadata)
+        on_report(Report())
 
     @contextlib.contextmanager
     def reading(

@@ -14,6 +14,9 @@ OPEN_FOLDER: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 IMAGE: Final = "btrfs.img"
 """The image of the btrfs engine, in the metadata folder of the first directory."""
 
+SPARE: Final = "spare"
+"""In each metadata folder: a pre-copy, or the replica that it has replaced. See `precopy`."""
+
 
 def folder_of(directory: Path) -> Path:
     """The metadata folder beside a directory."""

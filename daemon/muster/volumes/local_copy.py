@@ -23,6 +23,9 @@ from muster_protocol.errors import LocalError
 Verified = dict[bytes, tuple[Stamp, Stamp]]
 """By path: the stamps with which a file and its copy were equal."""
 
+_EQUAL: Final = b"verified"
+"""Stands for the manifest's entry of such a file, on both sides."""
+
 _REPLACED: Final = (*VANISHED, errno.EISDIR, errno.EINVAL, errno.ENXIO, errno.ESPIPE)
 """The errors for a path that has gone, or has got another type, since it was listed."""
 
@@ -94,12 +97,12 @@ class CopyPass:
         old = Manifest(
             [self._source],
             is_numeric=True,
-            reuse={path: (stamp, b"") for path, (stamp, _) in self._kept.items()},
+            reuse={path: (stamp, _EQUAL) for path, (stamp, _) in self._kept.items()},
         )
         new = Manifest(
             [self._copy],
             is_numeric=True,
-            reuse={path: (stamp, b"") for path, (_, stamp) in self._kept.items()},
+            reuse={path: (stamp, _EQUAL) for path, (_, stamp) in self._kept.items()},
             on_path=lambda path, status: stamps.update({path: _stamp(status)}),
         )
         for manifest in (old, new):

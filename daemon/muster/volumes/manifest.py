@@ -17,7 +17,7 @@ import os
 import pwd
 import stat
 import struct
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Generator, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -41,7 +41,7 @@ Stamp = tuple[int, int, int, int]
 """Inode, size, mtime and ctime."""
 
 Contents = Mapping[bytes, tuple[Stamp, bytes]]
-"""The digests of large files by path, each with the stamp that the file had before it was read."""
+"""The entries of files by path, each with the stamp that the file had before it was read."""
 
 
 class Difference(msgspec.Struct, frozen=True):
@@ -64,6 +64,11 @@ def difference(mine: Mapping[bytes, bytes], theirs: Mapping[bytes, bytes]) -> Di
     return result
 
 
+def unmapped(contents: Contents, mapped: Container[int]) -> Contents:
+    """Leave out the files with these inodes: a store into a mapping may leave no stamp."""
+    return {path: known for path, known in contents.items() if known[0][0] not in mapped}
+
+
 def stamp_of(status: os.stat_result) -> int:
     """A number that changes with a path. The sum over a volume shows that it was touched."""
     return status.st_ctime_ns + status.st_size + status.st_ino
@@ -80,14 +85,17 @@ class Manifest:
         reuse: Contents | None = None,
         from_disk: bool = False,
         on_path: Callable[[bytes, os.stat_result], None] = lambda _path, _status: None,
+        keeps: Callable[[bytes, os.stat_result], bool] = lambda _, status: status.st_size > _CHUNK,
     ) -> None:
         """`reuse`: a file that still has its stamp there is not read. `from_disk`: drop each file
-        from the page cache first. `on_path` is called before a path is read."""
+        from the page cache first. `on_path` is called before a path is read. `keeps`: the files
+        whose entries go to `contents`, for a later `reuse`."""
         self._directories = directories
         self.is_numeric = is_numeric
         self._reuse = reuse or {}
         self._from_disk = from_disk
         self._on_path = on_path
+        self._keeps = keeps
         self._is_root = os.geteuid() == 0
         self._buffer = memoryview(bytearray(_CHUNK))
         self.entries: dict[bytes, bytes] = {}
@@ -147,19 +155,26 @@ class Manifest:
         elif kind == stat.S_IFLNK:
             data = b"link " + os.readlink(host_path)  # noqa: PTH115 (bytes)
         else:
-            data = b"file " + (yield from self._contents(path, host_path, status))
-        metadata = msgspec.msgpack.encode(self._metadata(host_path, status, kind))
-        self.entries[path] = xxhash.xxh3_128_digest(data) + xxhash.xxh3_64_digest(metadata)
+            stamp = status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+            known = self._reuse.get(path)
+            if known is None or known[0] != stamp:  # a change of metadata changes the ctime, too
+                data = b"file " + (yield from self._contents(host_path, status))
+                known = stamp, self._entry(data, host_path, status)
+            self.entries[path] = known[1]
+            if self._keeps(path, status):
+                self.contents[path] = known
+            return names
+        self.entries[path] = self._entry(data, host_path, status)
         return names
 
-    def _contents(
-        self, path: bytes, host_path: bytes, status: os.stat_result
-    ) -> Generator[int, None, bytes]:
+    def _entry(self, data: bytes, host_path: bytes, status: os.stat_result) -> bytes:
+        metadata = self._metadata(host_path, status, stat.S_IFMT(status.st_mode))
+        encoded = msgspec.msgpack.encode(metadata)
+        return xxhash.xxh3_128_digest(data) + xxhash.xxh3_64_digest(encoded)
+
+    def _contents(self, host_path: bytes, status: os.stat_result) -> Generator[int, None, bytes]:
         """The digest of a file. Holes are not read, and equal zeros."""
         size = status.st_size
-        stamp = status.st_ino, size, status.st_mtime_ns, status.st_ctime_ns
-        if (cached := self._reuse.get(path)) and cached[0] == stamp:
-            return cached[1]
         digest = xxhash.xxh3_128(b"%d;" % size)
         offset = 0
         has_holes = size > max(_CHUNK, status.st_blocks * 512)
@@ -181,8 +196,6 @@ class Manifest:
                 raise OSError(error.errno, error.strerror, host_path) from error
         finally:
             os.close(file)
-        if size > _CHUNK:
-            self.contents[path] = stamp, digest.digest()
         return digest.digest()
 
     def _metadata(self, host_path: bytes, status: os.stat_result, kind: int) -> object:

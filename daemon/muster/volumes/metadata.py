@@ -9,6 +9,7 @@ For `/srv/wiki`, that is `/srv/.wiki.muster/`:
     freeze     held by each process that freezes the program
     clock      its time stamp is the present time of this file system
     stage      the files of an import, or the snapshot of an export, while that holds the lock
+    spare      a pre-copy beside an older replica, or that replica after their swap (`precopy`)
     btrfs.*    the image of the btrfs engine, and its catalog
     conversion the copy for another engine, and its stamps (`conversion`)
     aside-…    a complete former directory; its time stamp is that of its contents, or 0 if no
@@ -18,7 +19,7 @@ Each further directory of a volume has such a folder, too, with `clock`, `stage`
 
 The folder is locked while snapshots come, and while a start is prepared. It is on the same file
 system, so a rename is enough to set a directory aside. Nothing here is ever deleted without an
-operator's command, except journals and stages.
+operator's command, except journals, stages and spares.
 """
 
 from __future__ import annotations
@@ -162,9 +163,19 @@ class VolumeMetadata:
             # No program has to wait for this. The next `stages` fails on what is left.
             shutil.rmtree(path / STAGE, ignore_errors=True)
 
-    def files_locked(self) -> contextlib.AbstractContextManager[int]:
+    @contextlib.contextmanager
+    def files_locked(self) -> Iterator[None]:
         """No journal is applied meanwhile. Without one, the files are a consistent snapshot."""
-        return _locked(self.directory)
+        while True:
+            with _locked(self.directory) as locked:
+                if os.path.samestat(os.fstat(locked), self.directory.lstat()):
+                    yield
+                    return  # otherwise, a pre-copy has replaced the directory during the wait
+
+    def free_bytes(self) -> int:
+        """The free space of the volume's file systems."""
+        disks = {path.stat().st_dev: shutil.disk_usage(path).free for path in self.paths}
+        return sum(disks.values())
 
     def stored(self) -> VolumeState:
         """The version as it was written. A journal counts: it is safe, and no program starts

@@ -9,25 +9,26 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
-import shutil
 import stat
 import time
-from collections.abc import Callable, Collection, Container, Iterable, Iterator
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
 
 from muster.base.files import NO_SPACE
 from muster.volumes import channel as wire
+from muster.volumes import precopy
 from muster.volumes.channel import Channel, End, Record
 from muster.volumes.files import Volume, acl_value
-from muster.volumes.manifest import Manifest
+from muster.volumes.manifest import Contents, Manifest
 from muster.volumes.messages import HEARTBEAT_INTERVAL_S, Report, reason
 from muster.volumes.metadata import VolumeMetadata, VolumeState
-from muster.volumes.replica import owner_of, replay_journal, store_snapshot, write
+from muster.volumes.replica import check_is_newer, owner_of, replay_journal, store_snapshot, write
 from muster.volumes.scrub import Scrub
 from muster.volumes.seal import Seal
-from muster.volumes.snapshot import set_priority
+from muster.volumes.snapshot import set_priority, trusted_stamps
 from muster_protocol.errors import LocalError, RemoteError, StorageCorrupt, UsageError
 from muster_protocol.programs.reasons import Code, TaggedError, cause_of, reason_of
 from muster_protocol.programs.records import LIVE
@@ -64,15 +65,20 @@ class Receiver:
         self._scrub: Scrub | None = None
         self._checked: Manifest | None = None
         """The manifest since the last snapshot."""
+        self._precopy: Sequence[Path] = ()
+        """The directories of a pre-copy that is under way."""
+        self._read_ahead: Contents = {}
 
     def run(self) -> None:
+        precopy.discard_locked(self._metadata, self._heartbeat)
         self._admit()
         self._last_ctime = self._last_change()[0]
         self._report(self._metadata.inspect(on_progress=self._heartbeat))
         for record in self._volume.describe(holes=not self._offer.verifies):
             self._put(record)
         state = self._metadata.read()
-        self._channel.put(End(state.mark, self._latest.wall, verifies=self._offer.verifies))
+        is_new = self._offer.verifies
+        self._channel.put(End(state.mark, self._latest.wall, verifies=is_new, takes_precopy=is_new))
         while self._wait():
             request = self._channel.request()
             self._heartbeat_at = time.monotonic()
@@ -83,7 +89,11 @@ class Receiver:
                 self._take_snapshot(is_last=True)
             else:
                 self._handle(request)
-                self._channel.put(End(self._latest.mark, self._latest.wall))
+                self._reply()
+
+    def _reply(self) -> None:
+        latest = self._latest
+        self._channel.put(End(latest.mark, latest.wall, takes_precopy=bool(self._precopy)))
 
     @contextlib.contextmanager
     def _refusing_at_once(self) -> Iterator[None]:
@@ -136,8 +146,7 @@ class Receiver:
         if present is not None and verdict == "take" and self._may_overwrite(present):
             self._allow_writes()
             return
-        disks = {path.stat().st_dev: shutil.disk_usage(path).free for path in metadata.paths}
-        free_bytes = sum(disks.values())
+        free_bytes = metadata.free_bytes()
         if not present:  # the files of an incomplete replica are reused
             free_bytes += metadata.inspect(on_progress=self._heartbeat).size_bytes
         if offer.size_bytes > free_bytes:
@@ -192,19 +201,32 @@ class Receiver:
             if changed != self._last_ctime:
                 raise TaggedError(say(Code.REPLICA_CHANGED, path=self._volume.display_path(path)))
         records = self._accepted(self.turn)
-        if metadata.read().is_complete:
-            store_snapshot(metadata, records, lambda: channel.end)
+        in_place = self._precopy or (() if metadata.read().is_complete else metadata.directories)
+        if in_place:
+            write(in_place[0], records, in_place[1:], self._heartbeat)
         else:
-            write(metadata.directory, records, metadata.directories[1:], self._heartbeat)
-            metadata.write(VolumeState(mark=channel.end.mark, wall=channel.end.wall))
+            store_snapshot(metadata, records, lambda: channel.end)
         end = channel.end
-        channel.put(end)
+        if end.is_precopy:
+            self._reply()
+            return
         is_final = end.mark.number >= LIVE - 1
         if is_final:  # an export may hold the files
             self._on_report(replace(self._latest, is_awaited=True))
             set_priority(is_awaited=True)  # no `Last` comes after a pre-copy
+        state = VolumeState(mark=end.mark, wall=end.wall)
+        if in_place == metadata.directories:
+            metadata.write(state)
+        elif in_place:
+            check_is_newer(metadata, end)
+            precopy.swap(metadata, in_place, state)
+        channel.put(end)
         replay_journal(metadata, self._heartbeat)
-        self._last_ctime = None if is_final or self._last_ctime is None else self._last_change()[0]
+        if self._precopy and not is_final:  # the volume is within the limits again
+            self._read_ahead = {}
+            precopy.discard_locked(metadata, self._heartbeat)
+        self._precopy = ()
+        self._last_ctime = None if is_final else self._last_change()[0]
         report = Report(end.mark, end.wall, True, end.size_bytes, aside=metadata.aside())
         self._report(replace(report, verified=0.0 if is_final else self._latest.verified))
 
@@ -252,15 +274,38 @@ class Receiver:
                 self._send_entries(self._scrub.manifest)
                 self._scrub.manifest.entries.clear()
             case wire.Check(may_reuse=may_reuse):
-                reuse = self._scrub.reusable() if self._scrub and may_reuse else {}
+                known = self._read_ahead or (self._scrub.reusable() if self._scrub else {})
+                reuse = known if may_reuse else {}
                 self._checked = Manifest(directories, is_numeric=is_numeric, reuse=reuse)
                 self._send_entries(self._checked.read(self._heartbeat))
+            case wire.Precopy(size_bytes=size_bytes):
+                self._begin_precopy(size_bytes)
+            case wire.ReadAhead() if self._precopy:
+                keeps = trusted_stamps(self._volume, self._metadata.paths, None)
+                manifest = Manifest(
+                    self._precopy, is_numeric=is_numeric, reuse=self._read_ahead, keeps=keeps
+                )
+                self._read_ahead = manifest.read(self._heartbeat).contents
             case wire.Describe(paths=paths):
                 self._describe(paths)
             case wire.Agreed(end=end) if self._checked and end.mark >= self._latest.mark:
                 self._seal(request, self._checked)
             case _:
                 raise RemoteError("garbage", "the other host sent a request out of turn")
+
+    def _begin_precopy(self, size_bytes: int) -> None:
+        """Describe the files to which the next records apply."""
+        metadata = self._metadata
+        if not metadata.read().is_complete:
+            self._precopy = metadata.directories
+        elif not self._precopy:  # otherwise, a move was cancelled, and this one catches up
+            needed_bytes = max(size_bytes, self._latest.size_bytes)
+            self._precopy = precopy.copy_replica(metadata, needed_bytes, self._heartbeat)
+        if self._precopy:  # the final check finds an edit, without this scan during the downtime
+            self._last_ctime = None
+        directories = self._precopy or metadata.directories
+        for record in Volume(*directories, is_numeric=self._offer.is_numeric).describe():
+            self._put(record)
 
     def _send_entries(self, manifest: Manifest) -> None:
         entries = iter(manifest.entries.items())

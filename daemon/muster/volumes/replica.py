@@ -71,7 +71,8 @@ def store_snapshot(
     metadata: VolumeMetadata, records: Iterable[Record], end: Callable[[], End]
 ) -> None:
     """Write a snapshot to the journal. Once this returns, it survives a power cut, and its space in
-    the files is reserved. `end`: gives its end once `records` are over.
+    the files is reserved. `end`: gives its end once `records` are over. If they were no snapshot,
+    they are dropped.
 
     Errors: LocalError if the volume is newer, OSError, and those of `records`. Then nothing has
     changed.
@@ -84,18 +85,26 @@ def store_snapshot(
             body = encode(record)
             file.write(_HEAD.pack(len(body), xxhash.xxh3_64_intdigest(body)) + body)
             reserved_bytes += len(body) if isinstance(record, Data) else PATH_BYTES
+        if end().is_precopy:
+            part.unlink()
+            return
         os.posix_fallocate(file.fileno(), file.tell(), reserved_bytes)
         file.seek(0)
-        # A final snapshot may come again, with edits. Until it is verified, it has a lower number.
-        newest = metadata.read().mark
-        if end().mark < VolumeVersion(newest.term, min(newest.number, LIVE - 1)):
-            raise LocalError("this host has a newer snapshot already")
+        check_is_newer(metadata, end())
         state = VolumeState(mark=end().mark, wall=end().wall, more=metadata.more)
         file.write(msgspec.json.encode(state).ljust(HEADER_BYTES - 1) + b"\n")
         file.flush()
         os.fsync(file.fileno())
     part.replace(metadata.path / "journal")
     sync_directory(metadata.path)
+
+
+def check_is_newer(metadata: VolumeMetadata, end: End) -> None:
+    """Errors: LocalError if this snapshot is older than the replica."""
+    # A final snapshot may come again, with edits. Until it is verified, it has a lower number.
+    newest = metadata.read().mark
+    if end.mark < VolumeVersion(newest.term, min(newest.number, LIVE - 1)):
+        raise LocalError("this host has a newer snapshot already")
 
 
 def replay_journal(
@@ -253,7 +262,7 @@ def _change_name(tops: Mapping[bytes, int], folder: int, name: bytes, record: Re
         try:
             os.unlink(name, dir_fd=folder)
         except IsADirectoryError:
-            _remove_tree(folder, name)
+            remove_tree(folder, name)
     if isinstance(record, channel.Symlink):
         os.symlink(record.target, name, dir_fd=folder)
         os.chown(name, *owner_of(record.meta), dir_fd=folder, follow_symlinks=False)
@@ -262,7 +271,7 @@ def _change_name(tops: Mapping[bytes, int], folder: int, name: bytes, record: Re
             os.link(first, name, src_dir_fd=other, dst_dir_fd=folder, follow_symlinks=False)
 
 
-def _remove_tree(folder: int, name: bytes) -> None:
+def remove_tree(folder: int, name: bytes) -> None:
     """As `shutil.rmtree`, which fails at a depth of 1,000. This follows no link."""
     here = os.dup(folder)
     pending = [[os.fsdecode(name)]]  # the folders left at each depth

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import select
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from muster.volumes.manifest import Contents, Manifest
@@ -56,12 +56,10 @@ class Scrub:
         self._busy_s += time.monotonic() - began
         self._due = began + read / self._bytes_per_s
 
-    def reusable(self, mapped: Collection[int] = ()) -> Contents:
+    def reusable(self) -> Contents:
         """The digests with which the check of a move skips files that have kept their stamps.
 
-        That trusts time stamps again. So a volume that is quickly read gets none, and neither does
-        a file whose inode was ever seen `mapped`. What this misses breaks the old host's seal, and
-        is set aside there.
+        That trusts time stamps again, so a volume that is quickly read gets none. What this misses
+        breaks the old host's seal, and is set aside there.
         """
-        contents = self.manifest.contents.items() if self._busy_s > REUSE_THRESHOLD_S else ()
-        return {path: cached for path, cached in contents if cached[0][0] not in mapped}
+        return self.manifest.contents if self._busy_s > REUSE_THRESHOLD_S else {}

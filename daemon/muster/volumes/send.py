@@ -6,9 +6,9 @@ planned move starts the program there. After a difference, the sender forgets wh
 replica, repairs it once, and counts that. Metadata that still differ are a warning: hosts may
 differ in users and file systems, and that must not refuse a move for ever.
 
-**A pre-copy** prepares the move of a volume that is too large for a snapshot. It is the beginning
-of the next snapshot, and has no `End`. The receiver therefore keeps it in an incomplete journal, or
-in a replica that is marked as incomplete, and no program can start from it.
+**A pre-copy** prepares the move of a volume that is too large for a snapshot: see `precopy`. If the
+receiver has no space for it, or is of an older release, the records are only the beginning of the
+next snapshot. They then wait in its journal, and are applied while the program is down.
 
 **A scrub** compares manifests while the program runs. Both hosts then read the files that differ
 again. The replica was damaged if such a file is not as it was sent. A change was missed if the file
@@ -26,12 +26,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from muster.base.files import NO_SPACE
+from muster.base.process_tree import Source
 from muster.volumes import channel as wire
 from muster.volumes import snapshot
 from muster.volumes.channel import Channel, End, Offer
 from muster.volumes.files import Volume
 from muster.volumes.links import outside
-from muster.volumes.manifest import ENTRY_COST_BYTES, Manifest, difference
+from muster.volumes.manifest import ENTRY_COST_BYTES, Contents, Manifest, difference, unmapped
 from muster.volumes.messages import (
     HEARTBEAT_INTERVAL_S,
     Begin,
@@ -42,10 +43,10 @@ from muster.volumes.messages import (
     source_of,
 )
 from muster.volumes.metadata import VolumeMetadata
-from muster.volumes.replica import replay_journal
+from muster.volumes.replica import PATH_BYTES, replay_journal
 from muster.volumes.scrub import Scrub
 from muster.volumes.seal import Seal
-from muster.volumes.snapshot import CONVERT, OverLimit, Snapshots
+from muster.volumes.snapshot import CONVERT, OverLimit, Snapshots, trusted_stamps
 from muster_protocol.errors import Refused, RemoteError, UsageError
 from muster_protocol.programs.exchange import FinalStep
 from muster_protocol.programs.reasons import Code
@@ -54,8 +55,13 @@ from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
 FIRST_SCRUB_DELAY_S: Final = 60.0
 """The first scrub of a connection begins after this time, when the program has started up."""
 
+PRECOPY_PASSES: Final = 2
+"""The second pass catches up with the changes that were made during the long first one."""
+
 REFUSAL_TIMEOUT_S: Final = 0.5
-"""How long to listen after a pre-copy. A later refusal makes the final snapshot fail instead."""
+"""How long to listen after a pre-copy into a journal. A later refusal fails the final snapshot."""
+
+_END_OF_PASS: Final = End(NO_MARK, 0.0, is_precopy=True)
 
 
 class Sender:
@@ -78,6 +84,9 @@ class Sender:
         self._reported_at = time.monotonic()
         self._verifies = False
         """Whether the receiver's release can."""
+        self._takes_precopy = False
+        """Whether it knows `Precopy`."""
+        self._read_ahead: Contents = {}
         self._is_in_turn = False
         """Whether a snapshot was aborted. The receiver takes no request before the next one."""
         self._scrub: Scrub | None = None
@@ -94,6 +103,7 @@ class Sender:
         channel.put(Offer.of(begin, local))
         self._snapshots.reset_index(channel.turn(self._heartbeat))
         self._verifies = channel.end.verifies
+        self._takes_precopy = channel.end.takes_precopy
         end = channel.end
         # To the worker, `LIVE` is the acknowledgement of the final snapshot.
         mark = VolumeVersion(end.mark.term, min(end.mark.number, LIVE - 1))
@@ -205,16 +215,43 @@ class Sender:
         """Errors: also UsageError. OverLimit is raised even after a successful pre-copy."""
         if not order.precopy:  # the move was cancelled, and a later one has to catch up
             self._latest = replace(self._latest, is_precopied=False)
+            self._read_ahead = {}
         try:
             self._snapshot(order)
         except OverLimit:
             size = self._snapshots.size_bytes
             self._latest = replace(self._latest, is_over_limit=True, size_bytes=size)
             if order.precopy and order.processes and not self._latest.is_precopied:
-                self._snapshots.precopy(order.processes)
-                self._check_receiver()
+                self._precopy(order.processes)
                 self._latest = replace(self._latest, is_precopied=True)
             raise
+
+    def _precopy(self, source: Source) -> None:
+        """The turn is open before and afterwards, so that no scrub meets the pre-copy."""
+        snapshots = self._snapshots
+        is_taken = self._takes_precopy
+        if is_taken:
+            self._request(_END_OF_PASS)
+            self._channel.put(wire.Precopy(snapshots.size_bytes + snapshots.files * PATH_BYTES))
+            snapshots.reset_index(self._channel.turn(self._heartbeat))
+            is_taken = self._channel.end.takes_precopy
+        for _ in range(PRECOPY_PASSES):
+            snapshots.precopy(source)
+            if is_taken:
+                self._request(_END_OF_PASS)
+                self._verify_ahead(source)
+        if not is_taken:
+            self._check_receiver()
+
+    def _verify_ahead(self, source: Source) -> None:
+        manifest = Manifest(
+            self._metadata.directories,
+            is_numeric=self._begin.is_numeric,
+            reuse=self._read_ahead,
+            keeps=trusted_stamps(self._volume, self._metadata.paths, source),
+        )
+        self._channel.put(wire.ReadAhead())
+        self._read_ahead = self._read_beside_receiver(manifest, is_live=True).contents
 
     def _check_receiver(self) -> None:
         """Do not let the program stop for a host that has refused the pre-copy. Errors: Refused."""
@@ -311,7 +348,8 @@ class Sender:
         for is_first in (True, False):
             self._send(VolumeVersion(live.term, LIVE - 1))
             self._channel.put(wire.Check(may_reuse=is_first))
-            manifest = self._read_beside_receiver(self._manifest(may_reuse=is_first))
+            self._latest = replace(self._latest, final_step=FinalStep.VERIFY)
+            manifest = self._read_beside_receiver(self._manifest(may_reuse=is_first), is_live=False)
             differing = difference(manifest.entries, self._channel.entries)
             if not is_first or not (differing.data or differing.metadata):
                 break
@@ -337,16 +375,17 @@ class Sender:
         self._confirm()
 
     def _manifest(self, *, may_reuse: bool) -> Manifest:
-        scrub = self._last_scrub if may_reuse else None
-        reuse = scrub.reusable(self._snapshots.mapped) if scrub else {}
+        reuse: Contents = {}
+        if may_reuse:
+            known = self._read_ahead or (self._last_scrub.reusable() if self._last_scrub else {})
+            reuse = unmapped(known, self._snapshots.mapped)
         return Manifest(self._metadata.directories, is_numeric=self._begin.is_numeric, reuse=reuse)
 
-    def _read_beside_receiver(self, manifest: Manifest) -> Manifest:
-        self._latest = replace(self._latest, final_step=FinalStep.VERIFY)
+    def _read_beside_receiver(self, manifest: Manifest, *, is_live: bool) -> Manifest:
         snapshots = self._snapshots
         total = snapshots.size_bytes + snapshots.files * ENTRY_COST_BYTES
         try:
-            for done in itertools.accumulate(manifest.steps(is_live=False)):
+            for done in itertools.accumulate(manifest.steps(is_live=is_live)):
                 snapshots.left_bytes = snapshots.size_bytes * max(0, total - done) // total
                 self._heartbeat()
             return manifest

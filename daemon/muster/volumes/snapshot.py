@@ -162,10 +162,9 @@ class Snapshots:
         return wall, pause_s + self._waited_s
 
     def precopy(self, source: Source) -> None:
-        """Send the files of a running program after `take` has raised OverLimit. The result is not
-        consistent, so the caller must not end the snapshot."""
-        for _ in range(2):  # the second scan sends the changes made during the long first one
-            self._send(source, is_limited=False)
+        """Send what differs in a running program's files, after `take` has raised OverLimit. The
+        result is not consistent, so the caller must not end the snapshot."""
+        self._send(source, is_limited=False)
 
     def _send(self, source: Source | None, *, is_limited: bool = True) -> bool:
         """Send all that differs now, and return whether anything did. `source`: what may run."""
@@ -383,6 +382,21 @@ class Snapshots:
                 self._index[path] = entry
                 yield Data(path, offset + start, bytes(page[start : start + BLOCK]))
         yield None
+
+
+def trusted_stamps(
+    volume: Volume, folders: Sequence[Path], source: Source | None
+) -> Callable[[bytes, os.stat_result], bool]:
+    """A test of whether a file that is read from now on gets another stamp when it changes.
+    `folders`: as in `Snapshots.take`. `source`: what may run. Errors: UsageError, OSError."""
+    clocks = dict(zip(volume.tops, map(_clock, folders), strict=True))
+    inodes = set[int]()
+    if source:
+        with frozen(source, folders[0] / "freeze"):
+            inodes = mapped(source, only_writable=False)
+    return lambda path, status: (
+        status.st_ctime_ns < clocks[top_of(path)] and status.st_ino not in inodes
+    )
 
 
 def _clock(folder: Path) -> int:

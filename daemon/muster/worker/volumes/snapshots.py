@@ -12,6 +12,7 @@ import math
 import socket
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -20,6 +21,7 @@ from msgspec.structs import replace
 
 from muster.base.process_tree import Source
 from muster.base.world import Clock
+from muster.volumes.folders import SPARE, folder_of
 from muster.volumes.messages import MESSAGE_BYTES_MAX, REPORTS, Begin, Report, TakeSnapshot
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.programs.exchange import (
@@ -175,8 +177,7 @@ class Replicator:
         self._begin = replace(begin, rules=self._order.rules or begin.rules)
         with self._all_tasks:
             async with trio.open_nursery() as nursery:
-                if begin.engine:
-                    nursery.start_soon(self._tend)
+                nursery.start_soon(self._tend if begin.engine else self._delete_spare)
                 while not self._has_ended:
                     for node in self._order.to:
                         if node not in self._tasks:
@@ -203,6 +204,20 @@ class Replicator:
                     self._upkeep = Report(why_not=f"cannot check its image: {error}")
                     self._publish()
                 await self._clock.sleep(BACKOFF.first_s)
+
+    async def _delete_spare(self) -> None:
+        """Delete what a pre-copy has left. The program's start must not wait for that."""
+        with self._tending:
+            try:
+                if not await trio.Path(folder_of(Path(self._directory)), SPARE).exists():
+                    return
+                async with started("tend", self._directory, self._begin) as process:
+                    reason = (await process.receive()).why_not
+            except OSError as error:
+                reason = str(error)
+            if reason:
+                self._upkeep = Report(why_not=f"cannot delete its former replica: {reason}")
+                self._publish()
 
     async def hand_over(self, directory: str, begin: Begin) -> None:
         """Send the volume of a program that does not run, until it has arrived."""

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from muster.volumes import channel, receive, replica, scrub, snapshot
-from muster.volumes.manifest import Manifest
+from muster.volumes.manifest import Manifest, unmapped
 from muster.volumes.metadata import VolumeMetadata
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
@@ -236,7 +236,7 @@ def test_the_digest_of_a_file_that_was_mapped_is_never_reused(here, monkeypatch)
     done = scrub.Scrub(Manifest([here], is_numeric=False), 1e9)
     done.finish(lambda: None)
     assert list(done.reusable()) == [b"table"]
-    assert not done.reusable({(here / "table").stat().st_ino})
+    assert not unmapped(done.reusable(), {(here / "table").stat().st_ino})
 
 
 def test_a_program_leaves_a_full_disk_without_a_seal(here, there, connection, monkeypatch):
