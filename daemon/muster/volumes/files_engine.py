@@ -97,12 +97,15 @@ class FilesEngine(Engine):
 
     def _check_replica(self, state: VolumeState, at_least: VolumeVersion) -> None:
         metadata = self.metadata
-        report = metadata.inspect()
+        seal = metadata.seal()
+        present = metadata.present()
+        report = Report(present.mark, exists=True) if present else Report(exists=False)
+        if seal:  # only a seal can show a change, so nothing else is worth a scan
+            report = metadata.inspect()
         if report.is_changed:
             raise LocalError(f"somebody has changed its replica in {metadata.directory}")
         if not report.exists or min(state.mark, report.mark) < at_least:
             raise LocalError(f"its replica in {metadata.directory} is not the newest one")
-        seal = metadata.seal()
         is_sealed = seal and seal.edits == report.edits and metadata.stored().more == metadata.more
         if seal and is_sealed and not seal.holds(metadata.directories):
             raise LocalError(

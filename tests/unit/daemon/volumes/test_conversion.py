@@ -12,6 +12,7 @@ import pytest
 
 from muster.volumes import conversion, engines
 from muster.volumes.local_copy import CopyPass
+from muster.volumes.metadata import VolumeMetadata
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.programs.records import LIVE, VolumeVersion
 from testkit.engines import IMAGE_BYTES, three_hosts
@@ -162,3 +163,31 @@ def test_a_program_that_is_slow_to_freeze_gets_further_chances(hosts, monkeypatc
         copy_ahead(hosts[0])
     copy_ahead(hosts[0])
     assert not stalls
+
+
+def test_the_last_pass_reads_no_metadata_of_verified_files_but_notices_their_change(
+    pair, monkeypatch
+):
+    source, copy = pair
+    for name in ("same", "other"):
+        (source / name).touch(0o600)
+    first = CopyPass(*pair, {}, is_live=True)
+    first.copy(ignore)
+    verified = first.verify(ignore)
+    while (source / "other").stat().st_ctime_ns == verified[b"other"][0][3]:
+        (source / "other").chmod(0o640)
+    read = set()
+    listxattr = os.listxattr
+    last = CopyPass(*pair, verified, is_live=False)
+    last.copy(ignore)
+    monkeypatch.setattr(os, "listxattr", lambda path: read.add(path) or listxattr(path))
+    last.verify(ignore)
+    assert {Path(os.fsdecode(path)).name for path in read} == {"source", "copy", "other"}
+    assert not differences(tree(source), tree(copy))
+
+
+def test_a_volume_without_a_seal_is_not_scanned_before_it_is_read(tmp_path, monkeypatch):
+    with three_hosts(tmp_path, "") as (host, _, _):
+        host.prepare(1)
+        monkeypatch.delattr(VolumeMetadata, "inspect")
+        assert host.exported() == host.files()
