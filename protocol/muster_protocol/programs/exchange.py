@@ -278,6 +278,8 @@ class HostData(msgspec.Struct, frozen=True, array_like=True):
     """The newest one."""
     image_bytes: UInt = 0
     """The size of its btrfs image, when this host last inspected, received or started it."""
+    is_over_limit: bool = False
+    """A snapshot has met the default engine's limits, and no later one was within them."""
 
     @property
     def rank(self) -> tuple[VolumeVersion, int]:

@@ -127,7 +127,7 @@ class DataView(msgspec.Struct, frozen=True, array_like=True):
     @property
     def is_over_limit(self) -> bool:
         """Whether a sender has found it too large for a snapshot, so that a stop may take long."""
-        return any(each.is_over_limit for data in self.hosts.values() for each in data.replicas)
+        return any(each.is_over_limit for each in self.hosts.values())
 
 
 class NamedProgram(msgspec.Struct, frozen=True, array_like=True):

@@ -148,8 +148,7 @@ class Replicas:
         """Whether a program has to end on its host, but is too large for a snapshot."""
         allocation = self._stored.allocations[instance].record
         node = allocation.node
-        replicas = self._report(allocation, instance[0]).replicas
-        return any(each.is_over_limit for each in replicas) and (
+        return self._report(allocation, instance[0]).is_over_limit and (
             instance in self._stored.moves
             or allocation.version != program.version
             or self._hosts.drains(node)
@@ -493,8 +492,11 @@ class Replicas:
         """Replaces the reasons of `_lacks` for the move of a volume beyond the limits. The program
         runs until all receivers have their pre-copy, because each gets the final snapshot."""
         order = self.orders.get(self._stored.allocations[instance].revision, DataOrder())
-        replicas = self._report(allocation, instance[0]).replicas
-        affected = [each for each in replicas if each.is_over_limit]
+        report = self._report(allocation, instance[0])
+        if not report.is_over_limit:
+            return {}
+        # A new connection has not met the limit yet, and may report an old replica of this run.
+        affected = [each for each in report.replicas if each.is_over_limit or not each.why_not]
         pending = [each for each in affected if each.node in order.to and not each.is_precopied]
         ready = order.to if order.precopy and not pending else ()
         return {

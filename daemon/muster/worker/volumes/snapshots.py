@@ -274,7 +274,8 @@ class Replicator:
             )
             report = await self._await_reply(node, process, number)
             if not report.why_not:
-                self._data = replace(self._data, asked=max(self._data.asked, order.asked))
+                asked = max(self._data.asked, order.asked)
+                self._data = replace(self._data, asked=asked, is_over_limit=False)
                 if not report.is_verifying:
                     self._replicas[node] = replace(self._replicas[node], verify=order.verify)
                 self._problems.pop(node, None)
@@ -372,6 +373,7 @@ class Replicator:
             wall=data.wall if self._begin.hands_over else self._clock.wall(),
             size_bytes=report.size_bytes or data.size_bytes,
             pause_s=report.pause_s or data.pause_s,
+            is_over_limit=report.is_over_limit or data.is_over_limit,
             replicas=tuple(
                 self._replicas[node] for node in self._order.to if node in self._replicas
             ),

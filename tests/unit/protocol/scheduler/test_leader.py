@@ -91,6 +91,8 @@ class Host:
         self.is_old = self.is_full = False
         """Its worker, or its disk, takes no instances."""
         self.is_over_limit = False
+        self.has_met_limit = True
+        """False: its connections are new, and have not tried a snapshot yet."""
         """Its volumes are too large for snapshots of running programs."""
         self.is_broken = False
         """All instances fail here."""
@@ -170,7 +172,7 @@ class Host:
                 lacks = max(0, int(other.takes_s - at))
                 if other.is_up and other.is_full:
                     copies.append(SentReplica(other.node, why_not="its disk is full"))
-                elif other.is_up and self.is_over_limit and number != LIVE:
+                elif other.is_up and self.is_over_limit and self.has_met_limit and number != LIVE:
                     sent = SentReplica(other.node, why_not="too many files", is_over_limit=True)
                     copies.append(replace(sent, is_precopied=order.precopy and not lacks))
                 elif other.is_up and lacks:
@@ -179,6 +181,7 @@ class Host:
                     other.data[state.name] = HostData(state.name, mark, wall)
                     copies.append(SentReplica(other.node, mark, wall))
             own = HostData(state.name, VolumeVersion(state.epoch, LIVE), MIDNIGHT + at, 100)
+            own = replace(own, is_over_limit=self.is_over_limit)
             self.data[state.name] = replace(own, replicas=tuple(copies), asked=order.asked)
 
     def obey(self, orders: tuple[Order, ...]) -> list[str]:
@@ -690,3 +693,16 @@ def test_a_program_beyond_the_limits_stops_only_after_its_precopy(command: str) 
         assert home.sends["wiki"].to == (receiver,)
     assert "settled" in until(100.0)
     assert cluster._stored().allocations["wiki", "0"].record.node == receiver
+
+
+def test_an_old_replica_of_this_run_does_not_count_as_a_precopy() -> None:
+    cluster = Cluster()
+    for event in ("hosts a b c", "leader", "run wiki data=wiki"):
+        cluster.play(event, 0.0)
+    home = cluster._by_name["a"]
+    home.is_over_limit, home.has_met_limit = True, False
+    cluster.wait(10.0)
+    cluster.play("move wiki/0 c", 10.0)
+    assert cluster.wait(20.0) == []
+    home.has_met_limit = True
+    assert "settled" in [line for _, lines in cluster.wait(30.0) for line in lines]

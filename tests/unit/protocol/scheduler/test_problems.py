@@ -394,7 +394,8 @@ def test_a_long_wait_for_the_final_snapshot_is_an_error_whatever_its_reason() ->
 
 
 def test_a_program_beyond_the_limits_is_an_error_as_soon_as_it_stops() -> None:
-    large = sends(0.0, is_over_limit=True)
+    large = sends(0.0)
+    large.hosts[NodeId(HOST)] = replace(large.hosts[NodeId(HOST)], is_over_limit=True)
     assert of_data(in_phase(Phase.STOPPING), large) == down("waiting for the final snapshot")
     assert of_data(in_phase(Phase.RUNNING), large) == []
 
