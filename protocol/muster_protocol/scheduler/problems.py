@@ -107,6 +107,7 @@ def problems_of_programs(
                 by_subject[f"data:{instance.name}"] = [
                     *_of_downtime(program, instance, overview, wall),
                     *_of_obstacles(program, instance, view),
+                    *_of_idle_image(program, instance, view),
                     *_of_replicas(program, instance, view, names, wall),
                     *_of_lost_changes(program, instance, overview, names),
                 ]
@@ -327,6 +328,17 @@ def _of_obstacles(program: Program, instance: InstanceView, view: DataView) -> I
             yield Problem(
                 f"data:{name}", "", severity, f"{text}: {reason}", f"muster data {name}", since
             )
+
+
+def _of_idle_image(program: Program, instance: InstanceView, view: DataView) -> Iterator[Problem]:
+    """The warning about a full image stays between two runs, because it may be why one failed."""
+    name = instance.name
+    if program.task.data_engine and not instance.epoch:
+        for each in view.hosts.values():
+            if each.is_original and each.warning:
+                text = f"the volume of {name}: {each.warning}"
+                next_step = f"muster data {name}"
+                yield Problem(f"data:{name}", "", Severity.WARNING, text, next_step, each.wall)
 
 
 def _of_replicas(

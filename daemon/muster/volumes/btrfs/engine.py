@@ -52,7 +52,8 @@ class BtrfsEngine(Engine):
         with store.edited() as catalog:
             if catalog.has_live:  # operators read and edit the files of a stopped program there
                 store.bind()
-            return store.report(catalog)
+            report = store.report(catalog)
+        return replace(report, warning=Upkeep(store, self.begin).space_warning())
 
     def prepare(self) -> Report:
         store = self.store

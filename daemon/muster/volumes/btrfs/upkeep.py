@@ -43,6 +43,7 @@ CHECK_INTERVAL_S: Final = 10.0
 """How often to run the programs that find checksum errors and nested subvolumes."""
 
 GROW: Final = "raise --data-size with muster run --replace"
+FREE_OR_GROW: Final = f"delete files, or {GROW}"
 
 _HAS_ERRORS: Final = 64
 """This bit is in the exit code of `btrfs device stats --check`."""
@@ -104,7 +105,7 @@ class Upkeep:
     def make_space(self) -> None:
         """Grow the image to its declared size, and prune snapshots if it is nearly full."""
         store = self._store
-        fix = f"delete files, or {GROW}"
+        fix = FREE_OR_GROW
         self.warning = ""
         if os.statvfs(store.top).f_flag & os.ST_RDONLY:
             self.warning = (
@@ -125,13 +126,18 @@ class Upkeep:
             fix = reason(error)
             self.warning = f"its image cannot get its full size: {fix}"
         self._prune(WARNING_FRACTION if self._fills_quickly() else PRUNING_FRACTION)
+        self.warning = self.space_warning(fix) or self.warning
+
+    def space_warning(self, fix: str = FREE_OR_GROW) -> str:
+        top = self._store.top
         if (used := self.used_fraction()) >= WARNING_FRACTION:
-            if aside := min(store.top.glob("aside-*"), default=None):
+            if aside := min(top.glob("aside-*"), default=None):
                 fix += f"; {aside} is kept aside, and holds space too"
-            size = format_size(shutil.disk_usage(store.top).total)
-            self.warning = f"its image of {size} is {used * 100:.0f} % full: {fix}"
-        elif allocation(store.top).metadata_fraction >= WARNING_FRACTION:
-            self.warning = f"its image has little space left for metadata: {fix}"
+            size = format_size(shutil.disk_usage(top).total)
+            return f"its image of {size} is {used * 100:.0f} % full: {fix}"
+        if allocation(top).metadata_fraction >= WARNING_FRACTION:
+            return f"its image has little space left for metadata: {fix}"
+        return ""
 
     def _fills_quickly(self) -> bool:
         before, then = self._last_free

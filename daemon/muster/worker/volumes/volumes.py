@@ -123,6 +123,7 @@ class Volumes:
                 is_original=report.is_original,
                 is_changed=report.is_changed,
                 outside=report.outside,
+                warning=report.warning,
                 pruned=report.pruned,
                 image_bytes=report.image_bytes,
             )

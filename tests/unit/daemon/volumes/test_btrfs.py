@@ -206,6 +206,7 @@ def test_a_full_image_prunes_what_it_can_spare_warns_and_grows(hosts):
         assert (exported[0] / "file").read_text() == "being read"
     assert report.pruned.what.startswith("1 up to")
     assert "% full" in report.warning
+    assert "% full" in a.look().warning
     assert parent.exists()
     assert shutil.disk_usage(a.data).free > 25 * MIB
     a.rules = replace(a.rules, size_bytes=2 * IMAGE_BYTES)

@@ -57,9 +57,10 @@ def test_a_replica_is_complete_whenever_its_receiver_dies(tmp_path: Path, seed: 
             started("send", source, ours) as (_, sender),
             started("receive", metadata.directory, theirs) as (receiver, _),
         ):
-            for _ in range(random.randrange(1, 4)):
-                while (reply := REPORTS.decode(sender.recv(MESSAGE_BYTES_MAX))).is_busy:
-                    pass  # heartbeats come first if the receiver starts slowly
+            for step in range(random.randrange(1, 4)):
+                reply = REPORTS.decode(sender.recv(MESSAGE_BYTES_MAX))
+                while not reply.why_not and (reply.is_busy or (step and reply.mark < newest)):
+                    reply = REPORTS.decode(sender.recv(MESSAGE_BYTES_MAX))  # after a heartbeat
                 confirmed = reply.mark
                 assert confirmed == newest
                 change(source, random)

@@ -359,6 +359,16 @@ def test_lost_protection_is_a_problem_at_once(field: str, severity: str) -> None
     assert (found, text.rpartition(": ")[2]) == (severity, "the file, and the fix")
 
 
+def test_a_full_image_stays_a_problem_while_its_program_waits_for_a_restart() -> None:
+    program = replace(WIKI, task=replace(WIKI.task, data_engine="btrfs"))
+    view = DataView(hosts={HOST: HostData("wiki", is_original=True, warning="it is full")})
+    overview = Overview(
+        is_leader=True, programs={"wiki": program}, instances=(waits(),), data={"wiki": view}
+    )
+    texts = [each.text for each in problems_of_programs(overview, wall=NOON, names=NAMES)]
+    assert "the volume of wiki: it is full" in texts
+
+
 @pytest.mark.parametrize("within_s", [5.0, 120.0])
 def test_an_agent_that_may_take_long_to_stop_is_listed(within_s: float) -> None:
     agent = Program(task=Task(agent=AgentCode(module="wiki"), stop_within_s=within_s))
