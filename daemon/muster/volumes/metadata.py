@@ -41,6 +41,7 @@ from msgspec.structs import replace
 
 from muster.base.atomic_files import replacing, sync_directory
 from muster.base.mounts import mounts
+from muster.volumes import snapshot
 from muster.volumes.files import VANISHED, space_of, walk
 from muster.volumes.folders import IMAGE, folder_of
 from muster.volumes.links import outside
@@ -269,6 +270,7 @@ class VolumeMetadata:
             aside=self.aside(),
             outside=outside(self.directories, links, begin) if begin else "",
             is_original=present is not None and present.has_run,
+            is_over_limit=len(paths) > snapshot.FILES_MAX,
         )
         if present is None:
             return report

@@ -279,7 +279,8 @@ class HostData(msgspec.Struct, frozen=True, array_like=True):
     image_bytes: UInt = 0
     """The size of its btrfs image, when this host last inspected, received or started it."""
     is_over_limit: bool = False
-    """A snapshot has met the default engine's limits, and no later one was within them."""
+    """An inspection or a snapshot has met the default engine's limits, and no later snapshot was
+    within them."""
 
     @property
     def rank(self) -> tuple[VolumeVersion, int]:

@@ -126,7 +126,7 @@ class DataView(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_over_limit(self) -> bool:
-        """Whether a sender has found it too large for a snapshot, so that a stop may take long."""
+        """Whether a host has found it too large for a snapshot, so that a stop may take long."""
         return any(each.is_over_limit for each in self.hosts.values())
 
 

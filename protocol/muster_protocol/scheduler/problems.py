@@ -46,6 +46,9 @@ WAITING_S: Final = 120.0
 DOWN_S: Final = 5.0
 """A service may wait so long for its volume. An ordinary move takes less."""
 
+OVER_LIMIT: Final = "it is too large: remove files, or convert it with --data-engine btrfs"
+"""The reason from the start of a program until its sender has listed the files."""
+
 REBOOT_S: Final = 840.0
 """The same if its hosts were stopped. The alert for a stopped host comes after 15 minutes, and
 includes its programs."""
@@ -313,9 +316,10 @@ def _of_obstacles(program: Program, instance: InstanceView, view: DataView) -> I
     if not instance.epoch or instance.state is None or report is None:
         return
     is_wanted = program.data is not None and program.data.copies > 0
+    problem = report.problem or (OVER_LIMIT if report.is_over_limit else "")
     for reason, severity, text in (
         (
-            report.problem if is_wanted else "",
+            problem if is_wanted else "",
             Severity.ERROR,
             f"the volume of {name} is not replicated",
         ),

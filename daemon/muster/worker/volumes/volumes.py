@@ -124,6 +124,7 @@ class Volumes:
                 is_changed=report.is_changed,
                 outside=report.outside,
                 warning=report.warning,
+                is_over_limit=report.is_over_limit,
                 pruned=report.pruned,
                 image_bytes=report.image_bytes,
             )

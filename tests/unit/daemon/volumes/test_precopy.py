@@ -299,3 +299,14 @@ def test_random_changes_around_a_precopy_arrive_without_a_repair(
         report = connection.finish()
     assert (report.why_not, report.repairs) == ("", 0)
     assert not differences(tree(*heres), tree(*theres))
+
+
+def test_a_start_reports_too_many_files_before_any_snapshot(tmp_path, monkeypatch):
+    monkeypatch.setattr(snapshot, "FILES_MAX", 3)
+    (tmp_path / "db").mkdir()
+    for name in "ab":
+        (tmp_path / "db" / name).touch()
+    first = prepare([tmp_path / "db"], term=1)
+    assert not first.is_over_limit
+    (tmp_path / "db/c").touch()
+    assert prepare([tmp_path / "db"], term=2, base=first.mark).is_over_limit

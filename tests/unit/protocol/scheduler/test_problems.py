@@ -407,7 +407,8 @@ def test_a_program_beyond_the_limits_is_an_error_as_soon_as_it_stops() -> None:
     large = sends(0.0)
     large.hosts[NodeId(HOST)] = replace(large.hosts[NodeId(HOST)], is_over_limit=True)
     assert of_data(in_phase(Phase.STOPPING), large) == down("waiting for the final snapshot")
-    assert of_data(in_phase(Phase.RUNNING), large) == []
+    ((severity, text, _),) = of_data(in_phase(Phase.RUNNING), large)
+    assert (severity, "is not replicated: it is too large" in text) == ("error", True)
 
 
 def test_a_long_preparation_of_a_volume_is_an_error_but_a_slow_start_is_not() -> None:
