@@ -1,4 +1,4 @@
-"""What the btrfs engine does about streams that are wrong although no program reports an error."""
+"""Streams that are wrong although neither btrfs program reports an error."""
 
 from __future__ import annotations
 
