@@ -53,6 +53,11 @@ from muster_protocol.types import UInt
 SecretName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z")]
 """The name of a file that a program gets."""
 
+SecretPath = Annotated[
+    str, msgspec.Meta(pattern=r"^([A-Za-z0-9._-]{1,63}/)?[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z")
+]
+"""A `SecretName`, or MEMBER/NAME for a file that only one member of a group gets."""
+
 
 class DeclaredHealth(Health, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A `Health` in a request."""
@@ -106,7 +111,7 @@ class PutParams(Params, frozen=True, kw_only=True):
 
     name: ProgramName
     program: Declared
-    secrets: dict[SecretName, bytes] = {}
+    secrets: dict[SecretPath, bytes] = {}
     code: bytes = b""
     """A zip file with the code of an agent, or of a command with `deps`."""
     replace: bool = False
@@ -118,7 +123,7 @@ class PutParams(Params, frozen=True, kw_only=True):
     pull: Annotated[str, msgspec.Meta(max_length=64)] = ""
     """A random text, to resolve the tags of its images again. While the outcome is `pulling`,
     nothing is stored, and the client repeats the request with the same text."""
-    kept_secrets: tuple[SecretName, ...] = ()
+    kept_secrets: tuple[SecretPath, ...] = ()
     """These secrets keep the contents that the present version of this program has."""
     keeps_code: bool = False
     """Refuse the program unless the store has the code and the lock that it names by digest."""
@@ -478,6 +483,23 @@ class EndedRow(Result, frozen=True, kw_only=True):
     cause: Cause | None = None
 
 
+class MemberRow(Result, frozen=True, kw_only=True):
+    """One member of a group's instance. `image`: the one that it runs; "" if it is no container.
+
+    `state`: waiting (for its turn, or for a restart), starting, running, stopping, done (it has
+    succeeded) or failed (it does not start again). `restarts`: how often it was started again after
+    a failure, since the group started. `memory_bytes`, `cores`: as in `Usage`.
+    """
+
+    name: str
+    state: str
+    image: str = ""
+    problem: str = ""
+    restarts: int = 0
+    memory_bytes: int | None = None
+    cores: float | None = None
+
+
 class InstanceRow(Result, frozen=True, kw_only=True):
     """One instance of a program. Of a class with keys, it is all that one host has: `copy` is then
     "", unless only one of its 64 shards was asked for.
@@ -496,7 +518,8 @@ class InstanceRow(Result, frozen=True, kw_only=True):
     While it waits for its image, `pulling` has the hosts that pull it. While its volume is copied
     for a move, `volume_bytes` is its size, and `missing_bytes` what is still to copy.
     `is_leaving`: the leader has decided that it ends on its host, which may not know that yet.
-    `gpus`: how many GPUs it holds.
+    `gpus`: how many GPUs it holds. `members`: of a group, while a host runs it. `lacks_check`: it
+    should run the health checks of its images, but these have none, and it has no other.
     """
 
     copy: str
@@ -523,6 +546,8 @@ class InstanceRow(Result, frozen=True, kw_only=True):
     is_leaving: bool = False
     gpus: int = 0
     cause: Cause | None = None
+    members: list[MemberRow] = []
+    lacks_check: bool = False
 
     @property
     def reason(self) -> Reason:

@@ -99,6 +99,7 @@ def _completed_task(task: Task, program: Program) -> Task:
     if health is not None and health.start_period_s == START_GRACE_S < program.healthy_within_s:
         health = replace(health, start_period_s=program.healthy_within_s)
     container = normalized(task.container) if task.container is not None else None
+    task = replace(task, restarts_alone=task.restarts_alone or bool(task.restart))
     return replace(task, unit=_full_name(task.unit), container=container, health=health)
 
 

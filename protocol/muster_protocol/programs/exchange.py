@@ -90,6 +90,40 @@ class CallStats(msgspec.Struct, frozen=True, array_like=True):
     only one on each host has it."""
 
 
+class MemberPhase(enum.StrEnum):
+    """The state of one member of a group."""
+
+    WAITING = "waiting"
+    """For an earlier member, or for the end of its backoff."""
+    STARTING = "starting"
+    RUNNING = "running"
+    STOPPING = "stopping"
+    DONE = "done"
+    FAILED = "failed"
+    """It has `restart = "no"`."""
+
+
+class MemberState(msgspec.Struct, frozen=True, array_like=True):
+    """One member of a group on this host. `memory_bytes`, `cores`: as in `Usage`."""
+
+    name: str
+    phase: MemberPhase
+    serves: bool = False
+    """It runs, has passed its health check if it has one, and was not asked to stop."""
+    is_outdated: bool = False
+    """The worker has the order to replace or remove it, and it has not ended yet."""
+    digest: bytes = b""
+    """Of what it runs, as in `GroupDigests`."""
+    image: str = ""
+    problem: str = ""
+    restarts: UInt = 0
+    """How often it was started again after a failure, since the group started."""
+    ending: str = ""
+    """How the newest of these failures came about."""
+    memory_bytes: int | None = None
+    cores: float | None = None
+
+
 class InstanceState(msgspec.Struct, frozen=True, array_like=True):
     """One instance on this host. `age_s`: how long it has run, or ran. `code`, `why`: as in
     `InstanceEnd`. `was_asked_to_stop`: it ended, or is ending, because the leader or the lapsing
@@ -118,6 +152,13 @@ class InstanceState(msgspec.Struct, frozen=True, array_like=True):
     problem_cause: Cause | None = None
     down_s: Seconds = 0.0
     """The part of `age_s` since its processes ended, in which it sends its final snapshot."""
+    members: tuple[MemberState, ...] = ()
+    group_digest: bytes = b""
+    """`GroupDigests.group`, if its members can be replaced one by one."""
+    updated_s: Seconds = 0.0
+    """The part of `age_s` before the newest replacement of members."""
+    lacks_check: bool = False
+    """It should run the health checks of its images, but these have none, and it has no other."""
 
     @property
     def problem_reason(self) -> Reason:

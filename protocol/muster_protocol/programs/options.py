@@ -33,6 +33,9 @@ GROUPS_SINCE: Final = 3
 STACKS_SINCE: Final = 5
 """The cluster version that added the options for Compose stacks, and dependencies."""
 
+MEMBERS_SINCE: Final = 6
+"""The cluster version from which on members have their own secrets, and are replaced one by one."""
+
 
 class Option(msgspec.Struct, frozen=True):
     """An option of `muster run`, a key of `muster apply`, and the field that they set."""
@@ -103,7 +106,7 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option("file", "task.files", "texts", "FILE[:PATH]", scope="both", since=5,
                help="deploy a local configuration file or directory, to PATH in a container or "
                "under $MUSTER_FILES"),
-        Option("secret", "task.secrets", "texts", "NAME[=FILE]",
+        Option("secret", "task.secrets", "texts", "NAME[=FILE]", scope="both",
                help="read a secret from FILE or standard input, and provide it as "
                "$MUSTER_SECRETS/NAME"),
         Option("may", "task.may", "texts", "ROLE:PATTERN", since=5,
@@ -184,7 +187,8 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
     "health checks and rollouts": (
         Option("health", "task.health", "health", "CHECK", scope="both",
                help="restart the program if this health check keeps failing: http://..., "
-               """HOST:PORT, a shell 'COMMAND', or '["COMMAND", "ARG"]' without a shell"""),
+               """HOST:PORT, a shell 'COMMAND', '["COMMAND", "ARG"]' without a shell, or """
+               "image for the image's own HEALTHCHECK"),
         Option("health-interval", "health.every_s", "time", "T", scope="both",
                help="time between checks (default: 10s)"),
         Option("health-timeout", "health.within_s", "time", "T", scope="both",
@@ -297,8 +301,8 @@ TABLE_OPTIONS: Final = (
     Option("command", "task.command", "words", scope="both"),
     *RUN_OPTIONS,
     Option("alias", "container.aliases", "texts", scope="member", since=5),
-    Option("restart", "task.restarts_alone", "switch", choices=("group", "alone"), scope="member",
-           since=5),
+    Option("restart", "task.restarts_alone", "switch", scope="member", since=5,
+           choices=("group", "alone", "on-failure", "no")),
     Option("await-health", "task.awaits_health", "flag", scope="member", since=5),
     # `muster export` writes these, so that its output needs no other file and starts nothing.
     Option("inline-file", "", "files", scope="both"),
@@ -316,6 +320,8 @@ ROWS: Final = (
     Option("network", "task.has_network", "switch", choices=("", "private"), since=5),
     Option("more data", "task.more_data", "texts", since=5),
     Option("port (published)", "container.publish", "texts"),
+    Option("restart", "task.restart", since=6),
+    Option("health", "health.from_image", since=6),
     Option("class", "agent.kind"),
     Option("code", "agent.digest"),
     Option("deps", "deps.lock"),
@@ -351,11 +357,23 @@ def needed_versions(program: Program) -> dict[int, str]:
         needed.setdefault(GROUPS_SINCE, "this program")
     if any(task.data or member.once for member in task.members):
         needed.setdefault(STACKS_SINCE, "a group with `data` or `once`")
+    if task.has_member_secrets:
+        needed.setdefault(MEMBERS_SINCE, "a member's `secret`")
+    if _mixes_networks(task):
+        needed.setdefault(MEMBERS_SINCE, "a member outside its group's `network`")
     return needed
+
+
+def _mixes_networks(task: Task) -> bool:
+    containers = (each.container for each in task.members)
+    return task.has_network and any(each and each.network for each in containers)
 
 
 def is_too_new(program: Program, worker_version: int) -> bool:
     """Whether a worker would drop an option that was added after `STACKS_SINCE`."""
+    task = program.task
+    if worker_version < MEMBERS_SINCE and (task.has_member_secrets or _mixes_networks(task)):
+        return True
     return any(option.since > worker_version for option in _in_use(program, _AFTER_STACKS))
 
 

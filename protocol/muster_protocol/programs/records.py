@@ -135,6 +135,9 @@ class Health(Record, frozen=True, kw_only=True):
     """The program is restarted after so many failures in a row."""
     start_period_s: Seconds = START_GRACE_S
     """Before the first success, failures count only after this time: a program may start slowly."""
+    from_image: bool = False
+    """Run the image's own HEALTHCHECK, with its times where these have their defaults. An image
+    without one runs unchecked."""
 
 
 class AgentCode(Record, frozen=True, kw_only=True):
@@ -295,7 +298,7 @@ class Task(Record, frozen=True, kw_only=True):
     directory: str = ""
     environment: dict[str, str] = {}
     secrets: tuple[str, ...] = ()
-    """The names of its secret files."""
+    """The names of its secret files. A group lists one that only a member gets as MEMBER/FILE."""
     memory_bytes_max: UInt = 0
     cpus_max: Annotated[float, msgspec.Meta(ge=0)] = 0.0
     mounts: tuple[str, ...] = ()
@@ -348,6 +351,9 @@ class Task(Record, frozen=True, kw_only=True):
     """Set by `muster run --deps`: each host installs its Python packages."""
     data_engine: Literal["", "files", "btrfs"] = ""
     """How the volume is stored and replicated. A stored program has "" in place of "files"."""
+    restart: Literal["", "on-failure", "no"] = ""
+    """This member may finish: it starts again only after a failure, or never. The daemon sets
+    `restarts_alone` with it."""
 
     @property
     def gpus(self) -> int:
@@ -369,6 +375,17 @@ class Task(Record, frozen=True, kw_only=True):
         task = self.members[number]
         not_as_root = self.not_as_root or task.not_as_root
         return msgspec.structs.replace(task, may=self.may, not_as_root=not_as_root)
+
+    def secrets_of(self, member: str) -> dict[str, str]:
+        """The entries of `secrets` that only this member gets, by the names of their files. For "",
+        those of the whole program."""
+        parts = ((each, *each.rpartition("/")) for each in self.secrets)
+        return {file: entry for entry, owner, _, file in parts if owner == member}
+
+    @property
+    def has_member_secrets(self) -> bool:
+        """Whether a member has secrets of its own."""
+        return any("/" in each for each in self.secrets)
 
     @property
     def member_names(self) -> tuple[str, ...]:

@@ -73,13 +73,15 @@ def declared(
         ports=_named_ports([args, *members], task),
     )
     program = Program(task=task, data=DataRules(**rules) if rules else None, **fields)
-    secrets = _secrets(args.secret, context, directory)
+    tables = [("", args), *((f"{member.name}/", member) for member in members)]
+    texts = [(owner, text) for owner, table in tables for text in table.secret]
+    secrets = _secrets(texts, context, directory)
     request = {"name": name, "program": program, "secrets": secrets, **files}
     # An older daemon refuses these parameters, so they are sent only if they are needed.
-    if kept := getattr(args, "kept_secrets", ()):
-        for secret in kept:
+    for owner, table in tables:
+        for secret in getattr(table, "kept_secrets", ()):
             _check_secret_name(secret)
-        request["kept_secrets"] = kept
+            request["kept_secrets"] = (*request.get("kept_secrets", ()), owner + secret)
     if getattr(args, "stopped", False):
         request["stays_stopped"] = True
     return request
@@ -150,6 +152,15 @@ def _member(args: argparse.Namespace, local: LocalFiles) -> Task:
     task = _task(args, local)
     if args.alias and task.container is None:
         raise UsageError("only a container has `alias`: name its `image`")
+    if args.secret or args.kept_secrets:
+        from muster_protocol.programs.rules.containers import why_no_name
+
+        if not args.name:
+            raise UsageError("a member with its own `secret` needs a `name`")
+        if reason := why_no_name(args.name, "name for a member"):
+            raise UsageError(reason)
+    if args.restart in ("on-failure", "no"):
+        task = replace(task, restart=args.restart, restarts_alone=True)
     return replace(task, name=args.name)
 
 
@@ -218,13 +229,15 @@ def _container_key(args: argparse.Namespace) -> str:
     return next((key for key in keys if key not in ("image", "network", "alias")), "")
 
 
-def _secrets(texts: list[str], context: Context, directory: str) -> dict[str, bytes]:
-    if sum("=" not in text for text in texts) > 1:
+def _secrets(texts: list[tuple[str, str]], context: Context, directory: str) -> dict[str, bytes]:
+    """Read the secrets. Each text comes with the prefix of its member."""
+    if sum("=" not in text for _, text in texts) > 1:
         raise UsageError("standard input holds one secret: name files for the others")
     secrets = {}
-    for text in texts:
+    for owner, text in texts:
         name, has_file, file = text.partition("=")
         _check_secret_name(name)
+        name = owner + name
         if has_file and not file:
             raise UsageError(f"--secret {name}=: name its file")
         secrets[name] = _read(os.path.join(directory, file)) if file else _typed(name, context)

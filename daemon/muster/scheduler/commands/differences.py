@@ -46,7 +46,12 @@ def _of_task(old: Task, new: Task) -> Iterator[str]:
     yield from _of_fields("agent", old.agent, new.agent)
     yield from _of_fields("deps", old.deps, new.deps)
     apart = ("container", "deps", "health", "environment", "secrets", "files", "members", "name")
-    yield from _of_fields("task", old, new, but=apart)
+    yield from _of_fields("task", old, new, but=(*apart, "restart", "restarts_alone"))
+    policies = [
+        each.restart or ("alone" if each.restarts_alone else "group") for each in (old, new)
+    ]
+    if policies[0] != policies[1]:
+        yield f"restart: {' -> '.join(policies)}"
     yield from _of_health(old.health or Health(), new.health or Health())
     yield from _by_name("env", old.environment, new.environment, lambda _old, _new: "changed")
     secrets = dict.fromkeys(old.secrets), dict.fromkeys(new.secrets)
@@ -66,13 +71,15 @@ def _of_fields(part: str, old: Any, new: Any, *, but: Sequence[str] = ()) -> Ite
 
 
 def _of_health(old: Health, new: Health) -> Iterator[str]:
-    if (old.target, old.command) != (new.target, new.command):
+    if (old.target, old.command, old.from_image) != (new.target, new.command, new.from_image):
         yield f"health: {_check(old)} -> {_check(new)}"
-    yield from _of_fields("health", old, new)
+    yield from _of_fields("health", old, new, but=("from_image",))
 
 
 def _check(health: Health) -> str:
     """A health check as users write it, without the password in its URL."""
+    if health.from_image:
+        return "image"
     return re.sub("//[^/]*@", "//***@", health.target) or _shown(
         BY_PATH["task.where"], health.command
     )

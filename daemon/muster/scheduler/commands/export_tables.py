@@ -41,7 +41,7 @@ def table_of(name: str, program: Program) -> dict[str, Any]:
     computed = {
         "port": own_ports,
         "data": list(task.volume),
-        "secret": dict.fromkeys(task.secrets, STORED),
+        "secret": dict.fromkeys(task.secrets_of(""), STORED),
         "random-delay": program.delay_s and _longest_delay(name, int(program.delay_s)),
         # Without this key, the cluster's default would apply.
         "on-failure": program.has_trial and (program.on_failure or "pause"),
@@ -53,7 +53,7 @@ def table_of(name: str, program: Program) -> dict[str, Any]:
         "project": None,
         "data-from": None,  # it counts for one start, and the daemon keeps it
         "stopped": not program.is_wanted,
-        "members": [_table(Program(task=each), {"port": ports}) for each, ports in members],
+        "members": [_member_table(task, each, ports) for each, ports in members],
     }
     if task.command[:1] == ("--",):  # `declared` takes the first one for the end of the options
         computed["command"] = ["--", *task.command]
@@ -66,6 +66,12 @@ def table_of(name: str, program: Program) -> dict[str, Any]:
     elif program.everywhere and agent is None:  # implied, and unsafe if `everywhere` is removed
         computed["when-alone"] = None
     return _table(program, computed)
+
+
+def _member_table(group: Task, member: Task, ports: list[str]) -> dict[str, Any]:
+    secrets = member.name and dict.fromkeys(group.secrets_of(member.name), STORED)
+    table = _table(Program(task=member), {"port": ports, "secret": secrets})
+    return table | ({"restart": member.restart} if member.restart else {})
 
 
 def remarks(program: Program) -> Iterator[str]:

@@ -32,15 +32,7 @@ class _InlineFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def from_table(table: Mapping[str, Any]) -> argparse.Namespace:
     """The options of `muster run`, read from a table. Its keys are their long names, without the
     dashes. `units` and `members` declare a group. Errors: UsageError, which names the key."""
-    kept = []
-    if isinstance(secrets := table.get("secret"), dict):
-        kept = [name for name in secrets if secrets[name] == STORED]
-        for name, value in secrets.items():
-            if isinstance(value, dict) and "stored" in value and name not in kept:
-                raise UsageError(f"secret.{name}: name its file, or write `stored = true`")
-        table = {**table, "secret": {name: secrets[name] for name in secrets if name not in kept}}
     options = _options({key: table[key] for key in table if key not in ("units", "members")})
-    options.kept_secrets = tuple(kept)
     units = _list(table, "units", str, '["redis-server.service", "nginx.service"]')
     members = _list(table, "members", dict, '[{ unit = "nginx.service" }]')
     options.members = []
@@ -65,6 +57,14 @@ def _options(table: Mapping[str, Any], *, of_a_group: bool = False) -> argparse.
     args = argparse.Namespace(**{option.dest: unset(option) for option in TABLE_OPTIONS})
     setattr(args, GIVEN, Given())
     _check_old_keys(table)
+    kept = []
+    if isinstance(secrets := table.get("secret"), dict):
+        kept = [name for name in secrets if secrets[name] == STORED]
+        for name, value in secrets.items():
+            if isinstance(value, dict) and "stored" in value and name not in kept:
+                raise UsageError(f"secret.{name}: name its file, or write `stored = true`")
+        table = {**table, "secret": {name: secrets[name] for name in secrets if name not in kept}}
+    args.kept_secrets = tuple(kept)
     for key, value in table.items():
         option = _option(key, of_a_group=of_a_group)
         try:

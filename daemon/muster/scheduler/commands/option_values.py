@@ -78,8 +78,10 @@ def positive(text: str) -> int:
 
 
 def health(text: str) -> Health:
-    """A URL, `HOST:PORT`, `tcp:PORT`, a command for the shell, or an argument list in JSON. A
-    single word with a colon is no command."""
+    """A URL, `HOST:PORT`, `tcp:PORT`, a command for the shell, an argument list in JSON, or
+    `image`. A single word with a colon is no command."""
+    if text == "image":
+        return Health(from_image=True)
     if (argv := _json_words(text)) is not None:
         return Health(command=argv)
     if re.fullmatch(HEALTH_TARGET, text) is None:
@@ -177,6 +179,8 @@ def _size_text(value: int) -> str:
 
 
 def _health_entry(check: Health) -> str | dict[str, list[str]]:
+    if check.from_image:
+        return "image"
     text = check.target or "".join(check.command[-1:])
     is_text = check.target or (text and health(text).command == check.command)
     return text if is_text else {"command": list(check.command)}

@@ -15,6 +15,7 @@ from muster_protocol.control.programs import (
     GpuRow,
     HostRow,
     InstanceRow,
+    MemberRow,
     ProgramRow,
     ProgramsResult,
     RolloutRow,
@@ -367,7 +368,19 @@ def _metrics(state: InstanceState) -> dict[str, Any]:
     calls = asdict(state.calls) if state.calls is not None else {}
     calls.pop("histogram", None)
     shown = {"restarts": state.restarts, "memory_bytes": state.memory_bytes, "cores": state.cores}
-    return shown | calls
+    members = [
+        MemberRow(
+            name=each.name,
+            state=each.phase.value,
+            image=each.image,
+            problem=each.problem,
+            restarts=each.restarts,
+            memory_bytes=each.memory_bytes,
+            cores=each.cores,
+        )
+        for each in state.members
+    ]
+    return {**shown, **calls, "members": members, "lacks_check": state.lacks_check}
 
 
 def _state(view: InstanceView, program: Program | None) -> str:

@@ -88,6 +88,20 @@ def why_member_only(task: Task) -> str:
     )
 
 
+def why_no_owner(task: Task) -> str:
+    """Why no member can get one of the secrets that are named MEMBER/FILE."""
+    members = {each.name: each for each in task.members}
+    for secret in task.secrets:
+        owner, _, file = secret.rpartition("/")
+        if owner and owner not in members:
+            return f"the secret {secret} is for a member, but none is named {owner}"
+        if owner and members[owner].unit:
+            return f"member {owner}: a unit has its own secrets: leave out `secret`"
+        if owner and file in task.secrets:
+            return f"member {owner}: the whole group has the secret {file}, too: leave one out"
+    return ""
+
+
 def _numbered(group: Task, index: int) -> str:
     member = group.members[index]
     reason = _why_no_member(member) or _why_not_in(group, member)
@@ -126,15 +140,21 @@ def _why_not_in(group: Task, member: Task) -> str:
     )
     return first_broken(
         (
-            group.has_network and container.network,
-            "it is in the network of its group: leave out its own `network`",
+            group.has_network and container.network not in ("", "host", "none"),
+            'it is in the network of its group: leave out its own `network`, or write "host"',
+        ),
+        (
+            group.has_network and container.network and container.aliases,
+            "with its own `network`, the other members cannot find it: leave out its `alias`",
         ),
         (
             group.has_network and not member.name,
             "the other members find it by its name: give it a `name`",
         ),
         (
-            group.has_network and any(map(_takes_dns_port, container.publish)),
+            group.has_network
+            and not container.network
+            and any(map(_takes_dns_port, container.publish)),
             "the group's DNS server needs port 53, too: name an address, as in 192.0.2.9:53:53/udp",
         ),
         (

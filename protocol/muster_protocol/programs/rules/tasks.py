@@ -76,6 +76,10 @@ def why_no_task(task: Task) -> str:
             "a unit has its own user, directory, environment, limits and secrets",
         ),
         (
+            task.health and task.health.from_image and task.container is None,
+            "only a container has the health check of an image: name its `image`, or a command",
+        ),
+        (
             task.health and not _is_check(task.health),
             "a health check is a URL such as http://127.0.0.1:8000/, HOST:PORT, or a command",
         ),
@@ -126,6 +130,8 @@ def _why_no_address(text: str) -> str:
 
 
 def _is_check(health: Health) -> bool:
+    if health.from_image:
+        return not (health.command or health.target)
     if health.command or not health.target:
         has_program = bool(health.command and health.command[0].strip())
         return has_program and not health.target and "\0" not in "".join(health.command)
