@@ -80,6 +80,7 @@ if TYPE_CHECKING:
         DataRules,
         Health,
         Program,
+        Route,
         Task,
     )
     from muster_protocol.signals.signal import Signal
@@ -110,6 +111,7 @@ _PLACES = {
     "Delete": "muster_protocol.store.commands",
     "Put": "muster_protocol.store.commands",
     "Program": "muster_protocol.programs.records",
+    "Route": "muster_protocol.programs.records",
     "Task": "muster_protocol.programs.records",
     "ConfigFile": "muster_protocol.programs.records",
     "Container": "muster_protocol.programs.records",
@@ -182,6 +184,7 @@ __all__ = [
     "Refused",
     "RemoteError",
     "Rival",
+    "Route",
     "Schedule",
     "Sensor",
     "Signal",

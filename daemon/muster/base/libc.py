@@ -13,7 +13,12 @@ from collections.abc import Callable
 from typing import Final
 
 PR_SET_PDEATHSIG: Final = 1
+PR_SET_KEEPCAPS: Final = 8
 PR_SET_CHILD_SUBREAPER: Final = 36
+PR_CAP_AMBIENT: Final = 47
+PR_CAP_AMBIENT_RAISE: Final = 2
+CAP_NET_BIND_SERVICE: Final = 10
+CAPABILITY_VERSION_3: Final = 0x20080522
 
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
@@ -33,6 +38,7 @@ def _bind(name: str) -> Callable[..., int]:
     return call
 
 
+capset: Final = _bind("capset")
 fallocate64: Final = _bind("fallocate64")
 memfd_create: Final = _bind("memfd_create")
 mount: Final = _bind("mount")
@@ -44,3 +50,12 @@ timer_create: Final = _bind("timer_create")
 timer_settime: Final = _bind("timer_settime")
 umount2: Final = _bind("umount2")
 unshare: Final = _bind("unshare")
+
+
+def setuid_keeping(uid: int, capability: int) -> None:
+    """Become a user, but keep one of root's first 32 capabilities, also across exec."""
+    prctl(PR_SET_KEEPCAPS, 1)
+    os.setuid(uid)
+    bit = 1 << capability
+    capset((ctypes.c_uint32 * 2)(CAPABILITY_VERSION_3, 0), (ctypes.c_uint32 * 6)(bit, bit, bit))
+    prctl(PR_CAP_AMBIENT, *map(ctypes.c_ulong, (PR_CAP_AMBIENT_RAISE, capability, 0, 0)))

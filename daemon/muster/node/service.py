@@ -37,6 +37,7 @@ from muster.health.handlers.health import HealthHandlers
 from muster.health.handlers.logs import LogHandlers
 from muster.health.handlers.metrics import pages
 from muster.health.page.live_page import LivePage
+from muster.ingress.handlers.routes import RouteHandlers
 from muster.membership.handlers.discovery import DiscoveryHandlers
 from muster.membership.handlers.topology import TopologyHandlers
 from muster.node.handlers.admin import AdminHandlers, Reload
@@ -182,6 +183,7 @@ def answering_objects(
         LockHandlers(node.ports, audit, nursery),
         LogHandlers(node.ports, feed),
         NameHandlers(node.ports, audit),
+        RouteHandlers(node.ports, audit),
         programs,
         QueueHandlers(node.ports, audit),
         RaftHandlers(node.ports, audit),

@@ -41,6 +41,7 @@ from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.effects import Effect, Emit, Notify
 from muster_protocol.errors import LocalError, Refused, RemoteError
 from muster_protocol.limits import FRAME_BYTES_MAX
+from muster_protocol.programs import ingress
 from muster_protocol.programs.exchange import (
     LEASE_S,
     Poke,
@@ -57,7 +58,7 @@ from muster_protocol.scheduler.overview import Overview, OverviewRequest
 from muster_protocol.scheduler.secret_files import NONCE_BYTES, contents, resealed
 from muster_protocol.scheduler.stored import StoredPrograms, StoredReader
 from muster_protocol.scheduler.trials import Trials
-from muster_protocol.store.commands import Done, NotFound, Put, StoreResult, Transacted
+from muster_protocol.store.commands import Done, Get, NotFound, Put, StoreResult, Transacted
 from muster_protocol.types import NodeId, Scope, Severity
 
 if TYPE_CHECKING:
@@ -190,6 +191,8 @@ class ProgramLeader(Agent):
         names = self._node.names()
         count = term.leadership.count
         overview = term.director.overview(ask, stored, names, now=now, count=count)
+        if ingress.NAME in overview.programs:
+            overview = msgspec.structs.replace(overview, ingress=_ingress_report(term.leadership))
         can_fence = bool(self._node.config.fencing.command)
         is_full = term.leadership.is_store_full
         return msgspec.structs.replace(overview, can_fence=can_fence, is_store_full=is_full)
@@ -446,6 +449,13 @@ class ProgramLeader(Agent):
                     raise RemoteError("programs", "there are too many programs for one message")
                 outbox.add(overview)
             nursery.cancel_scope.cancel()
+
+
+def _ingress_report(leadership: Leadership) -> ingress.IngressReport:
+    stored = leadership.read(Get(ingress.REPORT))
+    if isinstance(stored, Done) and stored.entry is not None:
+        return ingress.REPORTS.decode(stored.entry.value)
+    return ingress.IngressReport()
 
 
 def _took_effect(result: StoreResult | None) -> bool:

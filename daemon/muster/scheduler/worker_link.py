@@ -144,6 +144,11 @@ class WorkerLink(Agent):
         return self.renewal.states if self.renewal is not None else ()
 
     @property
+    def host_address(self) -> str:
+        """The address at which the other hosts reach this one."""
+        return self._node.address.host
+
+    @property
     def misses_worker(self) -> bool:
         """Whether programs could run on this host before, and cannot now."""
         is_missing = (
@@ -161,15 +166,16 @@ class WorkerLink(Agent):
         names: bool = False,
         verify: bool = False,
         images: tuple[ImageLookup, ...] = (),
+        routes: bool = False,
         deadline: float,
     ) -> Overview:
         """The leader's view of all programs. `explain`: a program for which it evaluates all
         hosts. `balance`: it also plans moves that even out their load. `sync`: a program whose
-        volume is replicated at once. `names`, `verify`, `images`: as in `OverviewRequest`.
+        volume is replicated at once. The other options are those of `OverviewRequest`.
 
         Errors: Refused("not-quorate", "timed-out").
         """
-        ask = OverviewRequest(explain, balance, sync, names, verify, images)
+        ask = OverviewRequest(explain, balance, sync, names, verify, images, routes)
         while True:
             verdict = self._node.verdict()
             if not verdict.may_act and self.clock.now() >= self._began + STARTUP_GRACE_S:
@@ -443,6 +449,7 @@ class RenewalRelay:
     def _answered(self, reply: RenewalReply | Poke) -> None:
         if isinstance(reply, RenewalReply):
             self._unanswered_since = None
+            reply = msgspec.structs.replace(reply, address=self._link.host_address)
         self._replies.add(encode(reply))
 
     def _broadcast(self, nursery: trio.Nursery) -> None:

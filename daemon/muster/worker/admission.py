@@ -19,10 +19,12 @@ from muster.base.world import Clock, Offload
 from muster.worker.health import RunCommand, try_once
 from muster.worker.host.addresses import Addresses
 from muster.worker.host.host_command import Commands
+from muster.worker.host.ingress_command import why_no_ingress
 from muster.worker.host.processes import Processes
 from muster.worker.instances import CannotStart, CommandTimedOut
 from muster.worker.systemd.units import runs_unasked, why_not_unit, why_not_volume
-from muster_protocol.errors import LocalError
+from muster_protocol.errors import LocalError, UsageError
+from muster_protocol.programs import ingress
 from muster_protocol.programs.exchange import CheckProgram, Fit
 from muster_protocol.programs.reasons import Code, Reason, with_text
 from muster_protocol.programs.records import Task
@@ -74,6 +76,8 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
     """Takes the name, the version and the task of a program with `deps`."""
     find_runner: Callable[[CheckProgram], RunCommand | None]
     """For the commands of a new health check, if an instance runs here that only needs that."""
+    is_running: Callable[[str], bool] = lambda _name: False
+    """Whether this host has an instance of a program."""
     reloading: trio.Lock = msgspec.field(default_factory=trio.Lock)
     """Held while `section` is replaced."""
     _began: dict[tuple[str, int], float] = {}
@@ -146,6 +150,8 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
         reason: Reason = ""
         if task.container is not None or task.has_network:
             return await self.why_not_podman(task, self.section)
+        if ingress.is_ingress(task):
+            return await self._why_no_ingress(check)
         if task.deps is not None:
             reason = await self.why_no_environment(check.name, check.version, task)
         health = task.health.command if task.health is not None else ()
@@ -155,6 +161,15 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
         if not reason and task.agent is not None:
             reason = await self.why_not_agent(check)
         return reason
+
+    async def _why_no_ingress(self, check: CheckProgram) -> str:
+        try:
+            command = self.commands.make(check.name, check.task, check.task.command)
+            settings = ingress.settings_of(check.task)
+        except (CannotStart, UsageError) as error:
+            return str(error)
+        why_not = partial(why_no_ingress, command, settings, runs_here=self.is_running(check.name))
+        return await trio.to_thread.run_sync(why_not, abandon_on_cancel=True)
 
     async def _why_no_command(self, check: CheckProgram, command: str) -> Reason:
         """Programs with the same command and environment share one lookup, if it succeeds."""

@@ -38,6 +38,7 @@ from muster.worker.host.gpus import Gpus
 from muster.worker.host.held_addresses import HeldAddresses
 from muster.worker.host.host_command import Accounts, Commands, ProcessSpec
 from muster.worker.host.host_facts import host_facts
+from muster.worker.host.ingress_command import ingress_command
 from muster.worker.host.processes import Processes, RunningCommand
 from muster.worker.instances import (
     NOT_STARTED,
@@ -81,12 +82,14 @@ from muster_protocol.programs.exchange import (
     LeaseUntil,
     LookUpImages,
     NewCheck,
+    RenewalReply,
     SendRenewal,
     SendVolumes,
     StopRequested,
     TryFit,
     WorkerReloaded,
 )
+from muster_protocol.programs.ingress import is_ingress
 from muster_protocol.programs.reasons import Reason
 from muster_protocol.worker.machine import WorkerMachine
 
@@ -161,7 +164,7 @@ class Worker:
             logger=logger,
             offload=self._offload,
             logs=self.logs,
-            deliver=self.driver.complete,
+            deliver=self._deliver,
             serve_agents=self.agents.serve,
             serve_volume=self.volumes.take_connection,
             serve_archive=archives.serve,
@@ -222,7 +225,13 @@ class Worker:
             why_not_agent=self.agent_checks.check,
             why_no_environment=self._environments.check,
             find_runner=self._find_runner,
+            is_running=lambda name: any(each.run.name == name for each in self._instances.values()),
         )
+
+    def _deliver(self, message: object) -> None:
+        if isinstance(message, RenewalReply):
+            self.containers.host_address = message.address
+        self.driver.complete(message)
 
     def _request_stream(self, request: DataStreamWanted | CodeWanted) -> bool:
         return self.server.request_stream(request)
@@ -349,6 +358,9 @@ class Worker:
         log = InstanceLog(self.logs, instance.run, self.clock)
         log.note(f"starts on {self.commands.node}")
         self.logger.info("program.started", name=run.name, epoch=run.epoch)
+        if run.delay_s:
+            with self.clock.move_on_after(run.delay_s):
+                await instance.stopping.wait()
         if run.task.data:
             killed = partial(instance.report, Killed(run.epoch))
             status = await self.volumes.run(
@@ -394,7 +406,8 @@ class Worker:
             self.commands.of_instance(run) as command,
             self._files.of_command(task.files, command.account) as instance.variables,
         ):
-            return await self._run_command(instance, _with_variables(command, instance), log)
+            ready = ingress_command(command) if is_ingress(task) else command
+            return await self._run_command(instance, _with_variables(ready, instance), log)
 
     async def _run_group(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
         async def run_member(member: Member) -> ExitStatus:

@@ -26,6 +26,7 @@ from muster_protocol.control.health import HEALTH_METHODS
 from muster_protocol.control.programs import PROGRAM_METHODS, GpuRow
 from muster_protocol.control.queues import QUEUE_METHODS
 from muster_protocol.control.rollouts import ROLLOUT_METHODS
+from muster_protocol.control.routes import ROUTE_METHODS
 from muster_protocol.control.shared import SHARED_METHODS
 from muster_protocol.control.signals import SIGNAL_METHODS
 from muster_protocol.control.signals import SignalItem as SignalItem
@@ -654,6 +655,7 @@ METHODS: Final[Mapping[str, Method]] = {
     **LOCK_METHODS,
     **PROGRAM_METHODS,
     **ROLLOUT_METHODS,
+    **ROUTE_METHODS,
     **DECLARATION_METHODS,
     **QUEUE_METHODS,
     **SHARED_METHODS,

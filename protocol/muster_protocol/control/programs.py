@@ -43,6 +43,7 @@ from muster_protocol.programs.records import (
     Health,
     Program,
     ProgramName,
+    Route,
     Task,
     VolumeVersion,
     Wall,
@@ -94,11 +95,16 @@ class DeclaredRules(DataRules, frozen=True, kw_only=True, forbid_unknown_fields=
     """A `DataRules` in a request. The daemon fills in `use_wall`."""
 
 
+class DeclaredRoute(Route, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A `Route` in a request."""
+
+
 class Declared(Program, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A `Program` in a request. The daemon fills in `version`, `is_wanted` and `declared_wall`."""
 
     task: DeclaredTask
     data: DeclaredRules | None = None
+    routes: tuple[DeclaredRoute, ...] = ()
 
 
 class PutParams(Params, frozen=True, kw_only=True):
@@ -127,6 +133,8 @@ class PutParams(Params, frozen=True, kw_only=True):
     """These secrets keep the contents that the present version of this program has."""
     keeps_code: bool = False
     """Refuse the program unless the store has the code and the lock that it names by digest."""
+    takes_routes: bool = False
+    """As `takes_address`, for the names of its routes."""
     stays_stopped: bool = False
     """Store the program without starting it. This is refused for one that is not stopped."""
 

@@ -20,6 +20,7 @@ from muster_protocol.control.alerts import AlertsResult
 from muster_protocol.control.bases import Result
 from muster_protocol.control.methods import EventItem, StatusResult
 from muster_protocol.control.rollouts import HistoryResult
+from muster_protocol.control.routes import RoutesResult
 from muster_protocol.control.signals import SignalItem
 from muster_protocol.control.store import KvWatchItem, LocksResult
 from muster_protocol.limits import CALL_BYTES_MAX
@@ -28,13 +29,16 @@ from muster_protocol.programs.records import Program, Task
 HIDDEN: Final = "(hidden)"
 OUTSIDE: Final = "a problem outside your grants"
 
-PROGRAM_PROBLEMS: Final = ("program", "data", "rollout", "moved", "target", "image")
+PROGRAM_PROBLEMS: Final = (
+    *("program", "data", "rollout", "moved", "target", "image"),
+    *("route", "certificate"),
+)
 """The keys of these problems name a program after their colon."""
 
 HOST_PROBLEMS: Final = (
     *("quorum", "discovery", "refused", "voter", "voters", "witness", "data", "read-only"),
     *("member", "stopped", "name", "identity", "stranger", "address", "packets", "tcp", "stream"),
-    *("link", "worker", "dns", "programs"),
+    *("link", "worker", "dns", "programs", "ingress"),
 )
 HOST_EVENTS: Final = (
     *("node", "identity", "name", "cluster", "founding", "member", "address", "packets", "link"),
@@ -132,6 +136,11 @@ def _listed_programs(result: p.DataResult | p.NamesResult, rights: Rights) -> Re
     return replace(result, programs=_covered(result.programs, rights))
 
 
+def _routes(result: RoutesResult, rights: Rights) -> RoutesResult:
+    rows = [row for row in result.routes if rights.covers("view", row.program)]
+    return replace(result, routes=rows)
+
+
 # --- problems and events --------------------------------------------------------------------------
 
 
@@ -199,6 +208,7 @@ _FILTERS: Final[Mapping[type[Result], Callable[[Any, Rights], Result | None]]] =
     p.BalanceResult: _balance,
     p.DataResult: _listed_programs,
     p.NamesResult: _listed_programs,
+    RoutesResult: _routes,
     StatusResult: _status,
     AlertsResult: _alerts,
     EventItem: _event,

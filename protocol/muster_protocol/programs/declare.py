@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from muster_protocol.errors import UsageError
+from muster_protocol.programs import ingress
 from muster_protocol.programs.options import ROWS
 from muster_protocol.programs.records import START_GRACE_S, DataRules, Program, Task, record_bytes
 from muster_protocol.programs.rules.containers import normalized
@@ -85,6 +86,7 @@ def completed(program: Program, *, name: str, files: tuple[str, ...], size: int)
     )
     if reason := why_never(program, size + len(record_bytes(program))):
         raise UsageError(_one_line(reason))
+    ingress.check_declaration(name, program)
     if program.delay_s:
         program = replace(program, delay_s=delay_of(name, program.delay_s))
     if program.cron:

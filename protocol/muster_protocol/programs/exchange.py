@@ -389,6 +389,8 @@ class RunInstance(msgspec.Struct, frozen=True, array_like=True, tag="run"):
     secrets: dict[str, bytes] = {}
     data: DataOrder | None = None
     token: bytes = b""
+    delay_s: Seconds = 0.0
+    """It starts so much later, because the ingress may still send requests to its ports."""
 
 
 class StopInstance(msgspec.Struct, frozen=True, array_like=True, tag="stop"):
@@ -452,6 +454,8 @@ class RenewalReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     revision: UInt = 0
     lookups: tuple[ImageLookup, ...] = ()
     """They come with `orders`."""
+    address: str = ""
+    """The worker's own daemon adds the address at which the other hosts reach this one."""
 
 
 class Poke(msgspec.Struct, frozen=True, array_like=True, tag=3):

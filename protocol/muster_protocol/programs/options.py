@@ -14,7 +14,9 @@ import msgspec
 from msgspec.structs import replace
 
 from muster_protocol.programs import records
+from muster_protocol.programs.ingress import is_ingress
 from muster_protocol.programs.records import Program, Task
+from muster_protocol.programs.routes import ROUTES_SINCE
 
 DEFAULTS: Final[Mapping[str, records.Record]] = {
     "program": Program(task=Task()),
@@ -152,6 +154,9 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
                help="announce a port, such as http=8080; a container publishes "
                "[ADDRESS:]HOST[:INSIDE][/udp], such as http=8080:80, dns=127.0.0.1:53/udp or "
                "rtp=9000-9099/udp"),
+        Option("route", "program.routes", "routes", "NAME:PORT", scope="both", since=6,
+               help="publish this HTTP port by HTTPS under a host name, such as "
+               "shop.example.org:8000; needs muster ingress enable"),
         Option("address", "task.address", "text", "A/P",
                help="floating IP (virtual IP) that follows the program, such as 192.0.2.100/24"),
     ),
@@ -330,6 +335,7 @@ ROWS: Final = (
     *(Option("", f"program.{field}") for field in ("declared_wall", "asked_wall")),
     Option("", "program.alike_since", since=3),
     Option("", "task.not_as_root", since=5),
+    Option("", "container.routed"),
 )
 
 BY_PATH: Final = {option.path: option for option in ROWS if option.path}
@@ -361,6 +367,8 @@ def needed_versions(program: Program) -> dict[int, str]:
         needed.setdefault(MEMBERS_SINCE, "a member's `secret`")
     if _mixes_networks(task):
         needed.setdefault(MEMBERS_SINCE, "a member outside its group's `network`")
+    if is_ingress(task):
+        needed.setdefault(ROUTES_SINCE, "the ingress")
     return needed
 
 

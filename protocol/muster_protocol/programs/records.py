@@ -25,6 +25,8 @@ also one that does not know them.
     apart/AGENT          its state on a host without the quorum (`agents.state.Apart`)
     data/NAME            the newest replica of a program's volume, written by the leader alone
     removed/DIGEST       `RemovedVolume`: the hosts with a removed program's newest data
+    routes               the program that last claimed a route; see `routes.LAST_CLAIM`
+    ingress              `IngressReport`: the certificates, written for the ingress
     cluster              the id of the cluster in which these programs run
     resume               the id of another one in which an operator lets them run
 
@@ -106,6 +108,8 @@ NAME: Final = r"^[A-Za-z0-9][A-Za-z0-9._@-]{0,62}\Z"
 ProgramName = Annotated[str, msgspec.Meta(pattern=NAME)]
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
 """A duration."""
+
+PortNumber = Annotated[int, msgspec.Meta(ge=1, le=65_535)]
 
 Wall = Annotated[float, msgspec.Meta(ge=0)]
 """Seconds since 1970."""
@@ -260,6 +264,8 @@ class Container(Record, frozen=True, kw_only=True):
     """Set by the cluster: the image that all hosts run. "": each runs what it has under `image`."""
     resolve: Literal["", "host", "registry"] = ""
     """Set by the cluster while it looks for the digest: where it looks."""
+    routed: tuple[tuple[PortNumber, PortNumber], ...] = ()
+    """Set by the cluster: each port that has a route, with the host port that leads to it."""
 
     @property
     def has_own_ports(self) -> bool:
@@ -425,6 +431,7 @@ class Task(Record, frozen=True, kw_only=True):
                 network=container.network,
                 digest=container.digest,
                 resolve=container.resolve,
+                routed=container.routed,
             )
             if container != plain:
                 return True
@@ -440,6 +447,15 @@ class Task(Record, frozen=True, kw_only=True):
             or each.has_stack_options
             for each in self.members
         )
+
+
+class Route(Record, frozen=True, kw_only=True):
+    """The ingress passes requests for the host `name` to this `port`. In a group, it is a port of
+    this `member`."""
+
+    name: str
+    port: PortNumber
+    member: str = ""
 
 
 class Program(Record, frozen=True, kw_only=True):
@@ -481,7 +497,7 @@ class Program(Record, frozen=True, kw_only=True):
     """These addresses get its alerts, instead of those that `[alerts]` names."""
     data: DataRules | None = None
     """Set if its task has `data`."""
-    ports: dict[str, Annotated[int, msgspec.Meta(ge=1, le=65_535)]] = {}
+    ports: dict[str, PortNumber] = {}
     """The ports on which clients find it, by the name of the service, such as `http`."""
     fence: bool = False
     """If its host stops responding, it starts elsewhere only once that host is fenced."""
@@ -510,6 +526,8 @@ class Program(Record, frozen=True, kw_only=True):
     """Names the contents of its secret files, which a rollback needs, too. See `secret_key`."""
     targets: tuple[str, ...] = ()
     """The calls of an agent have to meet these, such as "99% in 100ms" and "1% errors"."""
+    routes: tuple[Route, ...] = ()
+    """The host names under which the ingress publishes it."""
 
     @property
     def has_schedule(self) -> bool:

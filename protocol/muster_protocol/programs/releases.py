@@ -22,6 +22,7 @@ from muster_protocol.access.rights import EVERYTHING, Grant, Rights, refusal, ri
 from muster_protocol.errors import Refused
 from muster_protocol.programs import declare
 from muster_protocol.programs.images import repository
+from muster_protocol.programs.ingress import is_ingress
 from muster_protocol.programs.options import option_of
 from muster_protocol.programs.privileges import privileges
 from muster_protocol.programs.records import START_GRACE_S, Program, Task
@@ -161,6 +162,7 @@ def _released(before: Task, after: Task, start_periods: list[float]) -> Task:
         is_retagged = repository(container.image) == repository(new.image)
         image = new.image if is_retagged else container.image
         container = replace(container, image=image, digest=new.digest, resolve=new.resolve)
+        container = replace(container, routed=new.routed)  # it follows from the routes
     agent = before.agent
     if agent and after.agent:
         agent = replace(after.agent, python=agent.python, keyed=agent.keyed)
@@ -212,6 +214,8 @@ def _privilege_of(task: Task) -> str:
     """Why any code in this task has privileges on its host; "" if it has none."""
     if task.unit:
         return "with a systemd unit"
+    if is_ingress(task):
+        return "that serves all routes"
     if task.container is None:
         return ""
     if needed := privileges(task.container):

@@ -43,6 +43,7 @@ from muster_protocol.programs.records import (
     record_bytes,
 )
 from muster_protocol.programs.schedule import ReportedMisses
+from muster_protocol.scheduler.backends import only_routed, route_views, start_delay_s
 from muster_protocol.scheduler.capacity import MemoryHistory, Shortage
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.checks import Checks
@@ -63,9 +64,11 @@ from muster_protocol.scheduler.names import named_programs
 from muster_protocol.scheduler.overview import (
     ChoiceView,
     HostView,
+    InstanceView,
     NamedProgram,
     Overview,
     OverviewRequest,
+    RouteView,
     instances_of,
 )
 from muster_protocol.scheduler.placement import Choice, Strategy
@@ -278,7 +281,8 @@ class Director:
             return stop
         data = self._replicas.order(entry, program.record, is_trial=stored.is_gated(instance))
         version = entry.record.version
-        return RunInstance(name, slot, entry.revision, version, program.record.task, data=data)
+        run = RunInstance(name, slot, entry.revision, version, program.record.task, data=data)
+        return run if has_started else replace(run, delay_s=start_delay_s(stored, instance))
 
     # --- changes of the store ---------------------------------------------------------------
 
@@ -452,6 +456,9 @@ class Director:
         `Registry.count`."""
         if ask.names:
             return Overview(is_leader=True, names=self._named_programs(stored))
+        if ask.routes:
+            leased = tuple(NodeId(entry.record.node) for entry in stored.sessions.values())
+            return Overview(is_leader=True, routes=self._routes(stored), leased=leased)
         hosts = self._hosts(stored, names, stored.allocations)
         self._replicas.bind(stored, hosts)
         program = stored.programs.get(ask.explain)
@@ -498,19 +505,28 @@ class Director:
             leaving=self._leaving_epochs,
             images=self._images.request(ask.images, now=now),
             image_problems=self._images.problems(),
+            routes=self._routes(stored),
         )
 
     def _named_programs(self, stored: StoredPrograms) -> dict[str, NamedProgram]:
         programs = {name: entry.record for name, entry in stored.programs.items()}
-        views = [
+        unheard = stored.sessions.keys() - self.worker_sessions.workers.keys()
+        in_rollout = [name for name, entry in stored.rollouts.items() if entry.record.is_open]
+        return named_programs(programs, self._in_service(stored), unheard, in_rollout)
+
+    def _routes(self, stored: StoredPrograms) -> tuple[RouteView, ...]:
+        routed = only_routed(stored)
+        unheard = stored.sessions.keys() - self.worker_sessions.workers.keys()
+        return route_views(routed, self._in_service(routed), unheard)
+
+    def _in_service(self, stored: StoredPrograms) -> list[InstanceView]:
+        """The instances that clients may find once they work."""
+        return [
             view
             for view in instances_of(stored, self._states(stored), {}, (), ())
             if view.epoch not in self._withdrawals.epochs
             and not stored.is_gated((view.name, view.slot))
         ]
-        unheard = stored.sessions.keys() - self.worker_sessions.workers.keys()
-        in_rollout = [name for name, entry in stored.rollouts.items() if entry.record.is_open]
-        return named_programs(programs, views, unheard, in_rollout)
 
     def _explain(self, name: str, program: Program, hosts: Hosts, now: float) -> tuple[Choice, ...]:
         """Evaluate all hosts for a user, by answers that are not older than the request."""

@@ -14,8 +14,16 @@ from msgspec.structs import replace
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.programs.exchange import FinalStep, Gpu, HostData, InstanceState, Phase
 from muster_protocol.programs.images import HostImage, ImageLookup
+from muster_protocol.programs.ingress import IngressReport
 from muster_protocol.programs.reasons import Cause, Code, Reason, cause_of
-from muster_protocol.programs.records import Allocation, Fence, NewestReplica, Program, ProgramName
+from muster_protocol.programs.records import (
+    Allocation,
+    Fence,
+    NewestReplica,
+    Program,
+    ProgramName,
+    Route,
+)
 from muster_protocol.programs.released_reasons import OF_HOST, OF_NOTE, received
 from muster_protocol.programs.rollouts import Failure
 from muster_protocol.programs.wording import say
@@ -43,6 +51,8 @@ class OverviewRequest(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """The replicas of `sync` are scrubbed first."""
     images: tuple[ImageLookup, ...] = ()
     """Lookups for the hosts. The request is repeated until `Overview.images` has their results."""
+    routes: bool = False
+    """Send only `Overview.routes` and `Overview.leased`."""
 
 
 class InstanceView(msgspec.Struct, frozen=True, array_like=True):
@@ -142,6 +152,19 @@ class NamedProgram(msgspec.Struct, frozen=True, array_like=True):
     may_overlap: bool = False
 
 
+class RouteView(msgspec.Struct, frozen=True, array_like=True):
+    """One route. Its backends listen on this `port` of these `nodes`, or of the program's floating
+    `address`. `is_contested`: another program has a route of the same name."""
+
+    route: Route
+    program: ProgramName
+    address: HostText
+    port: int
+    nodes: tuple[NodeId, ...]
+    is_stopped: bool = False
+    is_contested: bool = False
+
+
 class RolloutView(msgspec.Struct, frozen=True, array_like=True):
     """The rollout of one program, as in `Rollout`. `good`: the number of that declaration, or 0.
     `is_gated`: its instance runs, or ran, without address and name."""
@@ -196,6 +219,10 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """By image: the results of `OverviewRequest.images`, as far as they are there."""
     image_problems: dict[str, ImageProblem] = {}
     """By program."""
+    routes: tuple[RouteView, ...] = ()
+    ingress: IngressReport = IngressReport()
+    leased: tuple[NodeId, ...] = ()
+    """For `OverviewRequest.routes`: the nodes that have an open session."""
 
 
 OVERVIEWS: Final[Decoder[Overview]] = Decoder(Overview)

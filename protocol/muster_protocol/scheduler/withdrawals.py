@@ -1,7 +1,8 @@
 """An instance leaves DNS and `/targets` before it is stopped, so that no client meets a closed
 port.
 
-That is worth the wait only while another instance serves. A new leader begins the wait again.
+That is worth the wait only while another instance serves, or if the program has routes, since the
+ingress holds their requests. A new leader begins the wait again.
 """
 
 from __future__ import annotations
@@ -16,6 +17,9 @@ from muster_protocol.scheduler.stored import InstanceKey
 WITHDRAWAL_S: Final = 2.5
 """A node caches the leader's reply for 0.5 s, and a client the node's for the TTL of 1 s. Requests
 that are under way then get another second."""
+
+ROUTE_WITHDRAWAL_S: Final = 1.0
+"""The ingress asks four times a second. The backend then accepts the connections in its backlog."""
 
 
 class Withdrawals:
@@ -40,12 +44,20 @@ class Withdrawals:
         for instance in decision.leaving:
             epoch = decision.stored.allocations[instance].revision
             waited_s = 0.0
-            must_wait = instance not in were_stopping and _has_sibling(decision, instance)
-            if must_wait or epoch in before:
+            wait_s = 0.0 if instance in were_stopping else _wait_s(decision, instance)
+            if wait_s or epoch in before:
                 self._since[epoch] = before.get(epoch, decision.now)
                 waited_s = decision.now - self._since[epoch]
-            if not must_wait or waited_s >= WITHDRAWAL_S:
+            if waited_s >= wait_s:
                 self.stopping[instance] = None
+
+
+def _wait_s(decision: Decision, instance: InstanceKey) -> float:
+    if _has_sibling(decision, instance):
+        return WITHDRAWAL_S
+    entry = decision.stored.programs.get(instance[0])
+    is_routed = entry is not None and entry.record.routes and _serves(decision, instance)
+    return ROUTE_WITHDRAWAL_S if is_routed else 0.0
 
 
 def _has_sibling(decision: Decision, instance: InstanceKey) -> bool:

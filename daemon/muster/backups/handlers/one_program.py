@@ -52,7 +52,9 @@ class RestoreHandlers(Handlers[ProgramHandlerContext]):
             )
             self._audit.command(caller, "restore", {"program": name, "backup": params.backup})
             await records.write(RESTORING + name, marker(program, params.backup))
-            await versions.store(program, await versions.declared(program, caller, []))
+            is_stored = await versions.store(program, await versions.declared(program, caller, []))
+            if not is_stored and await versions.read() is None:
+                raise Refused("conflict", "another route was declared meanwhile: try again")
         await _while_unfinished(records, name, params.backup)
         return DoneResult(message=f"{name} is declared")
 

@@ -50,6 +50,8 @@ GROUPS = {
             "scheduler.run",
             "keep a floating IP (virtual IP) on a host that passes a check",
         ),
+        "ingress": ("ingress.ingress", "enable the reverse proxy that serves routes by HTTPS"),
+        "routes": ("ingress.routes", "list the routed host names, with backends and certificates"),
         "names": ("scheduler.names", "list the DNS names of programs, for service discovery"),
         "data": ("scheduler.volumes", "show, sync, verify, export or import replicated volumes"),
     },

@@ -27,6 +27,7 @@ from muster_protocol.programs.records import DECODERS, DRAINS
 from muster_protocol.scheduler.missed_targets import missed_targets
 from muster_protocol.scheduler.overview import Overview, OverviewRequest
 from muster_protocol.scheduler.problems import problems_of_programs
+from muster_protocol.scheduler.route_problems import route_problems
 from muster_protocol.scheduler.stored import items
 from muster_protocol.types import NodeId, Severity
 
@@ -85,6 +86,7 @@ class SlowProblems:
                 self._programs = (
                     *of_programs,
                     *missed_targets(overview, self._known(), wall=clock.wall()),
+                    *route_problems(overview, self._known(), wall=clock.wall()),
                     *self._capacity.read(overview),
                     *self._drained(overview),
                 )

@@ -6,7 +6,7 @@ import contextlib
 import os
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -251,6 +251,7 @@ def _plan(
     from muster_protocol.control.programs import ApplyResult
     from muster_protocol.programs.addresses import address_conflicts, check_address
     from muster_protocol.programs.declare import check_no_overlap
+    from muster_protocol.programs.routes import check_names
 
     listed = context.client.programs.list().programs
     running = {row.name: row.program for row in listed if row.program is not None}
@@ -261,12 +262,17 @@ def _plan(
     if removed:
         with _refused_for(f"--prune would remove {', '.join(removed)}"):
             context.require("programs.remove")
+    given_up = _route_names(running[name] for name in removed)
+    for name in filter(running.__contains__, wanted):
+        given_up |= _route_names([running[name]]) - _route_names([wanted[name]["program"]])
     programs = []
     faults = _Faults(args.file)
     for name, fields in wanted.items():
         with faults.of(name), _refused_for(f"{args.file}: [{name}]"):
             if name in address_conflicts({**running, name: fields["program"]}):
                 fields["takes_address"] = True
+            if _route_names([fields["program"]]) & given_up:
+                fields["takes_routes"] = True
             step = retries.put(context, replace=True, dry_run=True, **fields)
             is_new = step.outcome == "created"
             programs.append(replace(step, after=fields["program"]) if is_new else step)
@@ -276,8 +282,15 @@ def _plan(
         with faults.of(name):
             check_address(name, after, running.get(name))
             check_no_overlap(name, after, running.get(name))
+            if after[name].routes:
+                rest = (each for each in after.items() if each[0] != name)
+                check_names(after[name], running.get(name), rest)
     faults.refuse()
     return ApplyResult(programs=programs, removed=removed, kept=retained)
+
+
+def _route_names(programs: Iterable[Program]) -> set[str]:
+    return {route.name for program in programs for route in program.routes}
 
 
 @contextlib.contextmanager

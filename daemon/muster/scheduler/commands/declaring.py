@@ -25,6 +25,7 @@ from muster_protocol.programs.records import (
     Dependencies,
     Health,
     Program,
+    Route,
     Task,
 )
 
@@ -71,6 +72,7 @@ def declared(
         everywhere=args.everywhere or bool(args.pool and not args.replicas),
         zone=args.zone or (host_zone(context.environ.get("TZ", "")) if args.cron else ""),
         ports=_named_ports([args, *members], task),
+        routes=_routes(args, task),
     )
     program = Program(task=task, data=DataRules(**rules) if rules else None, **fields)
     tables = [("", args), *((f"{member.name}/", member) for member in members)]
@@ -176,6 +178,17 @@ def _named_ports(tables: list[argparse.Namespace], task: Task) -> dict[str, int]
             raise UsageError(f"two ports of the group are named {twice[0]}: rename one")
         ports |= own
     return ports
+
+
+def _routes(args: argparse.Namespace, task: Task) -> tuple[Route, ...]:
+    """`Program.routes`, which include those of the members."""
+    routes = list(args.route)
+    for table, member in zip(getattr(args, "members", ()), task.members, strict=True):
+        if table.route and not (member.name or member.unit):
+            raise UsageError(f"give the member with the route {table.route[0].name!r} a `name`")
+        name = member.name or member.unit.removesuffix(".service")
+        routes += [replace(route, member=name) for route in table.route]
+    return tuple(routes)
 
 
 def _task(args: argparse.Namespace, local: LocalFiles) -> Task:

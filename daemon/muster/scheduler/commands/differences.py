@@ -27,13 +27,18 @@ def differences(before: Program | None, after: Program, changes: Sequence[str] =
     lines = [
         *_of_task(old.task, after.task),
         *_of_fields("data", old.data, after.data),
-        *_of_fields("program", old, after),
+        *_of_fields("program", old, after, but=("routes",)),
+        *_by_name("route", _routes(old), _routes(after), "{} -> {}".format),
     ]
     has_new_id = bool(old.secrets_id and after.secrets_id) and old.secrets_id != after.secrets_id
     has_same_names = old.task.secrets == after.task.secrets
     if after.task.secrets and has_same_names and (has_new_id or "secrets" in changes):
         lines.append(f"secret: new contents (of {', '.join(after.task.secrets)})")
     return lines
+
+
+def _routes(program: Program) -> dict[str, str]:
+    return {each.name: f"{each.member}:{each.port}".lstrip(":") for each in program.routes}
 
 
 def _of_task(old: Task, new: Task) -> Iterator[str]:

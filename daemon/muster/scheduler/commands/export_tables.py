@@ -28,6 +28,7 @@ from muster_protocol.programs.records import (
     Program,
     Task,
 )
+from muster_protocol.programs.routes import with_host_ports
 from muster_protocol.programs.schedule import delay_of
 
 
@@ -37,7 +38,7 @@ def table_of(name: str, program: Program) -> dict[str, Any]:
     agent = task.agent
     deps = task.deps or Dependencies()
     own_ports, *member_ports = _ports(program)
-    members = zip(task.members, member_ports, strict=True)
+    members = zip(task.member_names, task.members, member_ports, strict=True)
     computed = {
         "port": own_ports,
         "data": list(task.volume),
@@ -53,12 +54,14 @@ def table_of(name: str, program: Program) -> dict[str, Any]:
         "project": None,
         "data-from": None,  # it counts for one start, and the daemon keeps it
         "stopped": not program.is_wanted,
-        "members": [_member_table(task, each, ports) for each, ports in members],
+        "members": [_member_table(program, *each) for each in members],
     }
     if task.command[:1] == ("--",):  # `declared` takes the first one for the end of the options
         computed["command"] = ["--", *task.command]
     if task.data_engine and program.data is not None:  # it has another default
         computed["data-every"] = KINDS["time"].write(program.data.every_s)
+    if task.members:
+        computed["route"] = None
     if task.has_network:
         computed["network"] = GROUP_NETWORK
     if program.at_boot:  # it implies `everywhere`, but not what that key implies
@@ -68,9 +71,10 @@ def table_of(name: str, program: Program) -> dict[str, Any]:
     return _table(program, computed)
 
 
-def _member_table(group: Task, member: Task, ports: list[str]) -> dict[str, Any]:
-    secrets = member.name and dict.fromkeys(group.secrets_of(member.name), STORED)
-    table = _table(Program(task=member), {"port": ports, "secret": secrets})
+def _member_table(program: Program, name: str, member: Task, ports: list[str]) -> dict[str, Any]:
+    secrets = member.name and dict.fromkeys(program.task.secrets_of(member.name), STORED)
+    routes = tuple(route for route in program.routes if route.member == name)
+    table = _table(Program(task=member, routes=routes), {"port": ports, "secret": secrets})
     return table | ({"restart": member.restart} if member.restart else {})
 
 
@@ -107,6 +111,7 @@ def mismatch(name: str, program: Program, table: dict[str, Any], context: Contex
         return f"muster apply would refuse it: {error}"
     again = declare.with_choice(images.inherited(again, [program]), program, has_data=True, wall=0)
     again = replace(again, on_failure=program.on_failure, is_paused=program.is_paused)
+    again = with_host_ports(name, again, program)
     plain = replace(program, task=releases.not_as_root(program.task, is_set=False))
     changed = ", ".join(map(option_of, declare.changes(plain, again)))
     return changed and f"muster apply would change its {changed}"

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from muster.control.cli.parser import UNITS_S, count, pair, seconds
-from muster_protocol.programs.records import GPU, REPLICAS_MAX, Health
+from muster_protocol.programs.records import GPU, REPLICAS_MAX, Health, Route
 from muster_protocol.types import MAIL_ADDRESS
 
 if TYPE_CHECKING:
@@ -143,6 +143,25 @@ def port(text: str) -> Port:
     )
 
 
+def port_number(text: str) -> int:
+    """1 to 65535."""
+    if re.fullmatch(r"[0-9]{1,5}", text) is None or not 0 < int(text) < 2**16:
+        raise ArgumentTypeError(f"{text!r} is no port from 1 to 65535")
+    return int(text)
+
+
+def route(text: str) -> Route:
+    """`shop.example.org:8000`. The daemon checks the name."""
+    name, _, number = text.rpartition(":")
+    if not name or "/" in text:
+        raise ArgumentTypeError(f"{text!r} is no route such as shop.example.org:8000")
+    return Route(name=name.lower().removesuffix("."), port=port_number(number))
+
+
+def _route_texts(routes: tuple[Route, ...]) -> list[str]:
+    return [f"{each.name}:{each.port}" for each in routes]
+
+
 def shell(text: str) -> tuple[str, ...]:
     """A command that a shell runs."""
     return ("/bin/sh", "-c", text)
@@ -211,6 +230,7 @@ KINDS: Final[Mapping[str, Kind]] = {
     "nodes": Kind(names, [], "extend", tuple, list),
     "emails": Kind(mail_address, [], "append", tuple, list),
     "ports": Kind(port, [], "append"),
+    "routes": Kind(route, [], "append", tuple, _route_texts),
     "files": Kind(unset=()),
     "digest": Kind(digest, ""),
     "count": Kind(count),

@@ -218,6 +218,7 @@ def _note_dropped(context: Context, program: Program, changes: list[str]) -> Non
     is_unset = {
         "replicas": program.replicas == 1 and not program.everywhere,
         "targets": not program.targets,
+        "routes": not program.routes,
         "needs": not program.task.needs,
     }
     if dropped := [f"--{option_of(field)}" for field in changes if is_unset.get(field)]:

@@ -16,6 +16,7 @@ from muster.scheduler.handlers import images
 from muster.scheduler.handlers.deploy_rights import check_code, check_fallbacks, permitted
 from muster.scheduler.handlers.leader import LeaderHandlers
 from muster.scheduler.handlers.removed_volumes import check_removed, check_removed_image
+from muster.scheduler.handlers.route_claims import claimed
 from muster.scheduler.handlers.versions import Versions
 from muster.store.handlers.stored_records import StoredRecords, until_cluster_version
 from muster_protocol.control import programs as p
@@ -24,7 +25,7 @@ from muster_protocol.control.declarations import DeclarationItem, DeclarationsPa
 from muster_protocol.control.rollouts import DeclarationRow, HistoryResult, RollbackParams
 from muster_protocol.control.visibility import HIDDEN, has_hidden_values
 from muster_protocol.errors import Refused, UsageError
-from muster_protocol.programs import declare, history, pools, rollouts
+from muster_protocol.programs import declare, history, ingress, pools, rollouts, routes
 from muster_protocol.programs.addresses import check_address
 from muster_protocol.programs.dependencies import stored_files, with_digests
 from muster_protocol.programs.images import DIGESTS_SINCE, containers
@@ -78,10 +79,12 @@ class DeclarationHandlers(LeaderHandlers):
                 images.with_known_digests(wanted, versions), before
             )
             has_new_files = not await versions.has_secrets(params.secrets)
+            resolved = routes.with_host_ports(name, resolved, before)
             resolved = await permitted(
                 self._node, caller, before, resolved, has_new_files=has_new_files
             )
             await self._check_others(records, name, resolved, takes_address=params.takes_address)
+            resolved = await claimed(records, versions, name, resolved, takes=params.takes_routes)
             await check_removed_image(records, resolved, before)
             if before is not None and not params.replace:
                 raise Refused("conflict", f"there is a program {name!r} already")
@@ -232,6 +235,8 @@ class DeclarationHandlers(LeaderHandlers):
         with contextlib.suppress(Refused):
             if after.fence and not (await self._overview()).can_fence:
                 return NO_FENCING
+            if after.routes and not await StoredRecords(self._node).read(PROGRAMS + ingress.NAME):
+                return "no route is served yet: muster ingress enable --address A/P"
         volumes = after.task.container.volumes if after.task.container is not None else ()
         local = [volume.partition(":")[0] for volume in volumes if volume.startswith("/")]
         if local and may_move(after) and not (after.task.data or after.task.mounts):
@@ -292,6 +297,7 @@ class DeclarationHandlers(LeaderHandlers):
         if code.keys() != stored_files(saved.task).keys():
             raise UsageError(f"the code does not match the declaration of {params.name}")
         await self._check_others(records, params.name, saved)
+        saved = await claimed(records, versions, params.name, saved)
         await self._prepare_store(records)
         for digest, content in code.items():
             await records.write_if_absent(CODE + digest, content)
@@ -372,6 +378,7 @@ class DeclarationHandlers(LeaderHandlers):
                 target = history.with_volume_of(program, target)
             target = await self._permitted_rollback(caller, program, target)
             await self._check_others(records, name, target)
+            target = await claimed(records, versions, name, target)
             has_new_files = target.secrets_id != program.secrets_id
             is_job = target.task.once and not target.has_schedule
             after = self._changed(versions, program, target, has_new_files, restart=is_job)

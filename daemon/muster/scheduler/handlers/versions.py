@@ -56,6 +56,7 @@ class Versions:
         self._name = name
         self._revision = NEW
         self._stored: dict[int, Declaration] = {}
+        self._guards: tuple[Condition, ...] = ()
         self.program: Program | None = None
         self.allocations: list[Allocation] = []
         self.rollout: Rollout | None = None
@@ -63,6 +64,7 @@ class Versions:
     async def read(self) -> Program | None:
         """Read all records, again after a lost race. Returns the program's."""
         records = self._records
+        self._guards = ()
         entry = await records.read(PROGRAMS + self._name)
         self._revision = entry.revision if entry is not None else NEW
         self.program = DECODERS[PROGRAMS].decode(entry.value) if entry is not None else None
@@ -206,6 +208,11 @@ class Versions:
         wall = self._node.clock.wall()
         return replace(self.history[number], restored_by=who, restored_wall=wall)
 
+    async def serialize_by(self, key: str) -> None:
+        """Let `store` fail if a declaration that also names this key is stored from now on."""
+        entry = await self._records.read(key)
+        self._guards = (Condition(key, "revision", "=", entry.revision if entry else NEW),)
+
     async def store(self, program: Program, declaration: Declaration | None = None) -> bool:
         """Store the program, with its entry in the history if that changes. False if somebody else
         has changed the program since `read`."""
@@ -214,12 +221,13 @@ class Versions:
         value = record_bytes(program)
         if declaration is not None and self.has_history:
             condition = Condition(key, "revision", "=", self._revision)
-            changes = (Put(key, value), *self._history_changes(declaration))
-            result = await self._records.execute(Transaction((condition,), changes))
+            marks = (Put(guard.key, self._name.encode()) for guard in self._guards)
+            changes = (Put(key, value), *self._history_changes(declaration), *marks)
+            result = await self._records.execute(Transaction((condition, *self._guards), changes))
             if isinstance(result, Transacted):
                 return result.succeeded
             # A full store still takes a small change of a program. Its history then lacks the user.
-            if not (isinstance(result, Rejected) and result.is_full):
+            if self._guards or not (isinstance(result, Rejected) and result.is_full):
                 raise as_error(result, key)
         return await self._records.write(key, value, expected=self._revision)
 

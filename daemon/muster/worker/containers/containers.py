@@ -30,6 +30,7 @@ from muster.worker.containers.options import (
     why_not_allowed,
 )
 from muster.worker.containers.podman import Podman
+from muster.worker.containers.routed_ports import routed_ports
 from muster.worker.host.gpus import why_no_cdi
 from muster.worker.host.host_command import (
     Accounts,
@@ -88,6 +89,8 @@ class Containers:
         self.lookups = lookups
         self.podman = podman
         self.networks = Networks(podman)
+        self.host_address = ""
+        """The address at which the ingress reaches this host."""
         self._commands = commands
         self._images: dict[str, Image] = {}
         """By name, for those that are here."""
@@ -181,6 +184,7 @@ class Containers:
                 *([f"--volume={secrets}:{SECRETS}:ro,U"] if secrets else []),
                 *([f"--volume={token}:{TOKEN_MOUNT}:ro,U"] if token else []),
                 *([f"--volume={socket.parent}:{SOCKET_MOUNT}:ro"] if token else []),
+                *routed_ports(container, self.host_address),
                 *more,
             ]
             chosen = stop_signal(container.stop_signal) if container.stop_signal else 0

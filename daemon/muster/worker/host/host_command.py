@@ -55,6 +55,8 @@ class Account(msgspec.Struct, frozen=True):
     shell: str
     directory: str
     """Where a command starts that names no directory: the home, or / if there is none."""
+    binds_low_ports: bool = False
+    """Its processes may listen on ports below 1024."""
 
 
 class Accounts:

@@ -28,6 +28,7 @@ from typing import Final
 
 import trio
 
+from muster.base import libc
 from muster.base.linux import pidfd_open
 from muster.base.process_tree import Source, processes_in
 from muster.base.subreaper_start import ENV, become_subreaper, under_subreaper
@@ -344,7 +345,10 @@ def _become(account: Account, joining: int | None = None) -> None:
     if os.geteuid() == 0:
         os.setgroups(account.groups)
         os.setgid(account.gid)
-        os.setuid(account.uid)
+        if account.binds_low_ports:
+            libc.setuid_keeping(account.uid, libc.CAP_NET_BIND_SERVICE)
+        else:
+            os.setuid(account.uid)
     os.umask(0o022)
     resource.setrlimit(resource.RLIMIT_NOFILE, FILES_LIMIT)
 

@@ -9,6 +9,7 @@ from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import GPU, GPUS_MAX, Program, Task
 from muster_protocol.programs.rules.broken import broken_if, first_broken
 from muster_protocol.programs.rules.groups import why_member_only, why_no_group, why_no_owner
+from muster_protocol.programs.rules.routes import why_no_routes
 from muster_protocol.programs.rules.storage import why_no_storage
 from muster_protocol.programs.rules.tasks import why_no_task
 from muster_protocol.programs.schedule import why_no_step
@@ -84,7 +85,12 @@ def why_never(program: Program, size: int) -> str:
         broken_if(why_member_only(task) or why_no_owner(task)),
         broken_if(_why_no_grants(task)),
         broken_if(_why_too_large(task, size)),
-    ) or (why_no_group(program) if task.members else why_no_task(task))
+    ) or _why_no_parts(program)
+
+
+def _why_no_parts(program: Program) -> str:
+    task = program.task
+    return (why_no_group(program) if task.members else why_no_task(task)) or why_no_routes(program)
 
 
 def _why_no_deps(task: Task) -> str:

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
         UpgradeResult,
     )
     from muster_protocol.control.programs import FencesResult
+    from muster_protocol.control.routes import RoutesResult
     from muster_protocol.control.store import BackupItem, PartitionResult, RaftResult, VotesResult
     from muster_protocol.control.topology import TopologyResult
 
@@ -334,6 +335,10 @@ class Requests:
         """Confirm that an unresponsive host is powered off, so that its fenced programs start
         elsewhere. If it is not, they may run twice."""
         return self._client.call("hosts.confirm", node=node)
+
+    def routes(self) -> RoutesResult:
+        """List the routes, with their backends and the expiry of their certificates."""
+        return self._client.call("routes.list")
 
     def export_programs(self, name: str = "") -> Iterator[DeclarationItem]:
         """Read the stored declarations of programs, without the contents of their secrets."""

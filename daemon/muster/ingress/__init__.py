@@ -1,0 +1,1 @@
+"""The ingress: publishes programs by host name, with Caddy for TLS and HAProxy behind it."""

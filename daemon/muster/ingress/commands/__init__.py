@@ -1,0 +1,1 @@
+"""`muster ingress` and `muster routes`."""

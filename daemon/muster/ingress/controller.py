@@ -1,0 +1,218 @@
+"""The process of the ingress. It starts HAProxy and Caddy, and passes the backends to HAProxy.
+
+    clients ── TLS ─▶ Caddy ── Unix socket ─▶ HAProxy ── HTTP ─▶ backends
+                        ▲ probes                 ▲ runtime API
+                        └────── controller ──────┘ ◀── backends ── musterd ◀── the leader
+
+No request of a client passes through this process. If Caddy or HAProxy ends, it fails, and the
+cluster starts the ingress again.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import resource
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import trio
+
+from muster.base.world import BootClock
+from muster.client.aio import AsyncClient, connect
+from muster.ingress import caddy, haproxy
+from muster.ingress.probes import Probes
+from muster_protocol.control.routes import BackendsResult
+from muster_protocol.errors import LocalError, MusterError, first_of
+from muster_protocol.programs.ingress import ACME_ROOT_FILE, SETTINGS_FILE, Settings
+from muster_protocol.programs.routes import TABLE_LEASE_S
+
+POLL_INTERVAL_S: Final = 0.25
+START_POLL_INTERVAL_S: Final = 0.02
+REPORT_INTERVAL_S: Final = 1.0
+
+IN_MEMORY: Final = "/dev/shm"  # noqa: S108 (for `tempfile`)
+"""The ingress has to start on a full disk, too."""
+
+CONNECTIONS_MAX: Final = 60_000
+SPARE_FILES: Final = 400
+"""HAProxy needs two descriptors for each connection, and some for each of its threads."""
+
+
+class Controller:
+    """Its working directory is private, and gets the sockets and the configuration files."""
+
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
+        self._clock = BootClock()
+        self._files = Path(os.environ["MUSTER_FILES"])
+        self._storage = Path(os.environ["MUSTER_DATA"]) / "caddy"
+        content = (self._files / SETTINGS_FILE).read_bytes()
+        self._settings = msgspec.json.decode(content, type=Settings)
+        self._slots = haproxy.Slots(self._settings.wait_s)
+        self._probes = Probes(self._settings, self._storage, self._clock)
+        self._has_routes = trio.Event()
+        self._is_stopping = False
+
+    async def run(self) -> None:
+        """Run until SIGTERM. Errors, in groups: LocalError, OSError."""
+        async with trio.open_nursery() as self._nursery:
+            ask_port = await self._start_haproxy()
+            self._nursery.start_soon(self._follow_backends)
+            await self._has_routes.wait()
+            with trio.open_signal_receiver(signal.SIGTERM) as signals:
+                process = await self._start_caddy(ask_port)
+                self._nursery.start_soon(self._report)
+                await anext(signals)
+                self._is_stopping = True
+                process.terminate()
+                await process.wait()
+            self._nursery.cancel_scope.cancel()
+
+    # --- Caddy and HAProxy --------------------------------------------------------------------
+
+    async def _start_haproxy(self) -> int:
+        """Returns the port on which it says whether a name has a route."""
+        _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+        with socket.create_server(("127.0.0.1", 0)) as ask:
+            text = haproxy.configuration(
+                wait_s=self._settings.wait_s,
+                ask_descriptor=ask.fileno(),
+                connections=min(CONNECTIONS_MAX, (files_max - SPARE_FILES) // 2),
+            )
+            await trio.Path("haproxy.cfg").write_text(text)
+            await trio.Path(haproxy.MAP_FILE).touch()
+            await self._start("haproxy", "-q", "-db", "-f", "haproxy.cfg", pass_fds=[ask.fileno()])
+            await self._until_listening(partial(trio.open_unix_socket, haproxy.API_SOCKET))
+            await trio.Path("haproxy.cfg").unlink()  # after a kill, the directory stays
+            return int(ask.getsockname()[1])
+
+    async def _start_caddy(self, ask_port: int) -> trio.Process:
+        await trio.to_thread.run_sync(self._prepare_caddy, ask_port)
+        homes = dict.fromkeys(("HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"), str(Path.cwd()))
+        process = await self._start(
+            "caddy", "run", "--config", "caddy.json", env=os.environ | homes, stderr=subprocess.PIPE
+        )
+        assert process.stderr is not None
+        self._nursery.start_soon(self._copy_log, process.stderr)
+        return process
+
+    def _prepare_caddy(self, ask_port: int) -> None:
+        if (locks := self._storage / "locks").exists():  # a snapshot may have caught an order
+            shutil.rmtree(locks)
+        secrets = os.environ.get("MUSTER_SECRETS")
+        acme_root = self._files / ACME_ROOT_FILE
+        config = caddy.configuration(
+            self._settings,
+            storage=self._storage,
+            ask_port=ask_port,
+            certificates=sorted(Path(secrets).iterdir()) if secrets else (),
+            acme_root=acme_root if acme_root.exists() else None,
+        )
+        Path("caddy.json").write_bytes(msgspec.json.encode(config))
+
+    async def _start(self, *argv: str, **options: Any) -> trio.Process:
+        async def run(task_status: trio.TaskStatus[trio.Process]) -> None:
+            ended = await trio.run_process(argv, check=False, task_status=task_status, **options)
+            await self._clock.sleep(POLL_INTERVAL_S)  # for its last words, or for our own SIGTERM
+            if not self._is_stopping:
+                raise LocalError(f"{argv[0]} has ended with exit code {ended.returncode}")
+
+        process: trio.Process = await self._nursery.start(run)
+        return process
+
+    async def _until_listening(self, dial: Callable[[], Awaitable[trio.SocketStream]]) -> None:
+        while True:
+            try:
+                async with await dial():
+                    return
+            except OSError:
+                await self._clock.sleep(START_POLL_INTERVAL_S)
+
+    async def _copy_log(self, stream: trio.abc.ReceiveStream) -> None:
+        rest = b""
+        async for chunk in stream:
+            await trio.to_thread.run_sync(_write, chunk)
+            *lines, rest = (rest + chunk).split(b"\n")
+            for line in lines:
+                self._probes.read_log(line)
+
+    # --- the cluster --------------------------------------------------------------------------
+
+    async def _follow_backends(self) -> None:
+        valid_until = math.inf
+        while not self._is_stopping:
+            with self._clock.move_on_at(valid_until) as lease:
+                table, asked_at = await self._ask_backends()
+            now = self._clock.now()
+            if lease.cancelled_caught:
+                await haproxy.send(list(self._slots.hold(now)))
+                _note("no leader lists the backends, so new requests wait")
+                valid_until = math.inf
+            elif now < asked_at + TABLE_LEASE_S:
+                await haproxy.send(list(self._slots.follow(table, now)))
+                self._probes.follow(table.routes)
+                self._has_routes.set()
+                valid_until = asked_at + TABLE_LEASE_S
+                await self._clock.sleep_until(asked_at + POLL_INTERVAL_S)
+
+    async def _ask_backends(self) -> tuple[BackendsResult, float]:
+        """Retry until the leader answers. Also returns when that request was sent."""
+        while True:
+            asked_at = self._clock.now()
+            try:
+                return await self._client.call("ingress.backends"), asked_at
+            except MusterError as error:
+                _note(f"cannot list the backends: {error}")
+                await self._clock.sleep(POLL_INTERVAL_S)
+
+    async def _report(self) -> None:
+        address = self._settings.local_address, self._settings.https_port
+        await self._until_listening(partial(trio.open_tcp_stream, *address))
+        self._nursery.start_soon(self._probes.run)
+        stored = None
+        while True:
+            await self._clock.sleep(REPORT_INTERVAL_S)
+            if self._probes.is_complete and (report := self._probes.report()) != stored:
+                try:
+                    await self._client.call("ingress.report", report=report)
+                    stored = report
+                except MusterError as error:
+                    _note(f"cannot report the certificates: {error}")
+
+
+def _write(data: bytes | bytearray) -> None:
+    sys.stderr.buffer.write(data)
+    sys.stderr.buffer.flush()
+
+
+def _note(text: str) -> None:
+    _write(f"muster-ingress: {text}\n".encode())
+
+
+async def _run() -> None:
+    async with connect(name="ingress") as client:
+        await Controller(client).run()
+
+
+def main() -> int:
+    """Returns the exit code."""
+    code = 0
+    try:
+        with tempfile.TemporaryDirectory(prefix="muster-ingress-", dir=IN_MEMORY) as directory:
+            os.chdir(directory)
+            trio.run(_run)
+    except* (MusterError, OSError, trio.BrokenResourceError) as errors:
+        _note(str(first_of(errors)))
+        code = 1
+    return code

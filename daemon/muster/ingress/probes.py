@@ -1,0 +1,185 @@
+"""Checks each name as its clients would: which certificate they get, and whether a backend listens.
+
+Caddy orders and renews certificates during handshakes. So these probes also make sure that this
+happens before a visitor comes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import ssl
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import trio
+from cryptography import x509
+from msgspec.structs import replace
+
+from muster.base.world import Clock
+from muster_protocol.backoff import ExponentialBackoff
+from muster_protocol.control.routes import BackendRow, RouteRow
+from muster_protocol.programs.ingress import IngressReport, NameReport, Settings
+
+POLL_INTERVAL_S: Final = 1.0
+PROBE_TIMEOUT_S: Final = 10.0
+HANDSHAKES_MAX: Final = 8
+
+HANDSHAKES_PER_VALIDITY: Final = 30
+HANDSHAKE_INTERVAL_S_MAX: Final = 3_600.0
+ORDER_BACKOFF: Final = ExponentialBackoff(15.0, 1_800.0)
+"""Without a certificate, each handshake may cause an order, and CAs limit failed ones."""
+
+CONNECT_INTERVAL_S: Final = 10.0
+
+ERROR_CHARACTERS_MAX: Final = 400
+ALL_ERRORS_CHARACTERS_MAX: Final = 60_000
+"""The report with all names is one value in the store."""
+
+
+class _LogEntry(msgspec.Struct, frozen=True):
+    level: str
+    identifier: str
+    error: str
+
+
+class _Name(msgspec.Struct):
+    backends: list[BackendRow] = []
+    report: NameReport = NameReport()
+    is_probed: bool = False
+    stored_ns: int = 0
+    """When Caddy last wrote its certificate."""
+    failures: int = 0
+    handshake_at: float = -math.inf
+    connect_at: float = -math.inf
+    """When the next probes are due; infinite while one runs."""
+
+
+class Probes:
+    """The state of all names, for the `IngressReport`."""
+
+    def __init__(self, settings: Settings, storage: Path, clock: Clock) -> None:
+        self._address = settings.local_address, settings.https_port
+        self._storage = storage
+        self._clock = clock
+        self._names: dict[str, _Name] = {}
+        self._handshakes = trio.CapacityLimiter(HANDSHAKES_MAX)
+        self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self._context.check_hostname = False
+        self._context.verify_mode = ssl.CERT_NONE  # an expired one has to be read, too
+
+    def follow(self, routes: Iterable[RouteRow]) -> None:
+        """Probe these names from now on."""
+        before = self._names
+        self._names = {}
+        for row in routes:
+            state = self._names[row.name] = before.get(row.name) or _Name()
+            if state.backends != row.backends:
+                state.backends = row.backends
+                state.report = replace(state.report, unreachable="")
+
+    def read_log(self, line: bytes) -> None:
+        """Take the reason for a failed order from a line of Caddy's log."""
+        try:
+            entry = msgspec.json.decode(line, type=_LogEntry)
+        except msgspec.DecodeError:
+            return  # it is about something else
+        if entry.level == "error" and (state := self._names.get(entry.identifier)):
+            length = min(ERROR_CHARACTERS_MAX, ALL_ERRORS_CHARACTERS_MAX // len(self._names))
+            text = " ".join(entry.error.split())[:length]
+            state.report = replace(state.report, error=text)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all stored certificates are probed. An earlier report would call them missing."""
+        return all(state.is_probed or not state.stored_ns for state in self._names.values())
+
+    def report(self) -> IngressReport:
+        """Errors: OSError."""
+        root = self._storage / "pki/authorities/local/root.crt"
+        names = {name: state.report for name, state in self._names.items()}
+        return IngressReport(names=names, root=root.read_text(encoding="ascii"))
+
+    async def run(self) -> None:
+        """Start the probes that are due, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                stored = await trio.to_thread.run_sync(self._stored, list(self._names))
+                now = self._clock.now()
+                for name, state in self._names.items():
+                    is_new = stored.get(name, 0) != state.stored_ns
+                    if now >= state.handshake_at:
+                        state.handshake_at = math.inf
+                        state.stored_ns = stored.get(name, 0)
+                        nursery.start_soon(self._probe_certificate, name, state)
+                    elif is_new and state.handshake_at < math.inf:
+                        state.handshake_at = now  # Caddy has loaded it by the next round
+                    if now >= state.connect_at and state.backends:
+                        state.connect_at = math.inf
+                        nursery.start_soon(self._probe_backends, state)
+                await self._clock.sleep(POLL_INTERVAL_S)
+
+    def _stored(self, names: list[str]) -> dict[str, int]:
+        times: dict[str, int] = {}
+        for issuer in self._storage.glob("certificates/*"):
+            for name in names:
+                with contextlib.suppress(OSError):  # this CA has not signed for it
+                    written = (issuer / f"{name}/{name}.crt").stat().st_mtime_ns
+                    times[name] = max(written, times.get(name, 0))
+        return times
+
+    async def _probe_certificate(self, name: str, state: _Name) -> None:
+        async with self._handshakes:
+            certificate = await self._handshake(name)
+        state.is_probed = True
+        if certificate is None:
+            state.handshake_at = self._clock.now() + ORDER_BACKOFF.delay_s(state.failures)
+            state.failures += 1
+            if state.failures > 1 and state.report.expires > self._clock.wall():
+                state.report = replace(state.report, issued=0.0, expires=0.0)
+            return
+        issued = certificate.not_valid_before_utc.timestamp()
+        expires = certificate.not_valid_after_utc.timestamp()
+        if expires != state.report.expires:
+            state.report = replace(state.report, issued=max(0, issued), expires=expires, error="")
+        state.failures = 0
+        interval_s = min(HANDSHAKE_INTERVAL_S_MAX, (expires - issued) / HANDSHAKES_PER_VALIDITY)
+        state.handshake_at = self._clock.now() + interval_s
+
+    async def _handshake(self, name: str) -> x509.Certificate | None:
+        """None if it fails. Caddy's log then has the reason."""
+        with (
+            self._clock.move_on_after(PROBE_TIMEOUT_S),
+            contextlib.suppress(OSError, trio.BrokenResourceError),
+        ):
+            async with await trio.open_tcp_stream(*self._address) as stream:
+                tls = trio.SSLStream(stream, self._context, server_hostname=name)
+                await tls.do_handshake()
+                return x509.load_der_x509_certificate(tls.getpeercert(binary_form=True))
+        return None
+
+    async def _probe_backends(self, state: _Name) -> None:
+        backends = state.backends
+        reason = ""
+        for backend in backends:
+            if not (reason := await self._why_unreachable(backend)):
+                break
+        if backends == state.backends:
+            state.report = replace(state.report, unreachable=reason)
+        state.connect_at = self._clock.now() + (POLL_INTERVAL_S if reason else CONNECT_INTERVAL_S)
+
+    async def _why_unreachable(self, backend: BackendRow) -> str:
+        family = trio.socket.AF_INET6 if ":" in backend.host else trio.socket.AF_INET
+        reason = "no answer"
+        with self._clock.move_on_after(PROBE_TIMEOUT_S):
+            try:
+                with trio.socket.socket(family) as connection:
+                    await connection.connect((backend.host, backend.port))
+            except OSError as error:
+                reason = os.strerror(error.errno or 0).lower()
+            else:
+                return ""
+        return f"the ingress cannot connect to port {backend.port} of {backend.node}: {reason}"

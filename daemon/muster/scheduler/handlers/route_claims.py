@@ -1,0 +1,44 @@
+"""Checks the routes of a declaration against those of all other programs."""
+
+from __future__ import annotations
+
+from muster.scheduler.handlers.versions import Versions
+from muster.store.handlers.stored_records import StoredRecords
+from muster_protocol.programs import routes
+from muster_protocol.programs.records import DECODERS, PROGRAMS, ROLLOUTS, Program
+from muster_protocol.programs.rollouts import ROLLOUT_RECORDS
+
+
+async def claimed(
+    records: StoredRecords, versions: Versions, name: str, wanted: Program, *, takes: bool = False
+) -> Program:
+    """The declaration with the host ports of its routes. `takes`: as `PutParams.takes_routes`.
+    Errors: UsageError if another program has one of its names."""
+    before = versions.program
+    alone = routes.with_host_ports(name, wanted, before)
+    if not wanted.routes or (before is not None and _claims(alone) <= _claims(before)):
+        return alone
+    await versions.serialize_by(routes.LAST_CLAIM)
+    others = [(other, each) for other, each in await _claimants(records) if other != name]
+    if not takes:
+        routes.check_names(wanted, before, others)
+    return routes.with_host_ports(name, wanted, before, [program for _, program in others])
+
+
+def _claims(program: Program) -> set[tuple[str, int]]:
+    return {(route.name, routes.assigned_port(program, route)) for route in program.routes}
+
+
+async def _claimants(records: StoredRecords) -> list[tuple[str, Program]]:
+    """All programs, and the versions to which the leader may still roll them back."""
+    programs: dict[str, Program] = {
+        entry.key.removeprefix(PROGRAMS): DECODERS[PROGRAMS].decode(entry.value)
+        for entry in await records.list_prefix(PROGRAMS)
+    }
+    found = list(programs.items())
+    for entry in await records.list_prefix(ROLLOUTS):
+        name = entry.key.removeprefix(ROLLOUTS)
+        may_return = name in programs and programs[name].on_failure == "rollback"
+        if may_return and (good := ROLLOUT_RECORDS.decode(entry.value).good):
+            found.append((name, good))
+    return found

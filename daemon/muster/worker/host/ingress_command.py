@@ -1,0 +1,53 @@
+"""What the ingress needs of its host: Caddy, HAProxy, and the right to listen on low ports."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import signal
+import socket
+import sys
+from typing import Final
+
+from msgspec.structs import replace
+
+from muster.entry_points import INGRESS
+from muster.worker.host.host_command import ProcessSpec
+from muster_protocol.programs.ingress import Settings
+
+PACKAGES: Final = ("caddy", "haproxy")
+
+UNUSED_ADDRESS: Final = "127.255.255.254"
+"""A port is taken there only if another server listens on all addresses."""
+
+
+def ingress_command(command: ProcessSpec) -> ProcessSpec:
+    """The command of the ingress's task, as this installation runs it."""
+    path = f"{command.environment.get('PATH', os.defpath)}:/usr/sbin"
+    return replace(
+        command,
+        argv=(sys.executable, "-Im", INGRESS),
+        environment={**command.environment, "PATH": path},
+        stop_signal=signal.SIGTERM,  # HAProxy has to outlive Caddy's last requests
+        account=replace(command.account, binds_low_ports=True),
+    )
+
+
+def why_no_ingress(command: ProcessSpec, settings: Settings, *, runs_here: bool) -> str:
+    """Why this host cannot run the ingress; "" if it can. Blocks."""
+    path = ingress_command(command).environment["PATH"]
+    if missing := [name for name in PACKAGES if shutil.which(name, path=path) is None]:
+        return f"it lacks {' and '.join(missing)}: apt-get install {' '.join(missing)}"
+    is_ipv6 = ":" in settings.listen
+    for port in () if runs_here else (settings.http_port, settings.https_port):
+        try:
+            with socket.socket(socket.AF_INET6 if is_ipv6 else socket.AF_INET) as trial:
+                trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                trial.bind(("::1" if is_ipv6 else UNUSED_ADDRESS, port))
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                return f"it cannot listen on port {port}: {error.strerror}"
+            advice = "if that is the host's own Caddy: systemctl disable --now caddy"
+            return f"another server has port {port} on all addresses; {advice}"
+    return ""

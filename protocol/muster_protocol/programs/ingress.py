@@ -1,0 +1,174 @@
+"""The declaration of the ingress, and what it reports about its certificates.
+
+The ingress is an ordinary program. Its settings are a configuration file, the user's own
+certificates are secrets, and Caddy's storage is its volume. So failover, history, export and
+backups need no rules of their own.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from typing import Annotated, Final
+
+import msgspec
+
+from muster_protocol.base.wire.framing import Decoder
+from muster_protocol.errors import UsageError
+from muster_protocol.programs.records import (
+    ConfigFile,
+    DataRules,
+    Health,
+    PortNumber,
+    Program,
+    Record,
+    Task,
+    Wall,
+)
+from muster_protocol.programs.rules.broken import broken_if, first_broken, first_reason
+from muster_protocol.programs.rules.routes import why_no_host_name
+from muster_protocol.types import MAIL_ADDRESS, Address
+
+NAME: Final = "ingress"
+COMMAND: Final = ("muster-ingress",)
+"""Each worker replaces this with the module of its own installation."""
+
+USER: Final = "muster-ingress"
+VOLUME: Final = "/var/lib/muster-ingress"
+SETTINGS_FILE: Final = "ingress.json"
+ACME_ROOT_FILE: Final = "acme-root.pem"
+
+REPORT: Final = "\0ingress"
+"""The key of the newest `IngressReport` in the store."""
+
+REPLICATION: Final = DataRules(every_s=5.0, copies=2, max_loss_s=86_400.0)
+"""A volume without changes is not frozen, so a short interval costs little. An old replica is
+better than no ingress, since a missing certificate can be ordered again."""
+
+
+class Settings(Record, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The options of `muster ingress enable`."""
+
+    listen: str
+    http_port: PortNumber = 80
+    https_port: PortNumber = 443
+    acme: str = ""
+    """The URL of an ACME directory. "": Let's Encrypt."""
+    email: str = ""
+    internal: tuple[str, ...] = ()
+    """Caddy's own CA signs for these: a name, `*.DOMAIN` or `*`."""
+    wait_s: Annotated[float, msgspec.Meta(ge=1, le=3_600)] = 120.0
+    """How long a request waits for a backend."""
+
+    @property
+    def local_address(self) -> str:
+        """The address at which its own host reaches the ingress."""
+        address = ipaddress.ip_address(self.listen)
+        if address.is_unspecified:
+            return "127.0.0.1" if address.version == 4 else "::1"
+        return self.listen
+
+
+class NameReport(Record, frozen=True, kw_only=True):
+    """What the ingress has found out about one name."""
+
+    issued: Wall = 0.0
+    expires: Wall = 0.0
+    """The validity of the certificate that clients get; 0 if they get none."""
+    error: str = ""
+    """Why the newest order or renewal has failed."""
+    unreachable: str = ""
+    """Why none of its backends accepts connections, although they run."""
+
+
+class IngressReport(Record, frozen=True, kw_only=True):
+    """`root`: the certificate of Caddy's own CA, in PEM."""
+
+    names: dict[str, NameReport] = msgspec.field(default_factory=dict)
+    root: str = ""
+
+
+REPORTS: Final[Decoder[IngressReport]] = Decoder(IngressReport)
+
+
+def is_ingress(task: Task) -> bool:
+    return task.command == COMMAND and task.container is None
+
+
+def settings_of(task: Task) -> Settings:
+    """Errors: UsageError, but not for a stored task."""
+    content = next((file.content for file in task.files if file.path == SETTINGS_FILE), b"{}")
+    try:
+        settings = msgspec.json.decode(content, type=Settings)
+    except msgspec.DecodeError as error:
+        raise UsageError(f"{SETTINGS_FILE}: {error}") from error
+    check_settings(settings)
+    return settings
+
+
+def check_settings(settings: Settings) -> None:
+    """Errors: UsageError. Caddy would read a text in braces as a placeholder."""
+    try:
+        ipaddress.ip_address(settings.listen.replace("%", " "))  # a zone may be any text
+    except ValueError:
+        raise UsageError(f"{settings.listen!r} is no IP address") from None
+    domains = (each.removeprefix("*.") for each in settings.internal if each != "*")
+    reason = first_broken(
+        (settings.http_port == settings.https_port, "HTTP and HTTPS need different ports"),
+        (
+            settings.acme and not re.fullmatch(r"https://[^\s{}]+", settings.acme),
+            f"{settings.acme!r} is no URL such as https://ca.example.org/directory",
+        ),
+        (
+            settings.email and not re.fullmatch(rf"(?!.*[{{}}]){MAIL_ADDRESS}", settings.email),
+            f"{settings.email!r} is no e-mail address such as ops@example.org",
+        ),
+        (
+            "*" in settings.internal and (settings.acme or settings.email),
+            "with --internal '*', no certificate comes by ACME: leave out --acme and --email",
+        ),
+        broken_if(first_reason(map(why_no_host_name, domains))),
+    )
+    if reason:
+        raise UsageError(reason)
+
+
+def check_declaration(name: str, program: Program) -> None:
+    """Errors: UsageError if this program is an ingress that cannot work."""
+    task = program.task
+    if not any(map(is_ingress, (task, *task.members))):
+        return
+    if name != NAME or task.members or task.once or not (task.data and task.may) or program.routes:
+        raise UsageError("declare the ingress with: muster ingress enable")
+    settings_of(task)
+
+
+def declaration(
+    settings: Settings,
+    *,
+    address: str,
+    user: str,
+    volume: str,
+    acme_root: bytes,
+    on: tuple[str, ...],
+) -> Program:
+    """The program of `muster ingress enable`."""
+    files = {SETTINGS_FILE: msgspec.json.encode(settings), ACME_ROOT_FILE: acme_root}
+    task = Task(
+        command=COMMAND,
+        user=user,
+        directory="/",
+        address=address,
+        data=volume,
+        may=(f"use:{NAME}",),
+        files=tuple(ConfigFile(path=path, content=each) for path, each in files.items() if each),
+        health=Health(target=str(Address(settings.local_address, settings.http_port))),
+    )
+    copies = min(REPLICATION.copies, len(set(on)) - 1) if on else REPLICATION.copies
+    return Program(
+        task=task,
+        on=on,
+        data=msgspec.structs.replace(REPLICATION, copies=copies),
+        ports={"http": settings.http_port, "https": settings.https_port},
+        on_failure="pause",  # a version on trial would not get the address on which it listens
+    )

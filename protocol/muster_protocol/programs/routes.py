@@ -1,0 +1,122 @@
+"""Routes: the host names under which the ingress publishes a program.
+
+A routed container gets a host port that no other program in the cluster has. So any number of
+containers may listen on the same port inside, and an outdated address of a backend never leads to
+another site. Routes belong to the `Program`, so a further name for the same port restarts nothing.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from muster_protocol.errors import UsageError
+from muster_protocol.programs.ports import published
+from muster_protocol.programs.records import Program, Route, Task
+
+ROUTES_SINCE: Final = 6
+
+ROUTES_MAX: Final = 1_000
+"""Routes in one cluster. HAProxy cannot add a backend without a reload, so it starts with all."""
+
+HOST_PORTS: Final = range(20_000, 25_000)
+"""For routed containers. The kernel's ephemeral ports begin at 32,768."""
+
+LAST_CLAIM: Final = "\0routes"
+"""Each declaration that claims a name or a host port also writes this key, on the condition that it
+is unchanged. So two concurrent declarations cannot get the same."""
+
+TABLE_LEASE_S: Final = 2.0
+"""The ingress uses the leader's list of backends for so long after it has asked for it. Without a
+newer list, requests wait."""
+
+
+def targets_of(task: Task) -> dict[str, Task]:
+    """The tasks to which a route can lead, by `Route.member`."""
+    return dict(zip(task.member_names, task.members, strict=True)) or {"": task}
+
+
+def assigned_port(program: Program, route: Route) -> int:
+    """The host port of a routed container; 0 if the route's own port is one of the host."""
+    container = targets_of(program.task)[route.member].container
+    return dict(container.routed).get(route.port, 0) if container is not None else 0
+
+
+def check_names(
+    program: Program, before: Program | None, others: Iterable[tuple[str, Program]]
+) -> None:
+    """Errors: UsageError if a program claims a name that one of the `others` has."""
+    owners = {route.name: name for name, other in others for route in other.routes}
+    kept = {route.name for route in before.routes} if before is not None else ()
+    new = [route.name for route in program.routes if route.name not in kept]
+    for name in new:
+        if name in owners:
+            raise UsageError(f"{name} is already routed to {owners[name]}: remove it there first")
+    if new and len(owners) + len(program.routes) > ROUTES_MAX:
+        raise UsageError(f"a cluster has at most {ROUTES_MAX} routes: remove some first")
+
+
+def with_host_ports(
+    name: str, program: Program, before: Program | None, others: Collection[Program] = ()
+) -> Program:
+    """The program with `Container.routed`. It keeps the host ports of `before`, so that instances
+    of that version serve until they are replaced. Errors: UsageError."""
+    targets = targets_of(program.task)
+    routes = [
+        route
+        for route in program.routes
+        if (container := targets[route.member].container) and container.has_own_ports
+    ]
+    ports = _kept_ports(routes, before) if before is not None else {}
+    free = _free_ports(name, [*others, program, before or program])
+    for route in routes:
+        if (route.member, route.port) not in ports:
+            ports[route.member, route.port] = next(free)
+    tasks = tuple(_with_ports(task, member, ports) for member, task in targets.items())
+    task = replace(program.task, members=tasks) if program.task.members else tasks[0]
+    return replace(program, task=task)
+
+
+def _kept_ports(routes: list[Route], before: Program) -> dict[tuple[str, int], int]:
+    """A host port stays with its member and port. If these are gone, it stays with its name."""
+    pairs = [(new, old) for new in routes for old in before.routes]
+    alike = [(new, old) for new, old in pairs if (new.member, new.port) == (old.member, old.port)]
+    ports: dict[tuple[str, int], int] = {}
+    for new, old in (*alike, *((new, old) for new, old in pairs if new.name == old.name)):
+        if (new.member, new.port) not in ports:
+            port = assigned_port(before, old)
+            if port and port not in ports.values():
+                ports[new.member, new.port] = port
+    return ports
+
+
+def _free_ports(name: str, programs: Iterable[Program]) -> Iterator[int]:
+    """The search begins at a hash of the name, so a port that was just freed is seldom reused."""
+    taken = {port for program in programs for port in declared_ports(program)}
+    start = zlib.crc32(name.encode()) % len(HOST_PORTS)
+    yield from (port for port in (*HOST_PORTS[start:], *HOST_PORTS[:start]) if port not in taken)
+    first, last = HOST_PORTS[0], HOST_PORTS[-1]
+    raise UsageError(f"a route needs a host port from {first} to {last}, and all are published")
+
+
+def declared_ports(program: Program) -> Iterator[int]:
+    """The numbers of all host ports that a declaration names."""
+    yield from program.ports.values()
+    for member, task in targets_of(program.task).items():
+        container = task.container
+        if container is None or not container.has_own_ports:
+            yield from (route.port for route in program.routes if route.member == member)
+            continue
+        yield from (outside for _, outside in container.routed)
+        for ports in filter(None, map(published, container.publish)):
+            yield from ports.outside
+
+
+def _with_ports(task: Task, member: str, ports: Mapping[tuple[str, int], int]) -> Task:
+    if task.container is None:
+        return task
+    routed = sorted((inside, port) for (owner, inside), port in ports.items() if owner == member)
+    return replace(task, container=replace(task.container, routed=tuple(routed)))

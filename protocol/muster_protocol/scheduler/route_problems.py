@@ -1,0 +1,103 @@
+"""The problems of routes: no ingress, no backend, and certificates that are not renewed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from muster_protocol.health.problems import Problem
+from muster_protocol.programs import ingress
+from muster_protocol.programs.exchange import Phase
+from muster_protocol.programs.ingress import NameReport
+from muster_protocol.scheduler.overview import Overview, RouteView
+from muster_protocol.types import Severity
+from muster_protocol.units import rounded_duration
+
+GRACE_S: Final = 15.0
+"""A new problem raises no alert for so long. Requests wait through a move, and most certificates
+arrive within seconds."""
+
+EXPIRY_WARNING_S: Final = 14 * 86_400.0
+EXPIRY_WARNING_FRACTION: Final = 1 / 6
+"""The shorter of these counts. Caddy renews when a third of the validity is left."""
+
+
+def route_problems(
+    overview: Overview, known: Mapping[str, Problem], *, wall: float
+) -> Iterator[Problem]:
+    """One problem of each kind for each program. `known`: the problems so far, by key."""
+    found: dict[str, Problem] = {}
+    outage = ingress_outage(overview, wall)
+    for view in overview.routes:
+        for problem in [outage] if outage else problems_of(view, overview, wall):
+            if problem.key not in found or problem.severity is Severity.ERROR:
+                found[problem.key] = problem
+    for key, problem in found.items():
+        since = known[key].since if key in known else wall
+        severity = Severity.INFO if 0 <= wall - since < GRACE_S else problem.severity
+        yield replace(problem, since=since, severity=severity)
+
+
+def ingress_outage(overview: Overview, wall: float) -> Problem | None:
+    """The problem of all routes while no ingress runs."""
+    program = overview.programs.get(ingress.NAME)
+    states = (each.state for each in overview.instances if each.name == ingress.NAME and each.epoch)
+    if program is None or not ingress.is_ingress(program.task):
+        reason, fix = "there is no ingress", "muster ingress enable --address A/P"
+    elif not program.is_wanted:
+        reason, fix = "the ingress is stopped", "muster start ingress"
+    elif not any(state is None or state.phase is Phase.RUNNING for state in states):
+        reason, fix = "the ingress is not running", "muster explain ingress"
+    else:
+        return None
+    return Problem("ingress", "", Severity.ERROR, f"no route is served: {reason}", fix, wall)
+
+
+def problems_of(view: RouteView, overview: Overview, wall: float) -> list[Problem]:
+    """The problems of one route while the ingress runs, that of its backend first."""
+    report = overview.ingress.names.get(view.route.name, NameReport())
+    found = _of_backend(view, report, wall), _of_certificate(view, report, wall)
+    return [problem for problem in found if problem is not None]
+
+
+def _of_backend(view: RouteView, report: NameReport, wall: float) -> Problem | None:
+    name = view.program
+    target = f"{name}/{view.route.member}".removesuffix("/")
+    severity = Severity.ERROR
+    if view.is_contested:
+        reason, fix = "two programs claim it", "remove one of the routes: muster routes"
+    elif view.is_stopped:
+        reason, fix = f"{name} is stopped", f"muster start {name}"
+        severity = Severity.INFO
+    elif not view.nodes:
+        reason, fix = f"{target} is not up", f"muster explain {name}"
+    elif report.unreachable:
+        reason = report.unreachable
+        fix = f"check that {target} listens on port {view.route.port}, and not only on loopback"
+    else:
+        return None
+    text = f"{view.route.name} has no backend: {reason}"
+    return Problem(f"route:{name}", "", severity, text, fix, wall)
+
+
+def _of_certificate(view: RouteView, report: NameReport, wall: float) -> Problem | None:
+    name = view.route.name
+    left_s = report.expires - wall
+    warning_s = min(EXPIRY_WARNING_S, EXPIRY_WARNING_FRACTION * (report.expires - report.issued))
+    fix = "check that the name points to the ingress; muster logs ingress"
+    if not report.expires:
+        text = f"{name} has no certificate yet"
+    elif left_s <= 0:
+        text = f"the certificate of {name} has expired"
+    elif report.error or left_s < warning_s:
+        text = f"the certificate of {name} is not renewed, and ends in {rounded_duration(left_s)}"
+    else:
+        return None
+    if report.error:
+        text += f": {report.error}"
+    elif report.expires:
+        fix = "give a new file to muster ingress enable --certificate, or see: muster logs ingress"
+    severity = Severity.WARNING if left_s > 0 else Severity.ERROR
+    return Problem(f"certificate:{view.program}", "", severity, text, fix, wall)

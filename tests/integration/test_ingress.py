@@ -1,0 +1,209 @@
+"""Routes through the real Caddy and HAProxy, judged by Python's HTTP client and a ledger."""
+
+import contextlib
+import hashlib
+import http.client
+import json
+import os
+import shutil
+import socket
+import ssl
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from muster import Container, Forbidden, Program, Route, Task, UsageError
+from muster.client.blocking import Client
+from muster.node.commands.local_cluster import wait_for
+from muster_protocol.programs.ingress import IngressReport
+from testkit.routed_sites import HTTP_PORT, TIMEOUT_S, Sites, self_signed
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.thorough,
+    pytest.mark.timeout(400),
+    pytest.mark.skipif(
+        not all(map(shutil.which, ("caddy", "haproxy", "pebble", "openssl"))),
+        reason="needs Debian's caddy, haproxy, pebble and openssl",
+    ),
+]
+
+
+def test_requests_wait_through_moves_trials_and_a_failover(make_cluster):
+    sites = Sites(make_cluster())
+    sites.enable("--internal", "*", "--on", "n1")
+    sites.trust_ingress()
+    shop = "--on", "n2,n3", "--data", "/srv/shop", "--on-failure", "rollback"
+    sites.run("chat", 18001, "--on", "n1")
+    sites.run("shop", 18000, *shop)
+
+    with sites.connect("chat.test") as chat, chat.makefile("rb") as heard:
+        upgrade = "GET /echo HTTP/1.1\nHost: chat.test\nConnection: Upgrade\nUpgrade: websocket\n"
+        upgrade += "Sec-WebSocket-Key: MDEyMzQ1Njc4OWFiY2RlZg==\n\n"
+        chat.sendall(upgrade.replace("\n", "\r\n").encode())
+        assert b" 101 " in b"".join(iter(heard.readline, b"\r\n"))
+        other = {"n2": "n3", "n3": "n2"}[sites.request("shop.test")["node"]]
+        with sites.posting("shop.test") as answers:
+            sites.muster("move", "shop", other)
+            # This version listens, but it is never healthy.
+            failing = "--health", "false", "--healthy-within", "6s"
+            sites.run("shop", 18000, *shop, *failing, says="failed", code=1)
+            sites.run("shop", 18000, *shop, "--route", "www.shop.test:18000", says="new")
+            host = sites.request("www.shop.test")["node"]
+        sites.muster("data", "sync", "shop")
+        next(node for node in sites.cluster.nodes if node.name == host).kill_host()
+        answers["/last"] = sites.request("shop.test", "POST", "/last", b"x" * 100_000)
+        chat.sendall(b"still here\n")
+        assert heard.readline() == b"still here\n"
+
+    assert [answer for answer in answers.values() if isinstance(answer, int)] == []
+    assert {answer["site"] for answer in answers.values()} == {"shop", "new"}
+    assert {each["digest"] for each in answers.values()} == {
+        hashlib.sha256(b"x" * 100_000).hexdigest()
+    }
+    assert sorted(sites.ledger.read_text().split()[1::2]) == sorted(answers)
+
+
+def test_a_route_reaches_only_its_site_and_no_write_is_repeated(make_cluster, tmp_path):
+    sites = Sites(make_cluster(1))
+    assert "muster ingress enable" in sites.run("shop", 18000, "--route", "wrong.test:18009")
+    assert "there is no ingress" in sites.muster("routes")
+    chain, key = self_signed(tmp_path, "DNS:shop.test")
+    options = "--internal", "*.test", "--certificate", f"{chain},{key}", "--wait", "2s"
+    sites.enable(*options)
+    sites.enable(*options)
+    assert "--replace" in sites.enable("--internal", "*", code=8)
+    sites.context.load_verify_locations(chain)
+
+    headers = sites.request("shop.test", **{"X-Forwarded-For": "192.0.2.9"})["headers"]
+    assert (headers["host"], headers["x-forwarded-proto"]) == ("shop.test", "https")
+    assert headers["x-forwarded-for"].startswith("127.")
+    assert sites.request("shop.test", Host="SHOP.test.:443", Cookie="x" * 30_000)["site"] == "shop"
+    assert sites.request("shop.test", Host="other.test") == 404
+    with contextlib.closing(http.client.HTTPConnection(sites.address, HTTP_PORT)) as plain:
+        plain.request("GET", "/a?b={env.HOME}", headers={"Host": "shop.test"})
+        assert plain.getresponse().headers["Location"] == "https://shop.test:18443/a?b={env.HOME}"
+
+    drops = {"/drop1": (b"x", {}), "/drop2": (b"", {}), "/drop3": (b"", {"Idempotency-Key": "7"})}
+    for path, (body, more) in drops.items():
+        sites.request("shop.test")  # this leaves an idle connection, which invites a retry
+        assert sites.request("shop.test", "POST", path, body, **more) == 502
+    assert sites.ledger.read_text().split()[1::2] == list(drops)
+
+    sites.trust_ingress()
+    with pytest.raises(ssl.SSLError):
+        sites.connect("unknown.test")
+    assert sites.request("wrong.test") == 503
+    assert sites.until_route("wrong.test", lambda row: "connection refused" in row.problem).is_down
+    sites.until_route("shop.test", lambda row: row.expires and not row.problem)
+    sites.ask(lambda client: any(each.key == "route:shop" for each in client.status().problems))
+
+    (tmp_path / "site.toml").write_text(sites.muster("export"))
+    plan = json.loads(sites.muster("apply", tmp_path / "site.toml", "--json"))
+    assert {step["outcome"] for step in plan["programs"]} == {"unchanged"}
+    sites.muster("rm", "shop")
+    wait_for(lambda: sites.request("shop.test") == 404, TIMEOUT_S, "the route stays")
+
+
+def test_a_name_belongs_to_one_program(make_cluster, tmp_path):
+    sites = Sites(make_cluster(1))
+    path = str(sites.cluster.nodes[0].socket)
+
+    def declare(name):
+        task = Task(container=Container(image="localhost/none"))
+        with Client(path) as client:
+            try:
+                routes = (Route(name="shop.test", port=80),)
+                return client.programs.put(name, Program(task=task, routes=routes)).outcome
+            except UsageError as error:
+                return str(error).partition(" to ")[0]
+
+    with ThreadPoolExecutor(8) as pool:
+        outcomes = sorted(pool.map(declare, "abcdefgh"))
+    assert outcomes == ["created", *["shop.test is already routed"] * 7]
+
+    file = tmp_path / "site.toml"
+    table = '[{}]\ncommand = ["sleep", "999"]\nroute = "shop.test:18000"\n'
+    file.write_text(table.format("blue") + table.format("green"))
+    assert "already routed" in sites.muster("apply", file, "--prune", "--yes", code=2)
+    file.write_text(table.format("green"))
+    sites.muster("apply", file, "--prune", "--yes")
+    with Client(path) as client:
+        assert [row.program for row in client.admin.routes().routes] == ["green"]
+        with pytest.raises(Forbidden):
+            client.call("ingress.report", report=IngressReport(root="forged"))
+
+
+def test_a_host_says_that_another_server_has_the_port(make_cluster):
+    sites = Sites(make_cluster(1))
+    with socket.socket() as other:
+        other.bind(("", 0))  # without `listen`, it takes no connections
+        port = other.getsockname()[1]
+        assert "disable --now caddy" in sites.enable("--http-port", port, code=1)
+
+
+@contextlib.contextmanager
+def pebble(sites, directory, validity_s):
+    """An ACME server. Gives the options for the ingress, and its log."""
+    host = sites.cluster.host(90)
+    chain, key = self_signed(directory, f"IP:{host}")
+    settings = {
+        "listenAddress": f"{host}:14000",
+        "managementListenAddress": f"{host}:15000",
+        "certificate": str(chain),
+        "privateKey": str(key),
+        "certificateValidityPeriod": validity_s,
+    }
+    (directory / "pebble.json").write_text(json.dumps({"pebble": settings}))
+    modes = {"PEBBLE_VA_ALWAYS_VALID": "1", "PEBBLE_VA_NOSLEEP": "1", "PEBBLE_WFE_NONCEREJECT": "0"}
+    argv = ["pebble", "-config", directory / "pebble.json"]
+    log = directory / "pebble.log"
+
+    def root():
+        context = ssl.create_default_context(cafile=chain)
+        connection = http.client.HTTPSConnection(host, 15000, context=context)
+        with contextlib.suppress(OSError), contextlib.closing(connection):
+            connection.request("GET", "/roots/0")
+            return connection.getresponse().read().decode()
+
+    with log.open("w") as out, subprocess.Popen(argv, env=os.environ | modes, stdout=out) as server:
+        try:
+            sites.context.load_verify_locations(cadata=wait_for(root, TIMEOUT_S, "no pebble"))
+            yield ("--acme", f"https://{host}:14000/dir", "--acme-root", chain), log
+        finally:
+            server.kill()
+
+
+def test_certificates_survive_a_failover_and_are_in_backups(make_cluster, tmp_path):
+    sites = Sites(make_cluster())
+    names = "shop.test", "a.b.lan"
+    with pebble(sites, tmp_path, 86_400) as (acme, log):
+        sites.enable(*acme, "--internal", "*.lan", "--on", "n2,n3")
+        sites.trust_ingress()
+        sites.run("shop", 18000, "--on", "n1", "--route", "a.b.lan:18000")
+        sites.until_route("shop.test", lambda row: row.expires)  # before any visitor
+        serials = list(map(sites.serial, names))
+        sites.muster("backup", tmp_path / "backup")
+        sites.muster("rm", "ingress")
+        for node in sites.cluster.nodes:
+            shutil.rmtree(node.data_below / "var", ignore_errors=True)
+        sites.muster("restore", tmp_path / "backup", "--only", "ingress")
+        assert list(map(sites.serial, names)) == serials
+
+        sites.muster("data", "sync", "ingress")
+        host = sites.muster("where", "ingress").split()[0]
+        next(node for node in sites.cluster.nodes if node.name == host).kill_host()
+        assert list(map(sites.serial, names)) == serials
+        assert log.read_text().count("Added order") == 1
+
+
+def test_a_certificate_is_renewed_without_visitors_and_a_failure_is_shown(make_cluster, tmp_path):
+    sites = Sites(make_cluster(1))
+    with pebble(sites, tmp_path, 21) as (acme, _):
+        sites.enable(*acme)
+        sites.run("shop", 18000)
+        first = sites.until_route("shop.test", lambda row: row.expires).expires
+        sites.until_route("shop.test", lambda row: (row.expires or 0) > first)
+    problem = sites.until_route("shop.test", lambda row: ":14000" in row.problem).problem
+    assert problem.startswith("the certificate of shop.test")

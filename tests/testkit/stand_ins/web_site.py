@@ -1,0 +1,53 @@
+"""A web site for the tests of routes: `web_site.py NAME NETWORK PORT LEDGER`.
+
+On the host nN, it listens on NETWORK.N. It writes each POST into the ledger, and finishes its
+requests after SIGTERM. `/drop` closes the connection without a response, and `/echo` upgrades it.
+"""
+
+import hashlib
+import json
+import os
+import signal
+import sys
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+NAME, NETWORK, PORT, LEDGER = sys.argv[1:]
+NODE = os.environ["MUSTER_NODE"]
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+
+    def do_GET(self):
+        if self.path != "/echo":
+            self.reply(headers=dict(self.headers))
+            return
+        self.wfile.write(b"HTTP/1.1 101 OK\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n")
+        self.wfile.write(b"Sec-WebSocket-Accept: unchecked\r\n\r\n")
+        for line in self.rfile:
+            self.wfile.write(line)
+
+    def do_POST(self):
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        with busy:
+            with open(LEDGER, "a") as ledger:
+                ledger.write(f"{NAME} {self.path}\n")
+            self.close_connection |= self.path.startswith("/drop")
+            if not self.path.startswith("/drop"):
+                self.reply(digest=hashlib.sha256(body).hexdigest())
+
+    def reply(self, **fields):
+        body = json.dumps({"site": NAME, "node": NODE, **fields}).encode()
+        self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+
+
+busy = threading.Lock()
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+ThreadingHTTPServer.request_queue_size = 1024
+server = ThreadingHTTPServer((f"{NETWORK}.{NODE[1:]}", int(PORT)), Handler)
+threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+signal.sigwait([signal.SIGTERM])
+server.shutdown()
+server.socket.close()
+busy.acquire()
