@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from muster.health.page.live_view import LiveView
+from muster.health.page.collect import PageView
 from muster_protocol.control.health import HealthResult, HistoryResult, HostHealth, Series
 from muster_protocol.control.methods import EventItem, Problem
 from muster_protocol.control.programs import InstanceRow, ProgramRow, ProgramsResult
@@ -80,11 +80,11 @@ def _topology(names: list[str], lost: list[tuple[str, str]], silent: list[str]) 
     return TopologyResult(node="web1", members=rows, broken=broken)
 
 
-def healthy(hosts: int = 3) -> LiveView:
+def healthy(hosts: int = 3) -> PageView:
     """Nothing is wrong."""
     found = [a_host(number + 1, cpu=0.1 + 0.05 * number) for number in range(hosts)]
     names = [host.name for host in found]
-    return LiveView(
+    return PageView(
         wall=WALL,
         status=a_status(members_alive=hosts, members_total=hosts),
         health=HealthResult(hosts=found),
@@ -97,7 +97,7 @@ def healthy(hosts: int = 3) -> LiveView:
     )
 
 
-def degraded() -> LiveView:
+def degraded() -> PageView:
     """web3 is dead, and the disk of web2 is nearly full."""
     found = [a_host(1), a_host(2, **{"disk:/var": 0.975}), a_host(3, "failed")]
     dead = Problem(
@@ -108,7 +108,7 @@ def degraded() -> LiveView:
         what="the disk /var of web2 is 98 % full",
         next="see what is large, on web2: du -xh /var | sort -h | tail -20",
     )
-    return LiveView(
+    return PageView(
         wall=WALL,
         status=a_status(
             verdict="DEGRADED", reason=full.what, problems=[full, dead], members_alive=2,
@@ -133,7 +133,7 @@ def degraded() -> LiveView:
     )  # fmt: skip
 
 
-def split() -> LiveView:
+def split() -> PageView:
     """web1 and web2 are cut off from the other three of five hosts."""
     found = [a_host(number, "alive" if number < 3 else "failed") for number in range(1, 6)]
     found = [host if host.name != "web1" else _follower(host) for host in found]
@@ -141,7 +141,7 @@ def split() -> LiveView:
         what="2 of 5 voters in reach, 3 needed",
         next="check web3, web4, web5 and the network",
     )
-    return LiveView(
+    return PageView(
         wall=WALL,
         status=a_status(
             verdict="NOT QUORATE", reason=cut.what, problems=[cut], members_alive=2,

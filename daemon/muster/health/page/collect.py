@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Final
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, Protocol
 
+import msgspec
 import trio
 
+from muster.base.world import Clock
 from muster.health.page.live_view import LiveView, gauges
 from muster_protocol.control.bases import NoParams, Params
 from muster_protocol.control.health import HealthResult, HistoryParams
-from muster_protocol.control.methods import EventItem, StatusResult
-from muster_protocol.control.programs import DataParams, ProgramsParams
+from muster_protocol.control.methods import EventItem
+from muster_protocol.control.programs import (
+    DataParams,
+    DataRow,
+    ProgramLogItem,
+    ProgramParams,
+    ProgramRow,
+    ProgramsParams,
+)
+from muster_protocol.control.rollouts import HistoryResult
 from muster_protocol.errors import MusterError
-
-CACHE_TTL_S: Final = 4.0
-"""How long a page is cached. An open page asks every 5 s, and the topology costs a handshake with
-each member."""
 
 REPLY_TIMEOUT_S: Final = 3.0
 """How long the page waits for other hosts. A request may take 10 s in all."""
@@ -26,34 +32,85 @@ HISTORY_S: Final = 6 * 3_600.0
 HISTORY_S_MIN: Final = 600.0
 POINTS: Final = 60
 SIGNS_MAX: Final = 16
-EVENTS: Final = 12
 EVENTS_READ: Final = 200
 
+LOSS_EVENTS: Final = ("program.moved", "program.started")
+"""The types of the events that can report lost writes."""
 
-async def collect_view(
-    ask: Callable[[str, Params], Awaitable[Any]],
-    move_on_after: Callable[[float], contextlib.AbstractContextManager[object]],
-    *,
-    wall: float,
-    status: StatusResult,
-    events: Iterable[EventItem],
-) -> LiveView:
-    """`ask` answers a control request. `events`: `EVENTS_READ` of them, the newest first. If a
-    request is refused, or gets no reply in time, the page says that its data is not known."""
-    results: dict[str, Any] = {}
+LOSS_SHOWN_S: Final = 24 * 3_600.0
+"""How long lost writes stay at the top: a failover at night is still there on the next day."""
 
-    async def call(name: str, method: str, params: Params) -> None:
-        with move_on_after(REPLY_TIMEOUT_S), contextlib.suppress(MusterError):
-            results[name] = await ask(method, params)
 
+class Source(Protocol):
+    """The cluster, as one viewer may see it. Errors: MusterError, for all methods."""
+
+    async def ask(self, method: str, params: Params) -> Any:
+        """Answer a control request."""
+
+    async def events(self, *, losses_since: float) -> list[EventItem]:
+        """The newest `EVENTS_READ` events, and the `LOSS_EVENTS` since a wall time."""
+
+    async def output(self, name: str, /) -> Sequence[ProgramLogItem] | str:
+        """The newest lines of a program, or why the viewer may not read them."""
+
+
+class PageView(LiveView, frozen=True, kw_only=True):
+    """What all pages are made from. `events`: the newest first."""
+
+    @property
+    def rows(self) -> list[ProgramRow]:
+        """The programs, as far as they are known."""
+        return self.programs.programs if self.programs is not None else []
+
+    def volume_of(self, name: str) -> DataRow | None:
+        volumes = self.data.programs if self.data is not None else ()
+        return next((volume for volume in volumes if volume.name == name), None)
+
+
+class ProgramDetails(msgspec.Struct, frozen=True, kw_only=True):
+    """What only the page of one program shows. `output`: as in `Source`. None: not known."""
+
+    history: HistoryResult | None = None
+    output: Sequence[ProgramLogItem] | str | None = None
+
+
+class _Replies:
+    """Gathers replies by name. If a request is refused, or gets no reply in time, its name is
+    missing, and the page says that its data is not known."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self.by_name: dict[str, Any] = {}
+
+    async def add(self, name: str, request: Callable[..., Awaitable[Any]], *args: object) -> None:
+        with self._clock.move_on_after(REPLY_TIMEOUT_S), contextlib.suppress(MusterError):
+            self.by_name[name] = await request(*args)
+
+
+async def collect_view(source: Source, clock: Clock) -> PageView:
+    """Errors: MusterError if the daemon itself does not answer."""
+    status = await source.ask("status", NoParams())
+    wall = clock.wall()
+    events = {each.number: each for each in await source.events(losses_since=wall - LOSS_SHOWN_S)}
+    replies = _Replies(clock)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(call, "programs", "programs.list", ProgramsParams())
-        nursery.start_soon(call, "data", "programs.data", DataParams())
-        nursery.start_soon(call, "topology", "topology", NoParams())
-        await call("health", "health", NoParams())
-        if "health" in results:
-            await call("history", "health.history", _history(results["health"], status.uptime_s))
-    return LiveView(wall=wall, status=status, events=_distinct(events), **results)
+        nursery.start_soon(replies.add, "programs", source.ask, "programs.list", ProgramsParams())
+        nursery.start_soon(replies.add, "data", source.ask, "programs.data", DataParams())
+        nursery.start_soon(replies.add, "topology", source.ask, "topology", NoParams())
+        await replies.add("health", source.ask, "health", NoParams())
+        if "health" in replies.by_name:
+            params = _history(replies.by_name["health"], status.uptime_s)
+            await replies.add("history", source.ask, "health.history", params)
+    newest_first = [events[number] for number in sorted(events, reverse=True)]
+    return PageView(wall=wall, status=status, events=newest_first, **replies.by_name)
+
+
+async def collect_details(source: Source, clock: Clock, name: str) -> ProgramDetails:
+    replies = _Replies(clock)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(replies.add, "output", source.output, name)
+        await replies.add("history", source.ask, "programs.history", ProgramParams(name=name))
+    return ProgramDetails(**replies.by_name)
 
 
 def _history(health: HealthResult, uptime_s: float) -> HistoryParams:
@@ -61,13 +118,3 @@ def _history(health: HealthResult, uptime_s: float) -> HistoryParams:
     shown = {gauge.sign: None for host in health.hosts for gauge in gauges(host)}
     last_s = min(max(uptime_s, HISTORY_S_MIN), HISTORY_S)
     return HistoryParams(signs=list(shown)[:SIGNS_MAX], last_s=last_s, points=POINTS)
-
-
-def _distinct(events: Iterable[EventItem]) -> list[EventItem]:
-    """The newest events, each type of each subject once: a program may fail all the time."""
-    newest: dict[tuple[str, str], EventItem] = {}
-    for event in events:
-        newest.setdefault((event.type, event.subject), event)
-        if len(newest) == EVENTS:
-            break
-    return list(newest.values())

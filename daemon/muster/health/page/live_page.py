@@ -1,9 +1,9 @@
-"""Serves the page. Its data is collected when a browser asks for the page."""
+"""Serves the page on loopback, where every user of the host can read it without a token."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any, Final, Protocol
 
 import trio
@@ -12,14 +12,15 @@ from muster.context import HostContext
 from muster.control.http import Page
 from muster.control.requests import Caller, Handler
 from muster.health.events.records import item_of
-from muster.health.page.collect import CACHE_TTL_S, EVENTS_READ, collect_view
-from muster.health.page.document import POLICY, document
-from muster.health.page.live_view import LiveView
-from muster_protocol.control.bases import NoParams, Params
+from muster.health.page.cache import PageCache
+from muster.health.page.collect import EVENTS_READ, LOSS_EVENTS
+from muster_protocol.control.bases import Params
+from muster_protocol.control.methods import EventItem
 from muster_protocol.health.events import Event
 
 NOBODY: Final = Caller(pid=0, uid=0, gid=0)
-"""The page calls only methods that read, and these ignore who calls them."""
+"""The page calls only methods that read. Of a declaration, it never shows the command, the
+variables or the files."""
 
 
 class PageContext(HostContext, Protocol):
@@ -30,32 +31,27 @@ class PageContext(HostContext, Protocol):
 
 
 class LivePage:
-    """The page of one node, the same for all browsers."""
+    """The pages of one node, the same for all browsers. It is their `Source`."""
 
     def __init__(self, node: PageContext, handlers: Mapping[str, Handler]) -> None:
         self._node = node
-        self._clock = node.clock
         self._handlers = handlers
-        self._lock = trio.Lock()
-        self._cached: tuple[Page, float] | None = None
-        """The newest page, and when it expires."""
+        self._cache = PageCache(node.clock)
 
-    async def get(self) -> Page:
-        """The page. Browsers that ask while it is being made get the same one."""
-        async with self._lock:
-            if self._cached is None or self._clock.now() >= self._cached[1]:
-                body = document(await self._current_view()).encode(errors="replace")
-                page = Page(200, "text/html; charset=utf-8", body, policy=POLICY)
-                self._cached = page, self._clock.now() + CACHE_TTL_S
-            return self._cached[0]
+    async def get(self, query: str) -> Page:
+        return await self._cache.get(self, query)
 
-    async def _current_view(self) -> LiveView:
-        status = await self._ask("status", NoParams())
-        events = [*map(item_of, islice(self._node.events(), EVENTS_READ))]
-        wall = self._clock.wall()
-        return await collect_view(
-            self._ask, self._clock.move_on_after, wall=wall, status=status, events=events
-        )
-
-    async def _ask(self, method: str, params: Params) -> Any:
+    async def ask(self, method: str, params: Params) -> Any:
         return await self._handlers[method](params, NOBODY)
+
+    async def events(self, *, losses_since: float) -> list[EventItem]:
+        stored = self._node.events()
+        found = list(islice(stored, EVENTS_READ))
+        older = takewhile(lambda event: event.wall >= losses_since, stored)
+        while batch := list(islice(older, EVENTS_READ)):
+            found += [event for event in batch if event.type in LOSS_EVENTS]
+            await trio.lowlevel.checkpoint()
+        return [item_of(event) for event in found]
+
+    async def output(self, _name: str) -> str:
+        return "Every user of this host can read this page, so it shows no output."

@@ -1,0 +1,81 @@
+"""Finds what users notice: services that do not serve, and writes that were lost.
+
+The list of problems gives a start or a failover time before it counts as an error, so that nobody
+is alerted in vain. Users notice it at once, so the page decides by the state of the instances.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from muster.health.page.collect import LOSS_SHOWN_S, PageView
+from muster_protocol.control.methods import EventItem
+from muster_protocol.control.programs import InstanceRow, ProgramRow
+from muster_protocol.programs.reasons import LOADS, Code, code_of
+from muster_protocol.scheduler.progress_notes import reworded
+
+NOT_SERVING: Final = (Code.UNRESPONSIVE, Code.UNHEALTHY, *LOADS)
+"""With these notes, an instance serves nobody although its state is `running`."""
+
+
+class Outage(msgspec.Struct, frozen=True):
+    """A service that should serve, and does not. `is_partial`: a part of it still does."""
+
+    name: str
+    reason: str
+    is_partial: bool = False
+
+    @property
+    def words(self) -> str:
+        return "is partly down" if self.is_partial else "is down"
+
+
+def serves(instance: InstanceRow) -> bool:
+    return instance.state == "running" and code_of(instance.reason) not in NOT_SERVING
+
+
+def outages(view: PageView) -> dict[str, Outage]:
+    """By program. Jobs have none, and neither has a program that a user has stopped."""
+    return {row.name: outage for row in view.rows if (outage := _outage(row))}
+
+
+def _outage(row: ProgramRow) -> Outage | None:
+    program = row.program
+    if program is None or not program.is_wanted or program.task.once:
+        return None
+    idle = [instance for instance in row.copies if not serves(instance)]
+    if len(idle) == len(row.copies):
+        return Outage(row.name, _why_idle(idle[0]) if idle else "it has no instance")
+    if row.rollout is not None and row.rollout.is_gated:
+        return Outage(row.name, f"version {row.rollout.number} gets no clients until it is healthy")
+    if idle and program.keyed:  # no other instance answers for these shards
+        return Outage(row.name, _why_idle(idle[0]), is_partial=True)
+    return None
+
+
+def _why_idle(instance: InstanceRow) -> str:
+    where = f"on {instance.node}" if instance.node else ""
+    state = " ".join(filter(None, ("" if instance.state == "running" else instance.state, where)))
+    if code_of(instance.reason) is Code.AWAITS_HEALTH:  # a check fails during each normal start
+        return f"{state}: waiting for its health check"
+    note = reworded(instance.reason, pulling=instance.pulling)
+    return f"{state}: {note}" if note else state
+
+
+def lost_period(event: EventItem) -> tuple[float, float] | None:
+    """When a program made the writes that it lacks since this event; None if it lacks none."""
+    since, until = event.data.get("lost_since"), event.data.get("lost_until")
+    if isinstance(since, int | float) and isinstance(until, int | float):
+        return since, until
+    return None
+
+
+def recent_losses(view: PageView) -> dict[tuple[str, float, float], EventItem]:
+    """The events that report lost writes, by program and period, the newest first."""
+    return {
+        (event.subject, *period): event
+        for event in view.events
+        if (period := lost_period(event)) and view.wall - event.wall <= LOSS_SHOWN_S
+    }

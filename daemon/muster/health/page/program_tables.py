@@ -1,0 +1,94 @@
+"""The overview's tables of programs, and the cells that a program's own page shows, too."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import Final
+
+from muster.health.page.collect import PageView
+from muster.health.page.live_view import FIGURES, figures
+from muster.health.page.markup import Html, join, tag
+from muster.health.page.outages import outages, serves
+from muster.health.page.widgets import NO_LEADER, dim, marked, program_link, records, section
+from muster_protocol.control.programs import InstanceRow, ProgramRow
+from muster_protocol.units import format_duration
+
+TONES: Final = {
+    **dict.fromkeys(("running", "done", "scheduled", "healthy"), "good"),
+    **dict.fromkeys(("failed", "rolled-back"), "bad"),
+}
+"""The colours of the states of instances, members and versions. All others are a warning."""
+
+
+def programs(view: PageView) -> Html:
+    """Programs and agents, and where they run. Those that do not work come first."""
+    title = "Programs and agents" if "agent" in map(kind_of, view.rows) else "Programs"
+    if not view.rows:
+        return section(title, tag("p", NO_LEADER if view.programs is None else "None."))
+    first = {*outages(view), *(row.name for row in view.rows if row.state in ("failed", "waiting"))}
+    rows = []
+    for row in sorted(view.rows, key=lambda row: row.name not in first):
+        alike: dict[Html, list[str]] = {}
+        for instance in row.copies:
+            alike.setdefault(instance_state(row, instance), []).append(instance.node)
+        version = str(row.program.number) if row.program is not None else ""
+        for state, nodes in alike.items():
+            where = [", ".join(filter(None, nodes)), entrances(row), _replica(row, view)]
+            rows.append([program_link(row.name), kind_of(row), version, state, *where])
+    headings = ["Name", "Kind", "Version", "State", "Host", "Reached at", "Newest replica"]
+    return section(title, records(headings, rows, title))
+
+
+def _replica(row: ProgramRow, view: PageView) -> str:
+    """Where the newest replica of a program's volume is, and how old."""
+    volume = view.volume_of(row.name)
+    if volume is None:
+        return ""
+    replicas = [host for host in volume.hosts if host.wall and not host.is_original]
+    if not replicas:
+        return marked("warn", "none")
+    return f"{replicas[0].node}, {format_duration(max(0.0, view.wall - replicas[0].wall))} old"
+
+
+def usage(view: PageView) -> Html:
+    """The restarts and resources of programs, and the calls of agents."""
+    rows = [
+        [program_link(row.name), *figure_cells(placed)]
+        for row in view.rows
+        if (placed := [instance for instance in row.copies if instance.node])
+    ]
+    return section("Usage", records(["Name", *FIGURES], rows, "usage")) if rows else join()
+
+
+def figure_cells(instances: Sequence[InstanceRow]) -> list[str]:
+    """The cells below `FIGURES`. One without a value is empty, so that its column can go."""
+    return ["" if cell == "-" else cell for cell in figures(instances)]
+
+
+def entrances(row: ProgramRow) -> str:
+    """Where users reach a program."""
+    return row.program.task.address if row.program is not None else ""
+
+
+def kind_of(row: ProgramRow) -> str:
+    if row.program is None:
+        return "removed"
+    task = row.program.task
+    if task.agent or task.members:
+        return "agent" if task.agent else "group"
+    if task.unit:
+        return "service"
+    return "job" if task.once or row.program.cron else "program"
+
+
+def state_cell(state: str, note: str = "", *, is_impaired: bool = False) -> Html:
+    return join(marked("warn" if is_impaired else TONES.get(state, "warn"), state), dim(note))
+
+
+def instance_state(row: ProgramRow, instance: InstanceRow) -> Html:
+    note = instance.note
+    if not note and row.next_wall is not None:
+        note = f"next run {datetime.fromtimestamp(row.next_wall, UTC):%Y-%m-%d %H:%M} UTC"
+    is_impaired = instance.state == "running" and not serves(instance)
+    return state_cell(instance.state, note, is_impaired=is_impaired)
