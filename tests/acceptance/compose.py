@@ -40,6 +40,7 @@ SAME = {
 }
 SAME_SETS = {"cap_add": "cap-add", "cap_drop": "cap-drop", "security_opt": "security-opt"}
 WITHOUT_EFFECT = ("expose", "profiles")
+OWN_NETWORKS = {"host", "none"}
 
 Table = dict[str, Any]
 Comparison = tuple[str, object, object]
@@ -133,7 +134,8 @@ class Comparer:
     def all(self) -> Iterator[Comparison]:
         services = self.expected["services"]
         yield "name", self.expected["name"], self.name
-        yield "network", "private", self.group["network"]
+        modes = {each.get("network_mode") for each in services.values()}
+        yield "network", "private" if modes - OWN_NETWORKS else None, self.group.get("network")
         yield "services", sorted(services), sorted(self.members)
         for name in sorted(services.keys() & self.members.keys()):
             service = {key: value for key, value in services[name].items() if value is not None}
@@ -148,7 +150,10 @@ class Comparer:
             for other, other_path in sorted(self.places):
                 nested = other.startswith(f"{source}/"), other_path.startswith(f"{path}/")
                 yield f"{other} is in {source}", *nested
-        networks = {each for service in services.values() for each in service["networks"]}
+        joined = [
+            each for each in services.values() if each.get("network_mode") not in OWN_NETWORKS
+        ]
+        networks = {each for service in joined for each in service.get("networks", ["default"])}
         yield "merged networks are noted", len(networks) > 1, "are one now" in " ".join(self.notes)
 
     def plain(self, _name: str, service: Table, member: Table) -> Iterator[Comparison]:
@@ -173,17 +178,25 @@ class Comparer:
         names = {name, service.pop("container_name", name)}
         if not self.is_noted(name, "`hostname`"):
             names.add(service.get("hostname", name))
-        for network in service.pop("networks").values():
+        for network in service.pop("networks", {}).values():
             names.update((network or {}).get("aliases", ()))
             yield "options of a network", set(), set(network or ()) - {"aliases"}
         for other in self.expected["services"].values():
             links = (link.split(":") for link in other.get("links", ()))
             names.update(link[-1] for link in links if link[0] == name)
         service.pop("links", None)
+        if service.get("network_mode") in OWN_NETWORKS:
+            names = {name}
+            yield "network_mode", service.pop("network_mode"), member.pop("network", None)
+            yield "ports are noted", bool(service.pop("ports", ())), self.is_noted(name, "`ports`")
         yield "names", names, {member.pop("name"), *member.pop("alias", ())}
 
     def limits(self, name: str, service: Table, member: Table) -> Iterator[Comparison]:
         deploy = service.pop("deploy", {})
+        policy = deploy.get("restart_policy", {})
+        if policy:
+            condition = policy["condition"]
+            service["restart"] = {"none": "no", "any": "always"}.get(condition, condition)
         resources = deploy.get("resources", {})
         limits = resources.get("limits", {})
         memory = service.pop("mem_limit", limits.get("memory", 0))
@@ -192,8 +205,14 @@ class Comparer:
         yield "pids", service.pop("pids_limit", limits.get("pids", 0)), member.pop("pids-limit", 0)
         yield "shm_size", int(service.pop("shm_size", 0)), size(member.pop("shm-size", None))
         yield "replicas", deploy.get("replicas", 1), 1
-        for key, value in (deploy | resources).items():
-            if value and key not in ("resources", "limits", "replicas"):
+        for key, value in (deploy | resources | policy).items():
+            if value and key not in (
+                "resources",
+                "limits",
+                "replicas",
+                "restart_policy",
+                "condition",
+            ):
                 yield f"deploy.{key} is noted", True, self.is_noted(name, key)
         grace = service.pop("stop_grace_period", "10s")
         yield "stop_grace_period", seconds(grace), seconds(member.pop("stop-after"))
@@ -208,29 +227,39 @@ class Comparer:
     def health(self, name: str, service: Table, member: Table) -> Iterator[Comparison]:
         check = service.pop("healthcheck", {})
         kind, *words = check.get("test", [""])
-        if not check or check.get("disable") or kind == "NONE":
+        if check.get("disable") or kind == "NONE":
             return
-        if not kind or member.get("once"):
-            yield "an ignored check is noted", True, self.is_noted(name, "`healthcheck` is ignored")
+        if member.get("once"):
+            is_noted = self.is_noted(name, "`healthcheck` is ignored")
+            yield "an ignored check is noted", bool(check), is_noted
             return
         command = ["/bin/sh", "-c", *words] if kind == "CMD-SHELL" else words
-        yield "health", {"command": command}, member.pop("health", None)
+        yield "health", {"command": command} if kind else "image", member.pop("health", None)
+        if kind:
+            check = {"interval": "30s", "timeout": "30s", "retries": 3} | check
         for key in ("interval", "timeout"):
-            yield key, seconds(check.get(key, "30s")), seconds(member.pop(f"health-{key}", ""))
-        yield "retries", check.get("retries", 3), member.pop("health-failures", None)
+            yield key, seconds(check.get(key, "")), seconds(member.pop(f"health-{key}", ""))
+        yield "retries", check.get("retries"), member.pop("health-failures", None)
         period_s = max(60, seconds(check.get("start_period", "")))
         yield "start_period", period_s, seconds(member.pop("health-start-period", "60s"))
         yield "restarts by a check are noted", True, self.is_noted(name, "`healthcheck`")
 
     def mounts(self, name: str, service: Table, member: Table) -> Iterator[Comparison]:
         wanted = service.pop("volumes", [])
+        secrets = set()
         for section, directory in (("secrets", "/run/secrets"), ("configs", "/")):
             for each in service.pop(section, ()):
                 source = self.expected[section][each["source"]]["file"]
                 target = os.path.join(directory, each.get("target", each["source"]))
+                if section == "secrets" and not self.is_noted(name, f"{target} is NOT secret"):
+                    secrets.add((target, source))
+                    continue
                 wanted.append(
                     {"type": "bind", "source": source, "target": target, "read_only": True}
                 )
+        pairs = (each.split("=", 1) for each in member.pop("secret", ()))
+        found = {(f"/run/secrets/{key}", str(self.project / path)) for key, path in pairs}
+        yield "secrets", secrets, found
         tmpfs = set(service.pop("tmpfs", ()))
         for each in [each for each in wanted if each["type"] == "tmpfs"]:
             wanted.remove(each)
@@ -292,7 +321,10 @@ class Comparer:
         restart = service.pop("restart", "")
         is_once = member.pop("once", False)
         yield "once", "service_completed_successfully" in conditions, is_once
-        yield "restart", None if is_once else "alone", member.pop("restart", None)
+        policy = {"always": "alone", "unless-stopped": "alone", "no": "no"}.get(
+            restart, "on-failure"
+        )
+        yield "restart", None if is_once else policy, member.pop("restart", None)
         if is_once or restart not in ("always", "unless-stopped"):
             yield "restart is noted", True, self.is_noted(name, "`restart`")
         awaits = member.pop("await-health", True)

@@ -31,7 +31,7 @@ def test_the_judge_misses_no_line_of_a_member(tmp_path: Path) -> None:
     text = muster("import-compose", str(project / "compose.yaml"), environ=compose.SHELL).out
     assert not compose.differences(project, expected, text)
     lines = text.splitlines()
-    required = ("name =", "image =", "stop-after =", "[", "]")
+    required = ("name =", "image =", "stop-after =", "[", "]", "#")
     start = next(at for at, line in enumerate(lines) if line.startswith("[["))
     removable = [
         at

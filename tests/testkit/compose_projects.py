@@ -34,7 +34,7 @@ SCALARS = (
 WORDS = ("run", "--a=b", "'c d'", '"e f"', r"g\ h", r'"i\"j"', "''", r"'k\n'", r"l\t", "$$M", "#n")
 
 OPTIONS: dict[str, tuple[Any, ...]] = {
-    "restart": ("always", "unless-stopped", "on-failure:3", "on-failure"),
+    "restart": ("always", "unless-stopped", "on-failure:3", "on-failure", "no"),
     "user": ("999", "app:app"),
     "working_dir": ("/app",),
     "init": (True, False, "true"),
@@ -50,6 +50,9 @@ OPTIONS: dict[str, tuple[Any, ...]] = {
     "deploy": (
         {"resources": {"limits": {"memory": "300M", "cpus": "0.5", "pids": 99}}},
         {"resources": {"limits": {"memory": "1000001"}, "reservations": {"memory": "9M"}}},
+        {"restart_policy": {"condition": "none"}},
+        {"restart_policy": {"condition": "on-failure", "max_attempts": 3}},
+        {"restart_policy": {"condition": "any"}},
     ),
     "labels": ({"a": "b"}, ["a=b"]),
     "logging": ({"driver": "none"},),
@@ -59,8 +62,13 @@ OPTIONS: dict[str, tuple[Any, ...]] = {
         {"test": ["CMD", "ready"], "retries": 9, "timeout": "1500ms", "start_period": "5s"},
         {"test": ["CMD-SHELL", "ready -q"]},
         {"interval": "5s"},
+        {"disable": True},
     ),
-    "secrets": (["key"], [{"source": "key", "target": "other"}]),
+    "secrets": (
+        ["key"],
+        [{"source": "key", "target": "other"}],
+        [{"source": "key", "target": "/etc/key"}],
+    ),
     "configs": (["conf"], [{"source": "conf", "target": "/etc/other.conf"}]),
     "networks": (["front"], ["front", "back"], {"back": None}),
 }
@@ -166,6 +174,8 @@ def service(rng: random.Random, number: int, *, is_first: bool) -> str:
         other = (number - 1) if rng.random() < 0.5 else None
         wait = {f"s{other}": {"condition": rng.choice(conditions)}}
         keys |= {"links": [f"s0:old{number}"]} if other is None else {"depends_on": wait}
+    if number and "networks" not in keys and rng.random() < 0.2:
+        keys["network_mode"] = rng.choice(("host", "none", "bridge"))
     text = f"  s{number}:\n"
     if is_first:
         images = (

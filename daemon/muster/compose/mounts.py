@@ -10,6 +10,7 @@ import msgspec
 
 from muster.compose import values
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.rules.paths import is_in
 
 NO_EFFECT: Final = ("rw", "cached", "delegated", "consistent", "rprivate")
 """The defaults, and options for macOS."""
@@ -42,6 +43,11 @@ class Paths(msgspec.Struct, frozen=True):
                 raise UsageError(f"{path}: HOME is not set")
             path = f"{self.home}/{path[1:]}"
         return os.path.normpath(os.path.join(self.directory, path))
+
+
+def shown_path(path: str, directory: str) -> str:
+    """Relative to the project's directory, where the declaration is saved."""
+    return f"./{os.path.relpath(path, directory)}" if is_in(path, directory) else path
 
 
 def mount(value: Any, paths: Paths) -> Mount:

@@ -14,11 +14,21 @@ from muster.compose.report import Report
 from muster.compose.services import COMPLETED, HEALTHY, Service
 from muster_protocol.programs.records import START_GRACE_S
 
-UNCLEAR_END: Final = (
-    '"no" does not tell whether it ends, and a wrong guess would keep the group down. If it keeps '
-    "running, write `restart: always`. If it ends, let another service depend on it with "
-    f"`condition: {COMPLETED}`"
-)
+POLICIES: Final = {
+    "always": "alone",
+    "unless-stopped": "alone",
+    "on-failure": "on-failure",
+    "no": "no",
+    "": "on-failure",
+}
+"""The `restart` of a member, by that of its service. A service without one may be a server, which
+should survive a crash, or a one-shot task, which must not run in a loop."""
+
+RESTART_NOTES: Final = {
+    "": "it is missing, and becomes `on-failure`. Compose would not restart it after a crash",
+    "no": "it stays down after a crash. It runs again at each start of the group, as in a failover",
+    "on-failure": "after a success, it runs again at each start of the group, as in a failover",
+}
 
 
 def in_start_order(services: list[Service], report: Report) -> list[Service]:
@@ -26,7 +36,7 @@ def in_start_order(services: list[Service], report: Report) -> list[Service]:
     awaited = []
     for service in services:
         conditions = [each.needs[service.name] for each in services if service.name in each.needs]
-        if _set_kind(service, conditions, report, is_alone=len(services) == 1):
+        if _set_kind(service, conditions, report):
             awaited.append(service)
     ordered: list[Service] = []
     pending = {service.name: service for service in services}
@@ -45,31 +55,31 @@ def in_start_order(services: list[Service], report: Report) -> list[Service]:
     return ordered
 
 
-def _set_kind(service: Service, conditions: list[str], report: Report, *, is_alone: bool) -> bool:
+def _set_kind(service: Service, conditions: list[str], report: Report) -> bool:
     """`conditions`: those of its dependents. Returns whether the next member waits for it."""
     table = service.table
-    serves = is_alone or service.ports or "health" in table or conditions
-    if service.restart == "no" and not serves:
-        report.refuse(f"{service.name}: restart", UNCLEAR_END)
     if COMPLETED in conditions:
         if HEALTHY in conditions:
             report.refuse(f"{service.name}: depends_on", "others wait for its health and its end")
         table["once"] = True
         what = "it runs at each start of the group, which fails if it does"
         report.note(f"`restart` becomes `once`: {what}", service.name)
-        for key in [key for key in table if key.startswith("health")]:
+        if service.has_healthcheck:
             report.note("`healthcheck` is ignored: the exit code counts", service.name)
+        for key in [key for key in table if key.startswith("health")]:
             del table[key]
         return True
-    table["restart"] = "alone"
-    if service.restart not in ("always", "unless-stopped"):
-        what = "it starts again whenever it ends. If it should end, write once = true instead"
-        report.ask(f"`restart` is as with `always`: {what}", service.name)
+    table["restart"] = POLICIES[service.restart]
+    if service.restart in RESTART_NOTES:
+        report.note(f"`restart`: {RESTART_NOTES[service.restart]}", service.name)
+    if table.get("health") == "image":
+        what = "the image's HEALTHCHECK runs, if it has one. Remove `health` where it does not fit"
+        report.note(f"`healthcheck`: {what}", service.name)
     if "health" in table:
         what = f"a failing one restarts the member, after a start period of {START_GRACE_S:.0f} s"
         report.note(f"`healthcheck`: {what} or more. Compose only marks it", service.name)
     elif HEALTHY in conditions:
-        what = "`depends_on` cannot wait for the image's own health check: add `health`"
+        what = "`depends_on` cannot wait for a disabled health check: add `health`"
         report.ask(what, service.name)
     return "health" in table and HEALTHY in conditions
 

@@ -24,7 +24,7 @@ COMPLETED: Final = "service_completed_successfully"
 
 OF_ONE_HOST: Final = "it depends on one host: write a systemd unit for this service"
 REFUSED: Final = {
-    **dict.fromkeys(("network_mode", "devices", "gpus", "sysctls", "mac_address"), OF_ONE_HOST),
+    **dict.fromkeys(("devices", "gpus", "sysctls", "mac_address"), OF_ONE_HOST),
     **dict.fromkeys(("pid", "ipc", "uts", "userns_mode", "cgroup_parent"), OF_ONE_HOST),
     "extends": "it is not supported: import the output of `docker compose config`",
     "volumes_from": "it is not supported: name the volumes themselves",
@@ -45,11 +45,12 @@ IGNORED: Final = {
 NO_EFFECT: Final = ("expose", "profiles")
 """Members reach all ports of each other, as under Compose. Profiles have chosen the services."""
 
-UNENCRYPTED: Final = (
-    "`secrets` become entries of `file`, which are NOT secret: the cluster stores them "
-    "unencrypted, `--json` shows them, and each user in the container may read them. Instead, "
-    'give the group `secret.NAME = "FILE"`: that is encrypted, and is /run/secrets/NAME inside'
-)
+RESTART_CONDITIONS: Final = {
+    "any": "always",
+    "none": "no",
+    **{same: same for same in ("on-failure", "always", "unless-stopped", "no")},
+}
+"""The `restart` for each condition of `deploy.restart_policy`. Compose takes both vocabularies."""
 
 HEALTH_KEYS: Final = ("test", "interval", "timeout", "retries", "start_period", "start_interval")
 
@@ -151,12 +152,15 @@ def ports_of(value: Any) -> str:
 class Service:
     """`table` lacks what depends on the other services: mounts, names of ports, and the order.
     `needs`: the conditions of `depends_on`, by service. `links`: pairs of a service and an
-    alias."""
+    alias. `secrets`: those of `mounts` that Compose calls so."""
 
     def __init__(self, name: str, project: Project, report: Report) -> None:
         self.name = name
         self.table: dict[str, Any] = {"name": name, "image": "", "stop-after": "10s"}
+        self.table["health"] = "image"
+        self.has_healthcheck = False
         self.mounts: list[Mount] = []
+        self.secrets: list[Mount] = []
         self.ports: list[str] = []
         self.aliases: list[str] = []
         self.networks = ["default"]
@@ -189,6 +193,7 @@ class Service:
             "secrets": lambda value: self._granted("secrets", value),
             "configs": lambda value: self._granted("configs", value),
             "networks": self._networks,
+            "network_mode": self._network_mode,
             "container_name": lambda value: self.aliases.append(values.text(value)),
             "depends_on": self._dependencies,
             "links": self._links,
@@ -199,8 +204,9 @@ class Service:
         }
         if not self._given.get("image") and not {"build", "extends"} & self._given.keys():
             self._report.refuse(f"{self.name}: image", "it is missing")
-        # `environment` wins over `env_file`, and `deploy` is compared with the other limits.
-        for key in sorted(self._given, key=lambda key: key in ("environment", "deploy")):
+        # These override or are compared with what other keys have set.
+        last = ("environment", "deploy", "network_mode")
+        for key in sorted(self._given, key=lambda key: key in last):
             with self._report.at(f"{self.name}: {key}"):
                 if key in readers:
                     readers[key](self._given[key])
@@ -261,18 +267,20 @@ class Service:
             ["CMD-SHELL", str(test)] if isinstance(test, str) else values.texts(test) or [""]
         )
         if values.flag(given.get("disable", "false")) or kind == "NONE":
+            del self.table["health"]
             return
-        if not kind:
-            self._note("`healthcheck` is ignored: it has no `test`, and the image's is not run")
-            return
-        if kind not in ("CMD", "CMD-SHELL") or not words:
-            raise UsageError("test: a list is CMD or CMD-SHELL with a command, or NONE")
-        shell = ["/bin/sh", "-c"] if kind == "CMD-SHELL" else []
-        self.table["health"] = {"command": [*shell, *words]}
+        self.has_healthcheck = True
+        if kind:
+            if kind not in ("CMD", "CMD-SHELL") or not words:
+                raise UsageError("test: a list is CMD or CMD-SHELL with a command, or NONE")
+            shell = ["/bin/sh", "-c"] if kind == "CMD-SHELL" else []
+            self.table["health"] = {"command": [*shell, *words]}
+            self.table |= {"health-interval": "30s", "health-timeout": "30s", "health-failures": 3}
         for key in ("interval", "timeout"):  # to Docker, 0 is the default
-            time = _time(given.get(key, "0"))
-            self.table[f"health-{key}"] = "30s" if time == "0s" else time
-        self.table["health-failures"] = values.integer(given.get("retries", "0")) or 3
+            if values.seconds(given.get(key, "0")):
+                self.table[f"health-{key}"] = _time(given[key])
+        if retries := values.integer(given.get("retries", "0")):
+            self.table["health-failures"] = retries
         if values.seconds(given.get("start_period", "0")) > START_GRACE_S:
             self.table["health-start-period"] = _time(given["start_period"])
         if "start_interval" in given:
@@ -299,9 +307,9 @@ class Service:
             if not os.path.exists(entry["file"]):
                 raise UsageError(f"{entry['file']} does not exist")
             self.mounts.append(Mount("file", entry["file"], os.path.normpath(target), ("ro",)))
-        if section == "secrets":
-            self._report.ask(UNENCRYPTED, self.name)
-        else:
+            if section == "secrets":
+                self.secrets.append(self.mounts[-1])
+        if section == "configs":
             self._note("`configs` are plain files that each user in the container may read")
 
     def _networks(self, given: dict[str, Any]) -> None:
@@ -310,6 +318,27 @@ class Service:
             if not values.mapping(options).keys().isdisjoint(("ipv4_address", "ipv6_address")):
                 raise UsageError(f"{name}: a member has no fixed address: let others use its name")
             self.aliases += values.texts(values.fields(options, ("aliases",)).get("aliases"))
+
+    def _network_mode(self, value: Any) -> None:
+        mode = values.text(value)
+        if not mode:
+            return
+        if "networks" in self._given:
+            raise UsageError("it cannot be combined with `networks`: keep one")
+        if mode in ("bridge", "default"):
+            self._note("`network_mode` is ignored: the member is in the network of its group")
+            return
+        if mode not in ("host", "none"):
+            raise UsageError("expected host, none or bridge: members reach each other by name")
+        self.table["network"] = mode
+        self.networks = []
+        if self.ports:
+            self._note(f"`ports` is ignored with `network_mode: {mode}`, as by Docker")
+            self.ports = []
+        if mode == "host":
+            self._note(
+                "`network_mode`: muster does not know its ports: keep them free on each host"
+            )
 
     def _dependencies(self, given: dict[str, Any]) -> None:
         for name, options in given.items():
@@ -327,9 +356,22 @@ class Service:
             self.links.append((name, alias or name))
 
     def _restart(self, value: Any) -> None:
-        self.restart = {"false": "no"}.get(values.text(value), value)
-        if not re.fullmatch(r"|no|always|unless-stopped|on-failure(:[0-9]+)?", self.restart):
+        policy = {"false": "no"}.get(values.text(value), value)
+        if not re.fullmatch(r"|no|always|unless-stopped|on-failure(:[0-9]+)?", policy):
             raise UsageError("expected no, always, on-failure or unless-stopped")
+        self.restart, _, attempts = policy.partition(":")
+        if attempts:
+            self._note("`restart`: the number of attempts is ignored")
+
+    def _restart_policy(self, value: Any) -> None:
+        """It wins over `restart`, as in Compose."""
+        given = values.fields(value, ("condition", "delay", "max_attempts", "window"))
+        condition = values.text(given.pop("condition", "any"))
+        if condition not in RESTART_CONDITIONS:
+            raise UsageError("restart_policy: expected the condition none, on-failure or any")
+        self.restart = RESTART_CONDITIONS[condition]
+        for key in given:
+            self._note(f"`deploy.restart_policy.{key}` is ignored")
 
     def _replicas(self, value: Any) -> None:
         if values.integer(value) != 1:
@@ -340,9 +382,11 @@ class Service:
             raise UsageError(OF_ONE_HOST)
 
     def _deploy(self, value: Any) -> None:
-        ignored = ("mode", "labels", "restart_policy", "placement", "update_config")
-        given = values.fields(value, ("resources", "replicas", "rollback_config", *ignored))
+        ignored = ("mode", "labels", "rollback_config", "placement", "update_config")
+        given = values.fields(value, ("resources", "replicas", "restart_policy", *ignored))
         self._replicas(given.pop("replicas", "1"))
+        if "restart_policy" in given:
+            self._restart_policy(given.pop("restart_policy"))
         resources = values.fields(given.pop("resources", None), ("limits", "reservations"))
         if values.fields(resources.get("reservations"), ("memory", "cpus")):
             self._note(f"`deploy.resources.reservations` is ignored: {NO_SCHEDULING}")

@@ -14,6 +14,7 @@ from muster.compose import values
 from muster.compose.order import in_start_order
 from muster.compose.project import Project
 from muster.compose.report import Report
+from muster.compose.secret_files import place_secrets
 from muster.compose.services import Service
 from muster.compose.storage import Storage
 from muster.scheduler.commands.declaring import declared, from_table
@@ -61,13 +62,16 @@ def stack_of(
     _set_aliases(services, report)
     services = in_start_order(services, report)
     _name_ports(services)
+    secret_bytes = sum(place_secrets(service, project.directory, report) for service in services)
     storage = Storage(project, data, report)
-    storage.place(services, file_bytes_max=_free_bytes(services, data))
+    storage.place(services, file_bytes_max=_free_bytes(services, data) - secret_bytes)
     for service in services:
         _check_member(service, project, context, report)
     report.end_if_refused()
     table: dict[str, Any] = {"data": data} if storage.is_used else {}
-    table |= {"network": "private", "members": [service.table for service in services]}
+    if any(service.networks for service in services):
+        table["network"] = "private"
+    table["members"] = [service.table for service in services]
     commands = [f"{storage.compose} stop"]
     if storage.is_used:
         commands += [f"mkdir -p {shlex.quote(data)}", *storage.commands]
@@ -139,13 +143,14 @@ def _set_aliases(services: list[Service], report: Report) -> None:
         if name in by_name:
             by_name[name].aliases.append(alias)
     owners = {service.name.lower(): service.name for service in services}
-    for service in services:
+    connected = [service for service in services if service.networks]
+    for service in connected:
         for alias in filter(None, service.aliases):
             if alias.lower() not in owners:
                 service.table.setdefault("alias", []).append(alias)
             if (owner := owners.setdefault(alias.lower(), service.name)) != service.name:
                 report.refuse(f"{service.name}: aliases", f"{alias} is also a name of {owner}")
-    for service in services:
+    for service in connected:
         hostname = service.table.get("hostname", service.name)
         if hostname.lower() not in owners:
             service.table.setdefault("alias", []).append(hostname)
@@ -195,7 +200,9 @@ def _program(name: str, table: dict[str, Any], project: Project, context: Contex
     """Errors: UsageError if `muster apply` would refuse it."""
     try:
         fields = declared(name, from_table(table), context, directory=project.directory)
-        return completed(fields["program"], name=name, files=(), size=0)
+        secrets = fields["secrets"]
+        size = sum(map(len, secrets.values()))
+        return completed(fields["program"], name=name, files=tuple(sorted(secrets)), size=size)
     except UsageError as error:
         names = [member["name"] for member in table["members"]]
         reason = re.sub(r"^member ([0-9]+)", lambda match: names[int(match[1]) - 1], str(error))

@@ -5,12 +5,14 @@ from __future__ import annotations
 import math
 import textwrap
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from muster.compose.project import Project
 from muster.compose.stack import Stack
 from muster.scheduler.commands.table_text import entries
+from muster_protocol.programs.images import repository
+from muster_protocol.programs.ports import published
 from muster_protocol.programs.privileges import privileges
 from muster_protocol.programs.records import DataRules
 from muster_protocol.programs.rollouts import deadline_s
@@ -19,12 +21,14 @@ from muster_protocol.text import toml_comment, toml_key
 WIDTH: Final = 100
 
 ALWAYS: Final = (
-    "the HEALTHCHECK of an image is not run",
     "a VOLUME of an image is emptied at each restart, unless something is mounted there",
     "Podman's defaults apply: 2048 processes, and no capability NET_RAW, MKNOD or AUDIT_WRITE",
     "DNS knows the members only by their names and aliases, and is not at 127.0.0.11",
 )
 """Differences that depend on the images, which an import does not see."""
+
+WEB_PORTS: Final = (80, 3000, 5000, 8000, 8080)
+"""A server on one of these ports probably speaks plain HTTP."""
 
 KEY_ORDER: Final = ("name", "image", "entrypoint", "command", "once", "restart", "alias")
 
@@ -40,10 +44,21 @@ def stack_text(stack: Stack, project: Project, notes: list[str]) -> str:
         variables = member.get("env", {})
         others = {key: value for key, value in member.items() if key != "env"}
         lines += ["", f"[[{name}.members]]", *entries(first | others)]
+        lines += _route_hint(member.get("port", {}).values())
         lines += [f"env.{line}" for line in entries(variables)]
     text = "\n".join(lines) + "\n"
     assert tomllib.loads(text) == {stack.name: stack.table}  # so the text is what was checked
     return text
+
+
+def _route_hint(ports: Iterable[str]) -> list[str]:
+    for port in filter(None, map(published, ports)):
+        if port.protocol == "tcp" and (port.inside[0] in WEB_PORTS or port.outside[0] in WEB_PORTS):
+            return [
+                "# For HTTPS by host name, a route can replace this port (see `muster ingress`):",
+                f'# route = ["www.example.org:{port.inside[0]}"]',
+            ]
+    return []
 
 
 def _paragraph(text: str, mark: str = "") -> list[str]:
@@ -61,10 +76,12 @@ def _paragraph(text: str, mark: str = "") -> list[str]:
 def _head(stack: Stack, project: Project, notes: list[str]) -> Iterator[str]:
     yield from _paragraph(f"Imported from {', '.join(project.files)}.")
     yield from _paragraph("It holds all variables in clear text, also passwords: keep it private.")
-    if any(member.files for member in stack.program.task.members):
+    task = stack.program.task
+    if task.secrets or any(member.files for member in task.members):
         yield from _paragraph(
-            f"Save it in {project.directory}: the paths of `file` begin there. `muster apply` "
-            "reads these files, and a change is a new version. They lose their owner and mode."
+            f"Save it in {project.directory}: the paths of `file` and `secret` begin there. "
+            "`muster apply` reads these files, and a change is a new version. They lose their "
+            "owner and mode."
         )
     yield from ("#", "# Differences from Compose:")
     for note in notes:
@@ -87,11 +104,19 @@ def _head(stack: Stack, project: Project, notes: list[str]) -> Iterator[str]:
 def _allowed(stack: Stack) -> dict[str, list[str]]:
     containers = [each.container for each in stack.program.task.members if each.container]
     allowed = {
-        "images": [each.image for each in containers],
+        "images": [pattern for each in containers for pattern in _image_patterns(each.image)],
         "privileges": [name for each in containers for name in privileges(each)],
         "data": list(stack.program.task.volume),
     }
     return {key: sorted(set(values)) for key, values in allowed.items() if values}
+
+
+def _image_patterns(image: str) -> list[str]:
+    """They allow the image and its later versions, but no other repository."""
+    name = repository(image)
+    if image == name:
+        return [name, f"{name}:*"]
+    return [f"{name}@*" if image.startswith(f"{name}@") else f"{name}:*"]
 
 
 def _suggestions(stack: Stack) -> Iterator[str]:

@@ -19,7 +19,7 @@ import stat
 from typing import Any, Final
 
 from muster.compose import values
-from muster.compose.mounts import Mount
+from muster.compose.mounts import Mount, shown_path
 from muster.compose.project import Project
 from muster.compose.report import Report
 from muster.compose.services import Service
@@ -164,18 +164,13 @@ class Storage:
         return values.text(given.get("name") or f"{self._project.name}_{volume}")
 
     def _file(self, service: str, mount: Mount) -> str:
-        source = self._shown(mount.source)
+        source = shown_path(mount.source, self._project.directory)
         if "ro" not in mount.options:
             how = "if the service writes it, move it into a directory, and mount that instead"
             self._report.ask(f"`volumes`: {source} is read-only now: {how}", service)
         if os.path.isdir(mount.source):
             self._report.note(f"`volumes`: {source} has only the files of the last apply", service)
         return source
-
-    def _shown(self, path: str) -> str:
-        """Relative to the project, where the declaration is saved."""
-        directory = self._project.directory
-        return f"./{os.path.relpath(path, directory)}" if is_in(path, directory) else path
 
     def _path(self, service: str, mount: Mount) -> str:
         """Errors: UsageError if it cannot be copied."""
@@ -191,7 +186,7 @@ class Storage:
             raise UsageError(f"{source} holds the data directory: name another one with --data")
         self.is_used = True
         path = os.path.normpath(f"{self.data}/{below}")
-        shown = self._shown(source)
+        shown = shown_path(source, directory)
         if not os.path.exists(source):
             what = f"counts as an empty directory: if the old host has it, copy it to {path}"
             self._report.ask(f"`volumes`: {shown} is not here, and {what}", service)

@@ -8,6 +8,7 @@ import re
 import subprocess
 import tomllib
 from collections.abc import Callable
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
@@ -144,15 +145,111 @@ def test_a_member_that_is_waited_for_starts_after_those_that_it_may_need(
     assert [name for name in found if "once" in found[name]] == ["migrate"]
 
 
-def test_restart_no_is_refused_if_nothing_tells_whether_the_service_ends(
-    imported: Importer,
+@pytest.mark.parametrize(
+    ("keys", "policy"),
+    [
+        ("", "on-failure"),
+        ("restart: no", "no"),
+        ("restart: 'on-failure:3'", "on-failure"),
+        ("restart: unless-stopped", "alone"),
+        ("deploy: {restart_policy: {condition: none}}, restart: always", "no"),
+        ("deploy: {restart_policy: {condition: on-failure}}", "on-failure"),
+        ("deploy: {restart_policy: {delay: 5s}}", "alone"),
+    ],
+)
+def test_a_service_keeps_its_restart_policy_and_holds_up_no_other(
+    imported: Importer, keys: str, policy: str
 ) -> None:
-    text = "services: {worker: {image: a, restart: 'no'}, web: {image: a, restart: no, %s}}"
-    (line,) = refusals(imported(text % "ports: ['1:1']"))
-    assert re.match("worker: restart: .*restart: always.*service_completed_successfully", line)
-    awaits = "ports: ['1:1'], depends_on: {worker: {condition: service_completed_successfully}}"
-    found = members(imported(text % awaits))
-    assert [(name, "once" in found[name]) for name in found] == [("worker", True), ("web", False)]
+    seed = members(imported(f"services: {{seed: {{image: a, {keys}}}, db: {{image: b}}}}"))["seed"]
+    assert (seed["restart"], seed["await-health"], "once" in seed) == (policy, False, False)
+
+
+def test_the_images_health_check_runs_where_compose_would_run_it(imported: Importer) -> None:
+    text = """
+    services:
+      disabled: {image: a, healthcheck: {disable: true}}
+      none: {image: a, healthcheck: {test: [NONE]}}
+      db: {image: a, healthcheck: {interval: 2s}}
+      web: {image: a, depends_on: {db: {condition: service_healthy}}}
+    """
+    found = members(imported(text)).values()
+    assert [{key: each[key] for key in each if "health" in key} for each in found] == [
+        {},
+        {},
+        {"health": "image", "health-interval": "2s"},
+        {"health": "image"},
+    ]
+
+
+def test_a_secret_goes_only_to_the_services_that_name_it(imported: Importer) -> None:
+    text = """
+    services:
+      db: {image: a, secrets: [key]}
+      app: {image: a, secrets: [{source: key, target: password}]}
+      proxy: {image: a}
+      crowded: {image: a, secrets: [key], volumes: ["./key.txt:/run/secrets/more:ro"]}
+    secrets: {key: {file: key.txt}}
+    """
+    outcome = imported(text, files={"key.txt": "hunter2"})
+    assert [(each.get("secret"), "file" in each) for each in members(outcome).values()] == [
+        (["key=./key.txt"], False),
+        (["password=./key.txt"], False),
+        (None, False),
+        (None, True),
+    ]
+    assert re.findall(r"(\w+): `secrets`.* NOT secret", outcome.stderr) == ["crowded"]
+    assert "hunter2" not in outcome.out
+
+
+def test_secrets_leave_less_capacity_for_files(imported: Importer) -> None:
+    text = (
+        "services: {a: {image: a, secrets: [k], volumes: ['./f:/f:ro']}}\nsecrets: {k: {file: k}}"
+    )
+    member = members(imported(text, files={"k": "k" * 40_000, "f": "f" * 40_000}))["a"]
+    assert (member["secret"], member["volume"]) == (["k=./k"], ["/srv/shop/project/f:/f:ro"])
+
+
+def test_a_service_may_use_the_network_of_its_host(imported: Importer) -> None:
+    host = "a: {image: a, network_mode: host, ports: ['80:80'], container_name: box}"
+    for others, network in (("", None), ("b: {image: b}", "private")):
+        outcome = imported(f"services: {{{host}, {others}}}")
+        member = members(outcome)["a"]
+        assert (member["network"], member.keys() & {"port", "alias"}) == ("host", set())
+        assert tomllib.loads(outcome.out)["shop"].get("network") == network
+        assert "a: `ports` is ignored" in outcome.stderr
+
+
+@pytest.mark.parametrize(
+    ("keys", "why"),
+    [
+        ("network_mode: 'service:b'", "network_mode: expected host, none or bridge"),
+        ("network_mode: host, networks: [default]", "network_mode: it cannot be combined"),
+        ("deploy: {restart_policy: {condition: often}}", "deploy: restart_policy: expected"),
+    ],
+)
+def test_an_unknown_mode_or_policy_gets_one_line(imported: Importer, keys: str, why: str) -> None:
+    (line,) = refusals(imported(f"services: {{a: {{image: a, {keys}}}}}"))
+    assert line.startswith(f"a: {why}")
+
+
+@pytest.mark.parametrize(
+    ("version", "later"), [(":7", ":8"), ("", ":8"), (f"@sha256:{'a' * 64}", f"@sha256:{'b' * 64}")]
+)
+def test_the_suggested_settings_allow_later_versions_but_no_other_image(
+    imported: Importer, version: str, later: str
+) -> None:
+    name = "r.example:5000/shop"
+    out = imported(f"services: {{a: {{image: '{name}{version}'}}}}").out
+    patterns = tomllib.loads(re.findall("images = .*", out)[0])["images"]
+    images = (name + version, name + later, f"{name}-other:7")
+    allowed = [any(fnmatchcase(image, each) for each in patterns) for image in images]
+    assert allowed == [True, True, False]
+
+
+def test_a_route_is_suggested_only_for_a_web_port(imported: Importer) -> None:
+    text = "services: {db: {image: a, ports: ['5432:5432']}, web: {image: a, ports: ['81:8000']}}"
+    found = tomllib.loads(imported(text).out.replace("# route =", "route ="))["shop"]["members"]
+    assert [member.get("route") for member in found] == [None, ["www.example.org:8000"]]
 
 
 def test_the_head_begins_with_what_needs_a_decision(imported: Importer) -> None:
@@ -162,13 +259,13 @@ def test_the_head_begins_with_what_needs_a_decision(imported: Importer) -> None:
         image: a
         restart: always
         tty: true
-        secrets: [key]
+        secrets: [{source: key, target: /etc/key}]
         volumes: [./acme.json:/acme.json, ./absent:/absent, ./large:/large:ro]
     secrets: {key: {file: key}}
     """
     outcome = imported(text, files={"key": "k", "acme.json": "{}", "large/f": "x" * 70_000})
     expected = (
-        "unencrypted, `--json` shows them.*`secret.NAME",
+        "/etc/key is NOT secret",
         "acme.json is read-only now: .*directory",
         "absent is not here",
         "large is too large for the declaration",
