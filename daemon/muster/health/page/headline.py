@@ -17,6 +17,8 @@ from muster_protocol.units import format_duration
 NAMED_MAX: Final = 3
 """The headline names so many programs, and counts more."""
 
+RECOVERY: Final = "\u2192 once its former host is back, see what that has kept: "
+
 
 def headline(view: PageView) -> str:
     """What is down, or else the verdict."""
@@ -39,9 +41,8 @@ def top(view: PageView) -> Html:
         tag(
             "li",
             program_link(row.name),
-            f" ({where})" if (where := entrances(row)) else "",
-            f" {down[row.name].words}",
-            dim(down[row.name].reason),
+            f": {down[row.name].reason}",
+            dim(entrances(row)),
         )
         for row in view.rows
         if row.name in down
@@ -65,7 +66,7 @@ def lost_writes(view: PageView, only: str = "") -> Html:
             f" lost up to {format_duration(max(0.0, until - since))} of writes, ",
             f"from {clock(since, view.wall)} to {clock(until, view.wall)} UTC.",
             dim(f"It started on {event.data.get('node')} from an older snapshot of its volume."),
-            tag("p", "\u2192 see which host keeps them: ", tag("code", f"muster data {name}")),
+            tag("p", RECOVERY, tag("code", f"muster data {name}")),
         )
         for (name, since, until), event in recent_losses(view).items()
         if only in ("", name)

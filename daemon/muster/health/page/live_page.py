@@ -14,13 +14,14 @@ from muster.control.requests import Caller, Handler
 from muster.health.events.records import item_of
 from muster.health.page.cache import PageCache
 from muster.health.page.collect import EVENTS_READ, LOSS_EVENTS
+from muster_protocol.access.rights import rights_of
 from muster_protocol.control.bases import Params
 from muster_protocol.control.methods import EventItem
+from muster_protocol.control.visibility import visible
 from muster_protocol.health.events import Event
 
-NOBODY: Final = Caller(pid=0, uid=0, gid=0)
-"""The page calls only methods that read. Of a declaration, it never shows the command, the
-variables or the files."""
+NOBODY: Final = Caller(pid=0, uid=0, gid=0, rights=rights_of(["view"]))
+"""A viewer without a token sees no more than one with the lowest role."""
 
 
 class PageContext(HostContext, Protocol):
@@ -42,16 +43,16 @@ class LivePage:
         return await self._cache.get(self, query)
 
     async def ask(self, method: str, params: Params) -> Any:
-        return await self._handlers[method](params, NOBODY)
+        return visible(await self._handlers[method](params, NOBODY), NOBODY.rights)
 
     async def events(self, *, losses_since: float) -> list[EventItem]:
         stored = self._node.events()
         found = list(islice(stored, EVENTS_READ))
         older = takewhile(lambda event: event.wall >= losses_since, stored)
         while batch := list(islice(older, EVENTS_READ)):
-            found += [event for event in batch if event.type in LOSS_EVENTS]
+            found += [event for event in batch if event.kind in LOSS_EVENTS]
             await trio.lowlevel.checkpoint()
-        return [item_of(event) for event in found]
+        return [item for item in map(item_of, found) if visible(item, NOBODY.rights)]
 
     async def output(self, _name: str) -> str:
         return "Every user of this host can read this page, so it shows no output."

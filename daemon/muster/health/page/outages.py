@@ -14,6 +14,7 @@ from muster.health.page.collect import LOSS_SHOWN_S, PageView
 from muster_protocol.control.methods import EventItem
 from muster_protocol.control.programs import InstanceRow, ProgramRow
 from muster_protocol.programs.reasons import LOADS, Code, code_of
+from muster_protocol.programs.records import Task
 from muster_protocol.scheduler.progress_notes import reworded
 
 NOT_SERVING: Final = (Code.UNRESPONSIVE, Code.UNHEALTHY, *LOADS)
@@ -52,16 +53,33 @@ def _outage(row: ProgramRow) -> Outage | None:
         return Outage(row.name, f"version {row.rollout.number} gets no clients until it is healthy")
     if idle and program.keyed:  # no other instance answers for these shards
         return Outage(row.name, _why_idle(idle[0]), is_partial=True)
-    return None
+    reasons = [
+        _why_members_idle(program.task, instance) for instance in row.copies if serves(instance)
+    ]
+    return Outage(row.name, reasons[0], is_partial=True) if all(reasons) else None
+
+
+def _why_members_idle(group: Task, instance: InstanceRow) -> str:
+    """Names the members that should serve and do not; "" if there are none."""
+    return "; ".join(
+        f"its member {member.name} {state_words(member.state)}"
+        + (f": {member.problem}" if member.problem else "")
+        for member in instance.members
+        if member.state not in ("running", "done") and member.name in group.member_names
+    )
+
+
+def state_words(state: str) -> str:
+    return "has failed" if state == "failed" else f"is {state}"
 
 
 def _why_idle(instance: InstanceRow) -> str:
     where = f"on {instance.node}" if instance.node else ""
     state = " ".join(filter(None, ("" if instance.state == "running" else instance.state, where)))
     if code_of(instance.reason) is Code.AWAITS_HEALTH:  # a check fails during each normal start
-        return f"{state}: waiting for its health check"
+        return f"{state}, and waiting for its health check"
     note = reworded(instance.reason, pulling=instance.pulling)
-    return f"{state}: {note}" if note else state
+    return f"{state} ({note})" if note else state
 
 
 def lost_period(event: EventItem) -> tuple[float, float] | None:

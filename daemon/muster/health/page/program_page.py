@@ -12,7 +12,7 @@ from muster.health.page.collect import PageView, ProgramDetails
 from muster.health.page.headline import lost_writes, origin, problems
 from muster.health.page.live_view import FIGURES
 from muster.health.page.markup import Html, join, tag
-from muster.health.page.outages import outages, serves
+from muster.health.page.outages import outages, serves, state_words
 from muster.health.page.program_tables import (
     TONES,
     figure_cells,
@@ -22,13 +22,19 @@ from muster.health.page.program_tables import (
 )
 from muster.health.page.sections import event_table
 from muster.health.page.widgets import MARKS, NO_LEADER, clock, dim, marked, records, section
-from muster_protocol.control.programs import HostDataRow, InstanceRow, ProgramLogItem, ProgramRow
+from muster_protocol.control.programs import (
+    HostDataRow,
+    InstanceRow,
+    MemberRow,
+    ProgramLogItem,
+    ProgramRow,
+)
 from muster_protocol.control.visibility import PROGRAM_PROBLEMS
 from muster_protocol.health.signs import format_value
 from muster_protocol.programs.images import containers
 from muster_protocol.programs.options import option_of
 from muster_protocol.programs.records import Container, Program
-from muster_protocol.units import format_duration
+from muster_protocol.units import format_duration, format_number
 
 DIGEST_CHARS: Final = len("sha256:") + 12
 """As Podman and Docker abbreviate it."""
@@ -44,8 +50,7 @@ def program_headline(view: PageView, row: ProgramRow) -> tuple[str, str]:
     serving = sum(map(serves, row.copies))
     if 0 < serving < len(row.copies):
         return "warn", f"{row.name} runs {serving} of {len(row.copies)} instances"
-    words = "has failed" if row.state == "failed" else f"is {row.state}"
-    return TONES.get(row.state, "warn"), f"{row.name} {words}"
+    return TONES.get(row.state, "warn"), f"{row.name} {state_words(row.state)}"
 
 
 def program_sections(view: PageView, row: ProgramRow, details: ProgramDetails) -> list[Html]:
@@ -58,6 +63,7 @@ def program_sections(view: PageView, row: ProgramRow, details: ProgramDetails) -
     return [
         _summary(view, row),
         lost_writes(view, row.name),
+        _members(row),
         _instances(view, row),
         _volume(view, row),
         _history(view, details),
@@ -97,6 +103,45 @@ def _facts(program: Program) -> dict[str, str]:
 
 def _image(container: Container | None) -> str:
     return join(container.image, dim(container.digest[:DIGEST_CHARS])) if container else ""
+
+
+def _members(row: ProgramRow) -> Html:
+    """What the hosts report of each member, or only its declaration if none does."""
+    if row.program is None or not row.program.task.members:
+        return join()
+    group = row.program.task
+    declared = dict(
+        zip(group.member_names, (each.container for each in group.members), strict=True)
+    )
+    has_several = len(row.copies) > 1
+    reported = [(each, member) for each in row.copies for member in each.members]
+    rows = [
+        _member(member, declared.get(member.name), instance.node if has_several else "")
+        for instance, member in reported
+    ]
+    rows = rows or [
+        _member(MemberRow(name=name, state=""), declared[name], "") for name in declared
+    ]
+    headings = ["Member", "Host", "State", "Image", "Ports", "Restarts", "Cores", "Memory"]
+    return section("Members", records(headings, rows, "members"))
+
+
+def _member(member: MemberRow, declared: Container | None, host: str) -> list[str]:
+    is_impaired = member.state == "running" and bool(member.problem)
+    return [
+        member.name,
+        host,
+        member.state and state_cell(member.state, member.problem, is_impaired=is_impaired),
+        member.image or _image(declared),
+        ", ".join(declared.publish) if declared is not None else "",
+        member.state and str(member.restarts),
+        format_number(member.cores) if member.cores is not None else "",
+        _size(member.memory_bytes),
+    ]
+
+
+def _size(size_bytes: int | None) -> str:
+    return format_value(size_bytes, "bytes") if size_bytes else ""
 
 
 def _instances(view: PageView, row: ProgramRow) -> Html:
@@ -146,10 +191,8 @@ def _replica(host: HostDataRow, now: float) -> list[str]:
     return [
         host.node,
         "the original" if host.is_original else replica,
-        *(
-            format_value(size, "bytes") if size else ""
-            for size in (host.size_bytes, host.missing_bytes)
-        ),
+        _size(host.size_bytes),
+        _size(host.missing_bytes),
         host.trouble and marked("warn", host.trouble),
         ", ".join(host.aside),
     ]

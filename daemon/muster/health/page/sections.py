@@ -91,8 +91,8 @@ def past(view: LiveView) -> Html:
         return section("The last hours", tag("p", "Nothing is known yet."))
     length = max(len(series.values) for series in all_series) * view.history.step_s
     note = "Each plot goes from 0 to 100 %. A warning begins if it stays above the dashed line."
-    shown = table(["Host", "CPU", "Memory", "Fullest disk"], rows, "plots")
-    return section(f"The last {format_duration(length)}", shown, dim(note))
+    plots = table(["Host", "CPU", "Memory", "Fullest disk"], rows, "plots")
+    return section(f"The last {format_duration(length)}", plots, dim(note))
 
 
 def _plot(values: Sequence[float | None], gauge: Gauge, host: str) -> Html:
