@@ -49,7 +49,7 @@ def json_page(status: int, value: dict[str, Any]) -> Page:
 
 class HttpServer:
     """Serves a table of paths. It logs a bug in one request, and goes on. `slow_pages`: those that
-    wait for other nodes, and limit by themselves how often they are made."""
+    wait for other nodes, and limit by themselves how often they are made. They get the query."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class HttpServer:
         clock: Clock,
         pages: dict[str, Callable[[], Page]],
         notify: Callable[[Notify], None],
-        slow_pages: Mapping[str, Callable[[], Awaitable[Page]]] | None = None,
+        slow_pages: Mapping[str, Callable[[str], Awaitable[Page]]] | None = None,
     ) -> None:
         self._clock = clock
         self._pages = {path: CostLimitedCache(clock, make) for path, make in pages.items()}
@@ -143,12 +143,12 @@ class HttpServer:
             )
         if request.method not in (b"GET", b"HEAD", b"OPTIONS"):  # HAProxy checks by OPTIONS
             return json_page(405, {"error": "read-only"})
-        path = request.target.decode("ascii", errors="replace").split("?")[0]
+        path, _, query = request.target.decode("ascii", errors="replace").partition("?")
         page = self._pages.get(path)
         slow_page = self._slow_pages.get(path)
         try:
             if slow_page is not None:
-                return await slow_page()
+                return await slow_page(query)
             if page is not None:
                 return page.get()
         except Exception as error:  # noqa: BLE001 (as in `_serve`)

@@ -95,7 +95,7 @@ async def serve_host(
                     pages=pages(node.ports),
                     slow_pages={
                         "/": LivePage(node.ports, control.handlers).get,
-                        "/targets": lambda: targets(node.ports),
+                        "/targets": lambda _query: targets(node.ports),
                     },
                     notify=lambda notice: node.log("control", notice),
                 )

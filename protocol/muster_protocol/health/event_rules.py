@@ -263,7 +263,7 @@ SIGNALS: Final = _by_source(
     Rule("cluster.health.alerted", "alert.received", "{_from} reports: {alert_type}", "warning",
          "{data}", "_from"),
     Rule("cluster.agent.started", "program.started", "{name} was started on {node}{_lost}",
-         subject="name", data=_PROGRAM, where={"is_planned": False}),
+         subject="name", data=(*_PROGRAM, "lost_since", "lost_until"), where={"is_planned": False}),
     Rule("cluster.agent.moved", "program.moved", "{name} moved from {previous} to {node}{_lost}",
          "warning", subject="name", data=(*_PROGRAM, "previous", "lost_since", "lost_until")),
     Rule("cluster.agent.failed", "program.failed", "{name} failed on {node}", "warning", "{_end}",

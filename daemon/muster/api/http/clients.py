@@ -17,6 +17,7 @@ from muster.base.world import Clock
 from muster.client.aio import AsyncClient, _LoopState
 from muster.client.calls import TIMEOUT_S
 from muster.client.target import Target
+from muster.health.page.cache import PageCache
 from muster_protocol.access.tokens import parse_token
 from muster_protocol.control.bases import Params
 from muster_protocol.control.programs import AgentCallParams
@@ -38,8 +39,8 @@ class DaemonClient(AsyncClient):
         self.used_at = clock.now()
         self.single_agents: dict[str, float] = {}
         """Agents that had only one instance, and until when that is believed."""
-        self.page: tuple[bytes, float] | None = None
-        """The status page for this token, and when it expires."""
+        self.pages = PageCache(clock)
+        """The status page, as this token sees it."""
 
     async def ask(self, method: str, params: Params, *, timeout_s: float = TIMEOUT_S) -> Any:
         """Send a request at once. Unlike `call`, it never waits for other changes, so a change

@@ -47,7 +47,7 @@ class Served:
         self.made += 1
         return json_page(200, {"made": self.made})
 
-    async def slow(self) -> Page:
+    async def slow(self, _query: str) -> Page:
         await trio.lowlevel.checkpoint()
         return Page(200, "text/html", b"<p>", policy="default-src 'none'")
 
