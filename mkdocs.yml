@@ -49,6 +49,7 @@ nav:
       - Quickstart: docs/start/quickstart.md
       - Concepts: docs/start/concepts.md
       - First cluster: docs/start/first-cluster.md
+      - Two sites: docs/start/two-sites.md
   - Run programs:
       - Services: docs/programs/services.md
       - Deployments: docs/programs/deployments.md
@@ -59,6 +60,7 @@ nav:
       - Groups: docs/programs/groups.md
       - Compose files: docs/programs/compose-files.md
       - Web stack: docs/programs/web-stack.md
+      - Routes: docs/programs/routes.md
       - Volumes: docs/programs/volumes.md
       - Large volumes: docs/programs/large-volumes.md
       - Snapshots: docs/programs/snapshots.md
@@ -127,6 +129,7 @@ nav:
       - Programs:
           - Program details: docs/reference/program-details.md
           - Container details: docs/reference/container-details.md
+          - Route details: docs/reference/route-details.md
           - Volume details: docs/reference/volume-details.md
       - Python:
           - Agent details: docs/reference/agent-details.md

@@ -45,7 +45,7 @@ def test_requests_wait_through_moves_trials_and_a_failover(make_cluster):
         assert b" 101 " in b"".join(iter(heard.readline, b"\r\n"))
         other = {"n2": "n3", "n3": "n2"}[sites.request("shop.test")["node"]]
         with sites.posting("shop.test") as answers:
-            sites.muster("move", "shop", other)
+            sites.muster("move", "shop", "--to", other)
             # This version listens, but it is never healthy.
             failing = "--health", "false", "--healthy-within", "6s"
             sites.run("shop", 18000, *shop, *failing, says="failed", code=1)
@@ -189,6 +189,7 @@ def test_certificates_survive_a_failover_and_are_in_backups(make_cluster, tmp_pa
         for node in sites.cluster.nodes:
             shutil.rmtree(node.data_below / "var", ignore_errors=True)
         sites.muster("restore", tmp_path / "backup", "--only", "ingress")
+        sites.muster("start", "ingress")
         assert list(map(sites.serial, names)) == serials
 
         sites.muster("data", "sync", "ingress")

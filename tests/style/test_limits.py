@@ -241,6 +241,12 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             protocol("scheduler.rebalancing:COOLDOWN_S"),
             protocol("scheduler.rebalancing:PLAN_INTERVAL_S")],
     },
+    "Routes": {
+        "routes in a cluster": [protocol("programs.routes:ROUTES_MAX")],
+        "wait for a backend": [protocol("programs.ingress:Settings")(listen="").wait_s],
+        "open requests": [daemon("ingress.controller:CONNECTIONS_MAX")],
+        "certificates from files": [protocol("programs.declare:DECLARATION_BYTES_MAX")],
+    },
     "Volumes": {
         "files": [daemon("volumes.snapshot:FILES_MAX"),
                   100 * daemon("volumes.snapshot:FILES_WARNING_FRACTION")],

@@ -139,7 +139,7 @@ def generated(rng, n):
             "entrypoint": one([], ["sh", text()]), "hostname": "h", "init": True,
             "stop-signal": "int", "shm-size": "0.3M", "tmpfs": "/t", "read-only": True,
             "cap-add": "cap_kill", "cap-drop": "ALL", "security-opt": "no-new-privileges:true",
-            "pids-limit": 9, "ulimit": "nofile=9",
+            "pids-limit": 9, "ulimit": "nofile=9", "route": [f"{n}.{k}.test:80", f"{n}.{k}.Lan:81"],
         })  # fmt: skip
 
     volume = {"data": [f"/srv/{n}/", f"/var/{n}"][: one(1, 2)]} | some({

@@ -1,0 +1,140 @@
+"""Routes with the real handlers and the real scheduler, on the model of a cluster."""
+
+from functools import partial
+from unittest.mock import Mock
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from muster.scheduler.commands.declaring import declared, from_table
+from muster_protocol.access.rights import rights_of
+from muster_protocol.errors import Refused, UsageError
+from muster_protocol.programs.exchange import AskToStop, Launch
+from muster_protocol.programs.ingress import IngressReport, NameReport, Settings, declaration
+from muster_protocol.scheduler.route_problems import problems_of, route_problems
+from muster_protocol.types import Severity
+from testkit.program_cluster import ME, ObedientCluster, ProgramsDaemon
+
+SHOP = {"command": "serve", "route": "shop.test:8000"}
+DAY_S = 86_400.0
+
+
+class Recording(ObedientCluster):
+    def __init__(self):
+        self.effects = []
+        super().__init__()
+
+    def _do(self, host, machine, effect):
+        self.effects.append((self.heap.now, effect))
+        super()._do(host, machine, effect)
+
+    def of(self, kind):
+        return [(at, effect) for at, effect in self.effects if isinstance(effect, kind)]
+
+
+@pytest.fixture
+def model():
+    return ProgramsDaemon(Recording())
+
+
+def ask(model, method, **params):
+    return trio.run(partial(model.ask, method, **params))
+
+
+def put(model, name, table, **more):
+    fields = declared(name, from_table(table), Mock(environ={}))
+    return ask(model, "programs.put", replace=True, **fields, **more)
+
+
+def overview(model):
+    return trio.run(partial(model.overview, deadline=0))
+
+
+def test_a_backend_leaves_its_route_before_it_is_stopped(model):
+    put(model, "shop", SHOP)
+    model.run(10)
+    put(model, "shop", SHOP | {"command": "serve new"})
+    served = []
+    for _ in range(200):
+        if overview(model).routes[0].nodes and not model.cluster.of(AskToStop):
+            served.append(model.cluster.heap.now)
+        model.run(0.05)
+    ((stopped, _),) = model.cluster.of(AskToStop)
+    assert stopped - served[-1] >= 0.9
+    assert overview(model).routes[0].nodes
+
+
+def test_programs_with_one_port_part_and_wait_for_the_ingress(model):
+    put(model, "shop", SHOP | {"prefer": "h1"})
+    model.run(5)
+    put(model, "wiki", SHOP | {"prefer": "h1", "route": "wiki.test:8000"})
+    model.run(5)
+    delays = {effect.run.name: effect.run.delay_s for _, effect in model.cluster.of(Launch)}
+    assert delays == {"shop": 0, "wiki": 2}
+    assert len({view.nodes for view in overview(model).routes}) == 2
+
+
+def test_a_further_name_restarts_no_container(model):
+    box = {"image": "localhost/box", "route": ["a.test:80"]}
+    put(model, "shop", box)
+    result = put(model, "shop", box | {"route": ["a.test:80", "b.test:80"]})
+    assert (result.changes, result.restarts) == (["routes"], False)
+
+
+def test_a_limited_deploy_changes_the_tag_but_no_route(model):
+    ci = replace(ME, rights=rights_of(["deploy:shop"]))
+    box = {"image": "localhost/box:1", "route": "a.test:80"}
+    put(model, "shop", box)
+    assert put(model, "shop", box | {"image": "localhost/box:2"}, caller=ci).outcome == "changed"
+    for route in ("b.test:80", "a.test:81", []):
+        with pytest.raises(Refused, match="cannot change `route`"):
+            put(model, "shop", box | {"route": route}, caller=ci)
+
+
+def test_a_rollback_takes_no_name_from_another_program(model):
+    put(model, "shop", SHOP)
+    model.run(15)
+    put(model, "shop", {"command": "serve new"})
+    put(model, "other", SHOP)
+    with pytest.raises(UsageError, match="already routed to other"):
+        ask(model, "programs.rollback", name="shop", to=1)
+
+
+def test_a_name_that_two_programs_claim_leads_to_neither(model):
+    put(model, "shop", SHOP)
+    put(model, "other", SHOP, takes_routes=True)
+    model.run(10)
+    assert [view.nodes for view in overview(model).routes] == [(), ()]
+
+
+def test_a_missing_backend_becomes_an_error_if_it_lasts(model):
+    put(model, "ingress", {"command": "serve"})
+    put(model, "shop", SHOP | {"command": "sick"})
+    model.run(5)
+    seen = overview(model)
+    assert [each.key for each in route_problems(seen, {}, wall=0)] == ["ingress"]
+    seen.programs["ingress"] = declaration(
+        Settings(listen="::1"), address="", user="", volume="/v", acme_root=b"", on=()
+    )
+    first = {each.key: each for each in route_problems(seen, {}, wall=0)}
+    later = {each.key: each for each in route_problems(seen, first, wall=20)}
+    assert first["route:shop"].severity is Severity.INFO
+    assert later["route:shop"].severity is Severity.ERROR
+
+
+@pytest.mark.parametrize(
+    ("day", "error", "severities"),
+    [
+        (70, "", []),
+        (61, "no such host", [Severity.WARNING]),
+        (77, "", [Severity.WARNING]),
+        (91, "", [Severity.ERROR]),
+    ],
+)
+def test_a_certificate_that_is_not_renewed_is_a_problem(model, day, error, severities):
+    put(model, "shop", SHOP)
+    model.run(5)
+    report = IngressReport(names={"shop.test": NameReport(expires=90 * DAY_S, error=error)})
+    seen = replace(overview(model), ingress=report)
+    assert [each.severity for each in problems_of(seen.routes[0], seen, day * DAY_S)] == severities
