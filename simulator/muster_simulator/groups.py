@@ -12,9 +12,10 @@ from typing import Final
 
 import trio
 
-from muster.worker.groups.group import Group, Member, Shared
+from muster.worker.groups.group import Group
+from muster.worker.groups.member import Member, Shared
 from muster.worker.instances import ExitStatus
-from muster_protocol.programs.exchange import HealthChecked, Killed, RunInstance
+from muster_protocol.programs.exchange import Described, HealthChecked, Killed, RunInstance
 from muster_simulator.checkers.violated import Violated
 from muster_simulator.clock import SimClock
 
@@ -34,13 +35,14 @@ class SimGroup:
         *,
         clock: SimClock,
         rng: random.Random,
-        report: Callable[[HealthChecked | Killed], object],
+        report: Callable[[HealthChecked | Killed | Described], object],
     ) -> None:
         self.group = Group(
             run,
             Shared(),
             run_member=self._run_member,
             report=self._on_report,
+            describe=report,
             note=lambda _: None,
             clock=clock,
         )
@@ -80,7 +82,9 @@ class SimGroup:
 
     async def _run_member(self, member: Member) -> ExitStatus:
         names = self._run.task.member_names
-        if self._up != list(names[: names.index(member.name)]):
+        if member.name in self._running:
+            raise Violated("groups", f"{member.name} of {self._run.name} runs twice")
+        if not all(name in self._up for name in names[: names.index(member.name)]):
             raise Violated("groups", f"{member.name} of {self._run.name} starts after {self._up}")
         self._running[member.name] = None
         running = SimMember(self._clock, self._rng)
@@ -90,6 +94,8 @@ class SimGroup:
             ended = await running.wait()
             nursery.cancel_scope.cancel()
         del self._running[member.name]
+        if member.is_outdated and member.name in self._up:
+            self._up.remove(member.name)
         return ended
 
     async def _come_up(self, member: Member) -> None:

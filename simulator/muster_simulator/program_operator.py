@@ -81,10 +81,13 @@ class ProgramOperator:
         what = self._rng.choice(("stop", "start", "restart", "move"))
         one = p.ProgramParams(name=self._rng.choice(self._names))
         move = p.MoveParams(name=one.name, to=self._rng.choice(self._cluster.nodes).name, copy="0")
+        restart = p.RestartParams(name=one.name)
+        if what == "restart" and one.name in self._names[2:3]:  # the group
+            restart = p.RestartParams(name=one.name, member=self._rng.choice(("", "web")))
         return {
             "stop": lambda methods: methods.programs_stop(one, ME),
             "start": lambda methods: methods.programs_start(one, ME),
-            "restart": lambda methods: methods.programs_restart(one, ME),
+            "restart": lambda methods: methods.programs_restart(restart, ME),
             "move": lambda methods: methods.programs_move(move, ME),
         }[what]
 

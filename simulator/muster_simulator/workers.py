@@ -21,10 +21,12 @@ from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.programs.exchange import (
     MESSAGES,
     AskToStop,
+    Described,
     HealthChecked,
     Kill,
     Killed,
     Launch,
+    ReplaceMembers,
     RunInstance,
     WorkerRenewal,
 )
@@ -201,7 +203,7 @@ class NodeWorkers(VolumeHosts):
         self._nursery.start_soon(group.run, functools.partial(self._exit, host, machine, process))
 
     def _on_group_report(
-        self, host: WorkerHost, machine: WorkerMachine, message: HealthChecked | Killed
+        self, host: WorkerHost, machine: WorkerMachine, message: HealthChecked | Killed | Described
     ) -> None:
         """Pass a group's report to its worker. The report waits while the host sleeps."""
         if host.is_asleep:
@@ -215,6 +217,8 @@ class NodeWorkers(VolumeHosts):
             groups[effect.epoch].group.ask_to_stop()
         elif isinstance(effect, Kill) and effect.epoch in groups:
             groups[effect.epoch].group.kill()
+        elif isinstance(effect, ReplaceMembers):
+            groups[effect.epoch].group.update(effect.run)
         else:
             super()._do(host, machine, effect)
 

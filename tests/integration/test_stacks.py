@@ -19,8 +19,15 @@ from msgspec.structs import replace
 from integration.test_containers import IMAGE, Podman
 from integration.test_worker import WAIT_TIMEOUT_S, Leader, Worker
 from muster.node.commands.local_cluster import die_with_parent, wait_for
-from muster_protocol.programs.exchange import CheckProgram, Phase, RunInstance, StopInstance
-from muster_protocol.programs.records import ConfigFile, Container, Health, Task
+from muster_protocol.programs.exchange import (
+    CheckProgram,
+    Phase,
+    RunInstance,
+    StopInstance,
+    WorkerRenewal,
+)
+from muster_protocol.programs.members import digests_of
+from muster_protocol.programs.records import ConfigFile, Container, Health, Program, Task
 from testkit.control_groups import delegated, remove
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough, pytest.mark.root]
@@ -323,3 +330,46 @@ def test_a_host_without_netavark_says_so(host: Host) -> None:
     leader.order(CheckProgram("shop", 1, Task(members=(member("app", ""),), has_network=True)))
     (fit,) = leader.until(lambda renew: renew.fits).fits
     assert fit.why_not.startswith("its network needs netavark, not cni: apt install netavark")
+
+
+def test_members_have_their_own_check_directory_secret_and_network(host: Host) -> None:
+    checked = Container(image=f"{IMAGE}-checked")
+    context = host.directory / "build"
+    context.mkdir()
+    (context / "Containerfile").write_text(f"FROM {IMAGE}\nHEALTHCHECK CMD test -e /new/dir/up\n")
+    host.podman("build", "--quiet", "--format=docker", f"--tag={checked.image}", str(context))
+    image = Health(from_image=True)
+    drop_root = "echo u:x:9:9::/:/bin/sh >>/etc/passwd; busybox start-stop-daemon -S -c 9:9 -n x -a"
+    db = f"{drop_root} /bin/cat /run/secrets/password; busybox httpd -h /bin; >up; sleep 1000"
+    app = "busybox wget -qO /dev/null http://db/busybox && echo $V /run/secrets/*; sleep 1000"
+
+    def order(version: int) -> RunInstance:
+        members = (
+            member("db", db, checked, health=image, directory="/new/dir"),
+            member("app", app, health=image, directory="/bin", environment={"V": str(version)}),
+            member(
+                "probe", "busybox ip -o link; sleep 1000", Container(image=IMAGE, network="host")
+            ),
+        )
+        task = Task(members=members, has_network=True, secrets=("db/password",))
+        secrets = {"db/password": b"swordfish\n"}
+        digests = digests_of(Program(task=task))
+        return RunInstance("shop", "0", 7, version, task, secrets, digests=digests)
+
+    def is_over(renew: WorkerRenewal) -> bool:
+        (state,) = renew.states
+        return state.phase is Phase.ENDED or (state.version == 2 and not state.awaits_members)
+
+    leader = host.start()
+    leader.order(order(1))
+    assert not leader.state(7, Phase.RUNNING).lacks_check
+    leader.order(order(2))
+    (state,) = leader.until(is_over).states
+    assert state.phase is Phase.RUNNING, "\n".join(host.worker.output("shop"))
+    host.worker.wrote("shop", "app: 2 /run/secrets/*")
+    leader.until(lambda _: re.search("probe: .* podman", "\n".join(host.worker.output("shop"))))
+    assert host.worker.output("shop").count("db: swordfish") == 1
+
+    single = replace(member("", "sleep 1000"), health=image)
+    leader.order(StopInstance("shop", "0", 7), RunInstance("web", "0", 8, 1, single))
+    assert leader.state(8, Phase.RUNNING).lacks_check

@@ -7,7 +7,7 @@ import random
 import pytest
 import trio
 
-from muster.worker.groups.group import Member
+from muster.worker.groups.member import Member, Shared
 from muster_protocol.programs.exchange import RunInstance
 from muster_protocol.programs.records import Task
 from muster_simulator.checkers.violated import Violated
@@ -41,4 +41,4 @@ async def test_a_group_holds_whenever_it_has_to_stop(seed: int, autojump_clock: 
 async def test_a_member_that_starts_too_early_is_a_violation() -> None:
     group = SimGroup(RUN, clock=SimClock(), rng=random.Random(1), report=str)
     with pytest.raises(Violated, match="web of shop starts after"):
-        await group._run_member(Member(RUN, RUN.task.member_names.index("web"), group.group))
+        await group._run_member(Member(RUN, "web", Shared(), print))

@@ -466,5 +466,8 @@ def _took_effect(result: StoreResult | None) -> bool:
 
 def _news(renew: WorkerRenewal) -> tuple[object, ...]:
     """The part of a renewal after which the director may have something to do."""
-    phases = tuple((state.epoch, state.phase) for state in renew.states)
+    phases = tuple(
+        (state.epoch, state.phase, [(each.phase, each.serves) for each in state.members])
+        for state in renew.states
+    )
     return phases, renew.fits, renew.images, renew.replaces, renew.is_new, renew.is_leaving

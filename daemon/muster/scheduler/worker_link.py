@@ -37,7 +37,7 @@ from muster.scheduler.names.latest import LatestNames
 from muster.scheduler.volume_link import VolumeLink
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
-from muster_protocol.effects import Notify
+from muster_protocol.effects import Effect, Emit, Notify
 from muster_protocol.errors import Refused, RemoteError, first_of
 from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.programs.exchange import (
@@ -120,7 +120,7 @@ class WorkerLink(Agent):
         clock = node.clock
         self.clock = clock
         self.rng = node.entropy.stream("renewals")
-        self.metrics = HostMetrics(node)
+        self.metrics = HostMetrics(node, self.post)
         self._notices = RateLimitedNotices(clock, functools.partial(node.log, self.name))
         self.data = VolumeLink(clock, self.streams, self.addresses, self.greet_worker)
         self.send_code = functools.partial(send_code, node, self.greet_worker)
@@ -132,6 +132,9 @@ class WorkerLink(Agent):
         self._no_worker_since = self._began
         self.renewal: WorkerRenewal | None = None
         """The newest one of this host's worker, while that is connected."""
+
+    def handle_event(self, event: Any, *, now: float) -> tuple[Effect, ...]:
+        return (event,) if isinstance(event, Emit) else super().handle_event(event, now=now)
 
     def statistics(self) -> Mapping[str, Any]:
         return {"has_worker": self._has_worker}

@@ -4,6 +4,7 @@ address."""
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Final, Protocol
 
 import msgspec
@@ -20,6 +21,9 @@ from muster_protocol.programs.reasons import Reason
 NOT_STARTED: Final = 127
 """The exit code of an instance that could not be started, as from a shell. An instance without an
 exit code would count as one whose host died, which is no failure of the program."""
+
+PAYLOAD: Final = "libpod-payload-*"
+"""The control group of a container itself."""
 
 STOPPED_EARLY: Final = "it had to stop before it started"
 
@@ -130,6 +134,12 @@ class OrderedInstance:
     def source(self) -> Source | None:
         """Its processes, if it runs and may be frozen for a snapshot."""
         return None if self.running is None or self._must_stop else self.running.source
+
+    @property
+    def lacks_container(self) -> bool:
+        """Whether Podman runs, but has not created the container yet."""
+        source = self.running.source if self.running and self.run.task.container else None
+        return isinstance(source, Path) and not any(source.glob(PAYLOAD))
 
     def started(self, running: RunningInstance) -> None:
         self.running = running

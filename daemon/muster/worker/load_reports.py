@@ -37,19 +37,20 @@ async def report_usage(
         load = HostLoad(_free(reading.cpu_fraction), _free(reading.memory_fraction))
         if tick % 2:  # a thousand instances take 0.1 s
             sources = {
-                (epoch, number): source
+                (epoch, name): source
                 for epoch, instance in instances.items()
-                for number, source in enumerate(_sources(instance.running))
+                for name, source in _sources(instance.running).items()
+                if source is not None
             }
             measure = partial(meter.measure, sources, now=clock.now())
-            usage = totals(await trio.to_thread.run_sync(measure))
-        report(Measured(load, usage))
+            usage = await trio.to_thread.run_sync(measure)
+        report(Measured(load, totals(usage), usage))
 
 
-def _sources(running: RunningInstance | None) -> list[Source]:
+def _sources(running: RunningInstance | None) -> dict[str, Source | None]:
     if isinstance(running, Group):
-        return running.sources
-    return [running.source] if running is not None and running.source is not None else []
+        return {member.name: member.source for member in running.members}
+    return {"": running.source} if running is not None else {}
 
 
 def _free(used: float | None) -> float | None:

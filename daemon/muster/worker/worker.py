@@ -29,8 +29,9 @@ from muster.worker.containers.image_lookups import ImageLookups
 from muster.worker.containers.options import container_name
 from muster.worker.containers.pinned_tags import PinnedTags
 from muster.worker.containers.podman import Podman
-from muster.worker.groups.group import Group, Member
+from muster.worker.groups.group import Group
 from muster.worker.groups.group_setup import GroupSetup
+from muster.worker.groups.member import Member
 from muster.worker.host.addresses import Addresses
 from muster.worker.host.cgroups import Cgroups
 from muster.worker.host.config_files import ConfigFiles
@@ -71,6 +72,7 @@ from muster_protocol.programs.exchange import (
     CodeWanted,
     DataOrder,
     DataStreamWanted,
+    Described,
     Exited,
     Finished,
     HealthChecked,
@@ -83,6 +85,7 @@ from muster_protocol.programs.exchange import (
     LookUpImages,
     NewCheck,
     RenewalReply,
+    ReplaceMembers,
     SendRenewal,
     SendVolumes,
     StopRequested,
@@ -304,6 +307,8 @@ class Worker:
             self._instances[effect.epoch].kill()
         elif isinstance(effect, NewCheck):
             self._instances[effect.epoch].replace_check(effect)
+        elif isinstance(effect, ReplaceMembers):
+            self._replace_members(effect)
         elif isinstance(effect, InstanceVolume):
             self._follow_volume(self._instances[effect.epoch], effect.order)
         else:
@@ -340,6 +345,14 @@ class Worker:
         self.lease.set(until)
         if until is not None:
             self._held_addresses.renew(until)
+
+    def _replace_members(self, effect: ReplaceMembers) -> None:
+        instance = self._instances.get(effect.epoch)
+        if instance is None:
+            return  # it has just ended
+        instance.run = replace(effect.run, epoch=effect.epoch, data=instance.run.data)
+        if isinstance(instance.running, Group):
+            instance.running.update(instance.run)
 
     def _follow_volume(self, instance: OrderedInstance, order: DataOrder | None) -> None:
         self.volumes.follow(instance.run.name, order)
@@ -419,6 +432,7 @@ class Worker:
                 shared,
                 run_member=run_member,
                 report=instance.report,
+                describe=self.driver.complete,
                 note=log.note,
                 clock=self.clock,
             )
@@ -434,10 +448,13 @@ class Worker:
         section = self._admission.section
         volume = instance.shared.volume if isinstance(instance, Member) else ()
         network = instance.network if isinstance(instance, Member) else ()
+        readable = instance.own_secrets if isinstance(instance, Member) else ()
         with instance.preparing:
             mounts = await self.containers.prepare(task, name, section, group_volume=volume)
         if instance.preparing.cancelled_caught:
             return ExitStatus(NOT_STARTED, STOPPED_EARLY)
+        if task.health is not None and task.health.from_image:
+            self._use_image_check(instance, log)
         for path in mounts.anonymous:
             log.note(f"the image's VOLUME {path} is not in --data: each start finds it new")
         if mounts.volumes is not None:
@@ -445,9 +462,21 @@ class Worker:
             run = replace(run, task=replace(task, container=container))
         with (
             self._files.of_container(task.files) as files,
-            self.containers.of_instance(run, name, *mounts.options, *network, *files) as command,
+            self.containers.of_instance(
+                run, name, *mounts.options, *network, *files, readable=readable
+            ) as command,
         ):
             return await self._run_command(instance, command, log)
+
+    def _use_image_check(self, instance: OrderedInstance, log: InstanceLog) -> None:
+        """Errors: CannotStart."""
+        run = instance.run
+        check = self.containers.health_of(run.task)
+        instance.run = replace(run, task=replace(run.task, health=check))
+        if check is None:
+            log.note("its image has no HEALTHCHECK, so it runs without a health check")
+            if not isinstance(instance, Member):
+                self.driver.complete(Described(run.epoch, has_check=False))
 
     async def _run_command(
         self, instance: OrderedInstance, command: ProcessSpec, log: InstanceLog
@@ -563,6 +592,8 @@ class Worker:
         """Run a short command beside an instance, or in its container. Errors: CannotStart."""
         run = instance.run
         if run.task.container is not None:
+            if instance.lacks_container:
+                raise CannotStart("its container has not started yet")
             command = self._podman.command("exec", _container_name(instance), *argv)
             return await self.processes.run_short(command, timeout_s=timeout_s)
         command = _with_variables(self.commands.make(run.name, run.task, argv), instance)

@@ -156,6 +156,12 @@ class ProgramParams(Params, frozen=True, kw_only=True):
     name: str
 
 
+class RestartParams(ProgramParams, frozen=True, kw_only=True):
+    """`name`: an existing program. `member`: restart only this member of a group."""
+
+    member: str = ""
+
+
 class HoldParams(Params, frozen=True, kw_only=True):
     """`name`: an existing program with a schedule. `is_held`: False to let the schedule go on."""
 
@@ -188,7 +194,7 @@ class DataUseParams(Params, frozen=True, kw_only=True):
 class ProgramLogsParams(Params, frozen=True, kw_only=True):
     """The newest `last` lines of a program's output, of one instance or of all. `since`: wall
     seconds. `follow`: go on with new lines. `quiet`: leave out what the hosts say about the
-    program."""
+    program. `member`: only the lines of this member of a group, without its name."""
 
     name: ProgramName
     copy: str = ""
@@ -196,6 +202,7 @@ class ProgramLogsParams(Params, frozen=True, kw_only=True):
     since: Wall = 0.0
     follow: bool = False
     quiet: bool = False
+    member: str = ""
 
 
 class CallLogsParams(Params, frozen=True, kw_only=True):
@@ -281,7 +288,8 @@ class PutResult(Result, frozen=True, kw_only=True):
     """`outcome`: created, changed, restarted or unchanged. `changes`: the changed fields.
     `restarts`: instances that run end, and start again. `note`: what the user should know; may be
     "". `number`: of this declaration in the history. `before`, `after`: the program as it was and
-    as it is stored; only for a dry run that changes it."""
+    as it is stored; only for a dry run that changes it. `members`: if a group runs on, the members
+    that are replaced, added or removed."""
 
     schema: str = "muster.program-put/1"
     name: str
@@ -292,6 +300,7 @@ class PutResult(Result, frozen=True, kw_only=True):
     number: int = 0
     before: Program | None = None
     after: Program | None = None
+    members: list[str] = []
 
 
 class ApplyResult(Result, frozen=True, kw_only=True):
@@ -825,7 +834,7 @@ PROGRAM_METHODS: Final[Mapping[str, Method]] = {
     "programs.explain": Method("read", VIEW_NAME, ProgramParams, ExplainResult),
     "programs.stop": Method("command", DEPLOY_ALL, ProgramParams, DoneResult),
     "programs.start": Method("command", DEPLOY_NAME, ProgramParams, DoneResult),
-    "programs.restart": Method("command", DEPLOY_NAME, ProgramParams, DoneResult),
+    "programs.restart": Method("command", DEPLOY_NAME, RestartParams, DoneResult),
     "programs.move": Method("command", DEPLOY_ALL, MoveParams, MoveResult),
     "programs.call": Method("change", USE_NAME, AgentCallParams, CallResult),
     "programs.agents": Method("read", USE_NAME, AgentsParams, AgentsResult),

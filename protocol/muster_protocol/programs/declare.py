@@ -68,6 +68,9 @@ def completed(program: Program, *, name: str, files: tuple[str, ...], size: int)
     program = replace(
         program,
         is_wanted=True,
+        in_place_since=0,
+        member_restarts={},
+        secret_origins={},
         everywhere=program.everywhere or program.at_boot,
         task=replace(
             task,
@@ -176,12 +179,14 @@ def changed(
     has_new_files: bool,
     restart: bool,
     may_go_on: bool = True,
+    by_member: bool = False,
     wall: float,
 ) -> Program:
     """The record that replaces `before`. Its version grows if the instances have to start again. A
     schedule counts from now if it is new, or gets more hosts, and so does a service that starts
-    again. `may_go_on`: instances may get a new health check while they run. Errors: UsageError if
-    its agents would not find their states, or if a new declaration has a new fault."""
+    again. `may_go_on`: instances may get a new health check while they run. `by_member`: a group
+    may replace only some members. Errors: UsageError if its agents would not find their states, or
+    if a new declaration has a new fault."""
     if wanted.number == before.number:  # a rollback brings the number of its earlier version
         check_no_new_fault(wanted, before=before)
     both = before, wanted
@@ -195,6 +200,9 @@ def changed(
     must_restart = wanted.task != before.task or not is_alike
     is_alike &= may_go_on and not wanted.task.once
     is_alike &= replace(wanted.task, health=before.task.health) == before.task
+    is_alike &= not (must_restart and wanted.task.health and wanted.task.health.from_image)
+    in_place_since = before.in_place_since or (before.version if must_restart else 0)
+    by_member &= before.is_wanted and not restart and all(each.task.members for each in both)
     has_schedule = before.is_wanted and _times(wanted) == _times(before)
     goes_on = has_schedule and (wanted.has_schedule or not must_restart)
     alike_since = before.alike_since
@@ -204,6 +212,8 @@ def changed(
         wanted,
         version=before.version + 1 if must_restart else before.version,
         alike_since=alike_since if is_alike else 0,
+        in_place_since=in_place_since if by_member else 0,
+        member_restarts=before.member_restarts,
         is_paused=before.is_paused and wanted.has_schedule,
         declared_wall=before.declared_wall if goes_on else wall,
         asked_wall=before.asked_wall if wanted.everywhere == before.everywhere else 0.0,
@@ -232,7 +242,14 @@ def started(program: Program, *, is_running: bool, wall: float) -> Program:
     if program.is_wanted and (program.has_schedule or is_running):
         return program  # no instance has to start again
     version = program.version + 1
-    return replace(program, is_wanted=True, version=version, declared_wall=wall, alike_since=0)
+    return replace(
+        program,
+        is_wanted=True,
+        version=version,
+        declared_wall=wall,
+        alike_since=0,
+        in_place_since=0,
+    )
 
 
 def changes(before: Program, after: Program) -> list[str]:

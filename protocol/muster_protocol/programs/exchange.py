@@ -120,6 +120,10 @@ class MemberState(msgspec.Struct, frozen=True, array_like=True):
     """How often it was started again after a failure, since the group started."""
     ending: str = ""
     """How the newest of these failures came about."""
+    failures: UInt = 0
+    """How many of them were in a row."""
+    version: UInt = 0
+    """The version of the group with which it has started."""
     memory_bytes: int | None = None
     cores: float | None = None
 
@@ -159,6 +163,12 @@ class InstanceState(msgspec.Struct, frozen=True, array_like=True):
     """The part of `age_s` before the newest replacement of members."""
     lacks_check: bool = False
     """It should run the health checks of its images, but these have none, and it has no other."""
+
+    @property
+    def awaits_members(self) -> bool:
+        """Whether a member is not up yet, or still has to be replaced."""
+        pending = (MemberPhase.WAITING, MemberPhase.STARTING, MemberPhase.STOPPING)
+        return any(each.is_outdated or each.phase in pending for each in self.members)
 
     @property
     def problem_reason(self) -> Reason:
@@ -377,6 +387,13 @@ class DataOrder(msgspec.Struct, frozen=True, array_like=True):
     """The program is about to move. If it is too large for a snapshot, copy it while it runs."""
 
 
+class GroupDigests(msgspec.Struct, frozen=True, array_like=True):
+    """The digest of what a group's members share, and that of each (`programs.members`)."""
+
+    group: bytes
+    members: dict[str, bytes]
+
+
 class RunInstance(msgspec.Struct, frozen=True, array_like=True, tag="run"):
     """Run this instance. `secrets`: the contents of the task's secret files. `data`: set if the
     task has a volume. `token`: the program's, if the task has `may`."""
@@ -391,6 +408,12 @@ class RunInstance(msgspec.Struct, frozen=True, array_like=True, tag="run"):
     token: bytes = b""
     delay_s: Seconds = 0.0
     """It starts so much later, because the ingress may still send requests to its ports."""
+    digests: GroupDigests | None = None
+    """Of a group. If it runs an earlier version, it replaces the members that differ."""
+
+    def updates(self, version: int) -> bool:
+        """Whether this replaces members of its instance, which runs this version."""
+        return self.digests is not None and version < self.version
 
 
 class StopInstance(msgspec.Struct, frozen=True, array_like=True, tag="stop"):
@@ -504,14 +527,18 @@ def fitted(
     files. `token_of`: the token of the program with this name."""
     if reply.orders is None:
         return reply
-    known = frozenset(state.epoch for state in renew.states)
+    known = {state.epoch: state.version for state in renew.states}
     orders: list[Order] = []
     free_bytes = NEW_BYTES_MAX
     for order in reply.orders:
         if isinstance(order, StopInstance):
             orders.append(order)
-        elif isinstance(order, RunInstance) and order.epoch in known:
-            orders.append(replace(order, task=Task()))
+        elif (
+            isinstance(order, RunInstance)
+            and order.epoch in known
+            and not order.updates(known[order.epoch])
+        ):
+            orders.append(replace(order, task=Task(), digests=None))
         else:
             complete = order
             if isinstance(order, RunInstance) and order.task.secrets:
@@ -521,6 +548,8 @@ def fitted(
             free_bytes -= len(encode(complete))
             if free_bytes >= 0:
                 orders.append(complete)
+            elif isinstance(order, RunInstance) and order.epoch in known:
+                orders.append(replace(order, task=Task(), digests=None))
     # Without a digest, the worker gets all orders again.
     digest = reply.digest if free_bytes >= 0 else b""
     return replace(reply, digest=digest, orders=tuple(orders))
@@ -557,11 +586,22 @@ class HealthChecked(msgspec.Struct, frozen=True):
     """Its volume is being copied. That does not count towards its age, and so to no deadline."""
 
 
+class Described(msgspec.Struct, frozen=True):
+    """What an instance consists of now. `version`: of the order that its members follow.
+    `has_check`: False if it turns out to have no health check at all."""
+
+    epoch: int
+    version: int = 0
+    members: tuple[MemberState, ...] = ()
+    has_check: bool = True
+
+
 class Measured(msgspec.Struct, frozen=True):
     """The host's load, and the usage of its instances, by the epochs of their starts."""
 
     load: HostLoad
     usage: Mapping[int, Usage] = {}
+    of_members: Mapping[tuple[int, str], Usage] = {}
 
 
 class WorkerReloaded(msgspec.Struct, frozen=True):
@@ -614,6 +654,13 @@ class NewCheck(Effect, msgspec.Struct, frozen=True):
     epoch: int
     version: int
     health: Health | None
+
+
+class ReplaceMembers(Effect, msgspec.Struct, frozen=True):
+    """Replace the members of a running group that differ from this order."""
+
+    epoch: int
+    run: RunInstance
 
 
 class Kill(Effect, msgspec.Struct, frozen=True):

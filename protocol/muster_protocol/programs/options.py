@@ -334,6 +334,8 @@ ROWS: Final = (
     *(Option("", f"program.{field}") for field in ("version", "number", "secrets_id", "is_wanted")),
     *(Option("", f"program.{field}") for field in ("declared_wall", "asked_wall")),
     Option("", "program.alike_since", since=3),
+    *(Option("", f"program.{field}") for field in ("in_place_since", "member_restarts")),
+    Option("", "program.secret_origins"),
     Option("", "task.not_as_root", since=5),
     Option("", "container.routed"),
 )

@@ -7,6 +7,7 @@ also one that does not know them.
 
     programs/NAME        `Program`: what a user wants to run, written by `muster run`
     places/NAME/SLOT     `Allocation`: which worker holds one instance, written by the leader alone
+    updates/NAME/SLOT    `Update`: a newer version that this instance got while it ran
     sessions/ID          `WorkerSession`: one lease of one worker, written by the leader alone
     drains/NODE          `Drain`: an operator wants this host to be empty
     moves/NAME/SLOT      the name of the node to which an operator moves an instance
@@ -62,6 +63,7 @@ LAST: Final = "\0\U0010ffff"
 
 PROGRAMS: Final = "\0programs/"
 ALLOCATIONS: Final = "\0places/"
+UPDATES: Final = "\0updates/"
 HISTORY: Final = "\0history/"
 ROLLOUTS: Final = "\0rollouts/"
 ROLLOUTS_SINCE: Final = 5
@@ -528,6 +530,17 @@ class Program(Record, frozen=True, kw_only=True):
     """The calls of an agent have to meet these, such as "99% in 100ms" and "1% errors"."""
     routes: tuple[Route, ...] = ()
     """The host names under which the ingress publishes it."""
+    in_place_since: UInt = 0
+    """The instances of this version of a group, and of later ones, only have to replace the members
+    that differ (`members`). 0: all restart."""
+    member_restarts: dict[str, UInt] = {}
+    """The version with which a user has last restarted each member."""
+    secret_origins: dict[str, str] = {}
+    """For each secret of a group that is older than `secrets_id`: the id that it came with."""
+
+    def secret_origin(self, file: str) -> str:
+        """An id that changes with the content of this secret."""
+        return self.secret_origins.get(file, self.secrets_id)
 
     @property
     def has_schedule(self) -> bool:
@@ -675,6 +688,20 @@ class Allocation(Record, frozen=True, kw_only=True):
     """The grants of the version that it runs, from `OWN_GRANTS_SINCE` on."""
 
 
+class Update(Record, frozen=True, kw_only=True):
+    """The instance with this epoch has the order to replace members, and so to run `version`."""
+
+    epoch: UInt
+    version: UInt
+
+    def applied(self, allocation: Allocation, epoch: int) -> Allocation:
+        """The allocation as if it had started with this version. Such a start is never gated."""
+        if epoch != self.epoch:
+            return allocation
+        origin = allocation.origin and msgspec.structs.replace(allocation.origin, kept_on=())
+        return msgspec.structs.replace(allocation, version=self.version, failures=0, origin=origin)
+
+
 class NewestReplica(Record, frozen=True, kw_only=True):
     """The newest complete replica of a program's volume, as the leader has heard of it."""
 
@@ -738,6 +765,7 @@ class StoredRecord(msgspec.Struct, Generic[R], frozen=True):
 DECODERS: Final[Mapping[str, Decoder[Any]]] = {
     PROGRAMS: Decoder(Program),
     ALLOCATIONS: Decoder(Allocation),
+    UPDATES: Decoder(Update),
     SESSIONS: Decoder(WorkerSession),
     DRAINS: Decoder(Drain),
     MOVES: Decoder(str),
@@ -757,6 +785,11 @@ def entries_of(agent: str) -> str:
 def allocation_key(name: str, slot: str = "0") -> str:
     """The key of an instance's `Allocation`. A single instance has the slot "0"."""
     return f"{ALLOCATIONS}{name}/{slot}"
+
+
+def update_key(name: str, slot: str) -> str:
+    """The key of an instance's `Update`."""
+    return f"{UPDATES}{name}/{slot}"
 
 
 def secret_key(name: str, file: str, secrets_id: str = "") -> str:

@@ -44,6 +44,8 @@ UP_S: Final = 3.0
 HEALTHY_TIMEOUT_S: Final = 300.0
 """The default of `Program.healthy_within_s`, as Nomad's `healthy_deadline`."""
 
+UNCHECKED: Final = "so only a crash in its first seconds rolls a new version back: set `health`"
+
 VERDICTS_MAX: Final = 10
 """More than the history has declarations, of which some have no verdict."""
 
@@ -125,6 +127,11 @@ def deadline_s(program: Program) -> float:
         return max(HEALTHY_TIMEOUT_S, task.start_within_s or IMPORT_TIMEOUT_S)
     checks = [each.health for each in (task, *task.members) if each.health is not None]
     return HEALTHY_TIMEOUT_S + sum(max(0.0, each.start_period_s - START_GRACE_S) for each in checks)
+
+
+def has_check(task: Task) -> bool:
+    """Whether more than its first seconds can show that a version works."""
+    return task.agent is not None or any(each.health for each in (task, *task.members))
 
 
 def has_same_code(one: Program, other: Program) -> bool:
@@ -226,6 +233,9 @@ def returned(program: Program, good: Program, *, wall: float) -> Program:
     if rules is not None and program.data is not None:
         rules = replace(rules, use=program.data.use, use_wall=program.data.use_wall)
     version = program.version + 1
+    good = replace(
+        good, in_place_since=program.in_place_since, member_restarts=program.member_restarts
+    )
     return replace(
         good, version=version, is_wanted=True, alike_since=0, declared_wall=wall, data=rules
     )

@@ -30,11 +30,12 @@ from muster_protocol.programs.records import (
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler import instances, placement, rollout
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
-from muster_protocol.scheduler.constraints import constraints_of
+from muster_protocol.scheduler.constraints import KeptSnapshot, constraints_of
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.gpu_queue import GpuQueue
 from muster_protocol.scheduler.gpus import is_busy
 from muster_protocol.scheduler.kinds import kind_of
+from muster_protocol.scheduler.member_updates import MemberUpdate, update_of
 from muster_protocol.scheduler.placement import Choice, is_awaited, is_refusal
 from muster_protocol.scheduler.stored import InstanceKey
 from muster_protocol.store.commands import DeletePrefix
@@ -57,6 +58,8 @@ class Plan:
     """Makes one decision about all pending programs."""
 
     def __init__(self, decision: Decision) -> None:
+        self.updates: dict[InstanceKey, MemberUpdate] = {}
+        """The groups that may replace members now. The caller commits these changes."""
         self._decision = decision
         self._stored = decision.stored
         self._hosts = decision.hosts
@@ -199,6 +202,8 @@ class Plan:
             constraint.on_running()
         if kind.is_outdated(decision, self, instance, allocation):
             may_replace = kind.may_replace(decision, self, instance, allocation)
+            if may_replace and self._stays_for_update(instance, allocation):
+                return False
             return may_replace and all(
                 each.may_replace(instance, allocation) for each in constraints
             )
@@ -212,6 +217,26 @@ class Plan:
             return False
         choice = self.find_host(instance, allocation)
         return choice is not None and choice.node != allocation.node
+
+    def _stays_for_update(self, instance: InstanceKey, allocation: Allocation) -> bool:
+        """Whether an outdated group replaces only some members, now or once its host is ready."""
+        decision = self._decision
+        program = self._kinds[instance[0]].program
+        needs_snapshot = any(isinstance(c, KeptSnapshot) for c in self._constraints[instance[0]])
+        if not program.in_place_since or needs_snapshot:
+            return False
+        if decision.state(instance) is None:
+            return True  # its host has not reported to this leader yet
+        update = update_of(decision, instance, program)
+        choices = self.choices(instance, allocation)
+        own = next((each for each in choices if each.node == allocation.node), None)
+        if update is None or own is None or is_refusal(own.why_not):
+            return False
+        if own.why_not:  # another host was faster, for example with the image
+            decision.notes[instance] = own.why_not
+        else:
+            self.updates[instance] = update
+        return True
 
     def _must_move(self, instance: InstanceKey, allocation: Allocation) -> bool:
         """Whether an instance has to end, because an operator moves it to a host that fits."""

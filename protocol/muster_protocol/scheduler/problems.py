@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from muster_protocol.health.cluster_health import most_severe_first
 from muster_protocol.health.problems import Problem
-from muster_protocol.programs.exchange import HostData, Phase
+from muster_protocol.programs.exchange import HostData, MemberPhase, Phase
 from muster_protocol.programs.reasons import FAILED_LOADS, LOADS, Code, code_of
 from muster_protocol.programs.records import DataRules, Fence, Origin, Program
 from muster_protocol.programs.schedule import next_run, run_due
@@ -265,7 +265,17 @@ def _of_report(program: Program, instance: InstanceView, wall: float) -> Iterato
     """The problem that the worker reports of a running instance."""
     name = instance.name
     reported = health_note(program, instance.state) if instance.state and instance.epoch else ""
-    if code_of(reported) in (*LOADS, Code.AWAITS_HEALTH, Code.UNHEALTHY):  # the worker sees to it
+    members = instance.state.members if instance.state and instance.epoch else ()
+    for member in members:
+        if member.phase is MemberPhase.FAILED:
+            path = f"{name}/{member.name}"
+            text = f"{path} {member.ending}, and is not started again"
+            next_step = f"muster logs {path}; then: muster restart {path}"
+            yield Problem(f"program:{name}", "", Severity.WARNING, text, next_step, wall)
+    troubled = [each for each in members if each.problem and each.phase is not MemberPhase.FAILED]
+    are_new = all(each.phase is MemberPhase.STARTING and not each.failures for each in troubled)
+    is_routine = code_of(reported) in (*LOADS, Code.AWAITS_HEALTH, Code.UNHEALTHY)
+    if is_routine or (reported and troubled and are_new):  # the worker sees to it
         yield _problem(instance, Severity.INFO, f"{name}: {reported}", "muster logs", wall)
     elif reported and program.task.agent is not None:
         next_step = f"muster logs {name}; muster state {'list' if program.keyed else 'show'}"

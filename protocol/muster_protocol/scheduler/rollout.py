@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from muster_protocol.programs.exchange import InstanceState, Phase
-from muster_protocol.programs.records import Allocation, Program
+from muster_protocol.programs.records import Allocation, Program, Task
 from muster_protocol.scheduler.decision import Decision, HostSearch
 from muster_protocol.scheduler.gpus import is_busy
 from muster_protocol.scheduler.instances import STABLE_S
@@ -137,7 +137,14 @@ def _is_healthy(program: Program, allocation: Allocation, state: InstanceState |
         return False
     if allocation.version != program.version:
         return True
+    if is_replacing(allocation, state):
+        return False
     return not state.problem and proven_s(program, state) >= min_healthy_s(program, allocation)
+
+
+def is_replacing(allocation: Allocation, state: InstanceState) -> bool:
+    """Whether a group has not brought up all members of its version yet."""
+    return bool(state.members) and (state.version < allocation.version or state.awaits_members)
 
 
 def proven_s(program: Program, state: InstanceState) -> float:
@@ -146,7 +153,9 @@ def proven_s(program: Program, state: InstanceState) -> float:
     time. The worker itself waits for a member that restarts alone."""
     task = program.task
     last = task.members[-1] if task.members else task
-    is_checked = last.health or last.agent or last.restarts_alone or last.once
+    if state.updated_s:
+        return state.age_s - state.updated_s
+    is_checked = _has_own_check(last) or last.agent or last.restarts_alone or last.once
     return state.age_s if is_checked else state.age_s - state.start_s
 
 
@@ -154,7 +163,12 @@ def min_healthy_s(program: Program, allocation: Allocation) -> float:
     """How long an instance of the newest version has to run until it counts as healthy."""
     if allocation.failures:
         return STABLE_S
-    return 0.0 if program.task.health or program.task.agent else MIN_HEALTHY_S
+    return 0.0 if _has_own_check(program.task) or program.task.agent else MIN_HEALTHY_S
+
+
+def _has_own_check(task: Task) -> bool:
+    """An image may turn out to have no HEALTHCHECK."""
+    return task.health is not None and not task.health.from_image
 
 
 def has_failures(program: Program, allocation: Allocation) -> bool:

@@ -4,6 +4,7 @@ record.
 A trial passes when each instance that has a host is healthy. It fails when
 
 - an instance of the new version fails: it exits, or its health check ends it;
+- a new member with `restart = "no"` fails;
 - an instance is not healthy within the deadline;
 - the hosts refuse the version, such as for an image that they cannot pull;
 - its labels or its list of hosts leave an instance no host to move to;
@@ -24,7 +25,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from muster_protocol.programs import rollouts
-from muster_protocol.programs.exchange import InstanceState, Phase
+from muster_protocol.programs.exchange import InstanceState, MemberPhase, Phase
 from muster_protocol.programs.reasons import (
     FAILED_LOADS,
     LOADS,
@@ -50,7 +51,7 @@ from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.overview import RolloutView
 from muster_protocol.scheduler.placement import Choice, explained, is_refusal, mismatch
-from muster_protocol.scheduler.rollout import has_failures, min_healthy_s, proven_s
+from muster_protocol.scheduler.rollout import has_failures, is_replacing, min_healthy_s, proven_s
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.store.commands import Condition, Delete, Put, Transaction
 from muster_protocol.types import NodeId
@@ -252,6 +253,8 @@ class _Trial:
             return False
         if self._is_ill(state) or self._is_misplaced(instance):
             return False
+        if is_replacing(self.decision.allocation(instance), state) or self._failed_member(instance):
+            return False
         return proven_s(self.program, state) >= self._min_age_s(instance)
 
     def _is_misplaced(self, instance: InstanceKey) -> bool:
@@ -263,7 +266,7 @@ class _Trial:
 
     def _is_ill(self, state: InstanceState) -> bool:
         """An agent's problems are those of its planned actions, perhaps of an earlier version."""
-        return bool(state.problem) and self.program.task.agent is None
+        return bool(state.problem or state.awaits_members) and self.program.task.agent is None
 
     def _min_age_s(self, instance: InstanceKey) -> float:
         allocation = self.decision.allocation(instance)
@@ -288,7 +291,7 @@ class _Trial:
                     ),
                     0.0,
                 )
-            elif reason := self._why_late(instance):
+            elif reason := self._failed_member(instance) or self._why_late(instance):
                 yield (
                     self._failure(instance, reason, decision.stored.allocations[instance].revision),
                     0.0,
@@ -298,6 +301,14 @@ class _Trial:
             elif instance in decision.without_keeper:
                 yield self._failure(instance, decision.notes[instance]), NO_KEEPER_TIMEOUT_S
         yield from self._placement_failures()
+
+    def _failed_member(self, instance: InstanceKey) -> str:
+        """How a member of this version has failed for good; "" if none has."""
+        state = self.decision.state(instance)
+        for member in state.members if state and self._is_on_trial(state.epoch) else ():
+            if member.phase is MemberPhase.FAILED and member.version == self.program.version:
+                return f"{member.name} {member.ending}"
+        return ""
 
     def _is_on_trial(self, epoch: int) -> bool:
         """Whether the run with this epoch counts. If only the options of a healthy version have
@@ -330,8 +341,10 @@ class _Trial:
             # It may wait for a slow member. With a good version, none has to create its data first.
             deadline_s = START_GRACE_S
         is_started = self.decision.allocation(instance).version == self.program.version
-        if state is None or not is_started or state.age_s <= deadline_s:
+        if state is None or not is_started or state.age_s - state.updated_s <= deadline_s:
             return ""
+        if state.members and state.version < self.program.version:
+            return ""  # its host has not got the order yet
         if not self._is_on_trial(state.epoch):
             return ""
         if state.phase is not Phase.STARTING and not (self.is_up(instance) and self._is_ill(state)):

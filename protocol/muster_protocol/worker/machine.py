@@ -50,6 +50,7 @@ from muster_protocol.programs.exchange import (
     AskToStop,
     CheckProgram,
     DataKnown,
+    Described,
     Exited,
     Finished,
     Fit,
@@ -71,13 +72,13 @@ from muster_protocol.programs.exchange import (
     Phase,
     Poke,
     RenewalReply,
+    ReplaceMembers,
     RunInstance,
     SendRenewal,
     SendVolumes,
     StopInstance,
     StopRequested,
     TryFit,
-    Usage,
     WorkerReloaded,
     WorkerRenewal,
 )
@@ -197,7 +198,13 @@ class WorkerMachine:
             self._health_checked(event, now)
         elif isinstance(event, Killed):
             self._was_killed(event, now)
-        elif isinstance(event, Fit):
+        elif isinstance(event, Described):
+            self._described(event, now)
+        else:
+            self._dispatch_for_host(event, now)
+
+    def _dispatch_for_host(self, event: Any, now: float) -> None:
+        if isinstance(event, Fit):
             self._fit_checked(event, now)
         elif isinstance(event, Measured):
             self._measured = event
@@ -252,7 +259,6 @@ class WorkerMachine:
         self._sent[self._number] = now
         self._last_sent = now
         self._has_changes = False
-        usage = self._measured.usage
         named = {order.name for order in self._orders}
         renew = WorkerRenewal(
             number=self._number,
@@ -261,8 +267,7 @@ class WorkerMachine:
             facts=self._facts,
             load=self._measured.load,
             states=tuple(
-                instance.state(usage.get(instance.key, Usage()), now)
-                for instance in self.instances.values()
+                instance.state(self._measured, now) for instance in self.instances.values()
             ),
             fits=tuple(self._fits.values()),
             orders_digest=self._orders_digest,
@@ -369,6 +374,7 @@ class WorkerMachine:
             if isinstance(order, RunInstance):
                 self._adopt(order, adoptable)
                 self._update_volume_order(order)
+                self._update_members(order)
             elif isinstance(order, StopInstance):
                 self._stop_epoch(order, now)
         self._agents.follow(self._orders)
@@ -425,6 +431,14 @@ class WorkerMachine:
         if instance and not instance.has_ended and order.data not in (None, instance.run.data):
             instance.run = replace(instance.run, data=order.data)
             self._effects.append(InstanceVolume(instance.key, order.data))
+
+    def _update_members(self, order: RunInstance) -> None:
+        instance = self.instances.get(order.epoch)
+        if instance is None or instance.phase not in (Phase.STARTING, Phase.RUNNING):
+            return
+        if order.updates(instance.run.version):
+            instance.run = replace(order, data=instance.run.data)
+            self._effects.append(ReplaceMembers(instance.key, instance.run))
 
     def _stop_epoch(self, order: StopInstance, now: float) -> None:
         instance = self.instances.get(order.epoch)
@@ -564,6 +578,12 @@ class WorkerMachine:
                 instance.phase = Phase.STOPPING
                 self._has_changes = True
         self._set_watchdog()
+
+    def _described(self, event: Described, now: float) -> None:
+        for instance in self._running():
+            if instance.key == event.epoch:
+                instance.describe(event, now)
+                self._has_changes = True
 
     def _health_checked(self, event: HealthChecked, now: float) -> None:
         instance = next((each for each in self._running() if each.key == event.epoch), None)

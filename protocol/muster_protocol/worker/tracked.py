@@ -3,8 +3,16 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import asdict, replace
 
-from muster_protocol.programs.exchange import InstanceState, Phase, RunInstance, Usage
+from muster_protocol.programs.exchange import (
+    Described,
+    InstanceState,
+    Measured,
+    Phase,
+    RunInstance,
+    Usage,
+)
 from muster_protocol.programs.reasons import Reason, cause_of
 
 
@@ -27,6 +35,8 @@ class TrackedInstance(msgspec.Struct):
     code: int | None = None
     why: Reason = ""
     problem: Reason = ""
+    described: Described = Described(0)
+    updated_s: float = 0.0
 
     @property
     def may_overlap(self) -> bool:
@@ -47,10 +57,23 @@ class TrackedInstance(msgspec.Struct):
         """Whether it was asked to stop, and is killed at this time at the latest."""
         return self.was_asked_to_stop and (self.kill_at is None or self.kill_at <= at)
 
-    def state(self, usage: Usage, now: float) -> InstanceState:
+    def describe(self, described: Described, now: float) -> None:
+        """Take a report. The trial of new members begins when the outdated ones have ended."""
+        before = self.described
+        if any(each.is_outdated or described.version != before.version for each in before.members):
+            self.updated_s = max(0.0, now - self.began)
+        self.described = described
+
+    def state(self, measured: Measured, now: float) -> InstanceState:
         """The report to the leader."""
         run = self.run
         until = self.ended if self.has_ended else now
+        usage = measured.usage.get(self.key, Usage())
+        members = tuple(
+            replace(each, **asdict(measured.of_members.get((self.key, each.name), Usage())))
+            for each in self.described.members
+        )
+        checks = (each.health for each in (run.task, *run.task.members))
         return InstanceState(
             name=run.name,
             slot=run.slot,
@@ -65,7 +88,12 @@ class TrackedInstance(msgspec.Struct):
             problem_cause=cause_of(self.problem),
             memory_bytes=usage.memory_bytes,
             cores=usage.cores,
-            version=run.version,
+            version=self.described.version or run.version,
+            members=members,
+            group_digest=run.digests.group if run.digests is not None and members else b"",
+            updated_s=self.updated_s,
+            lacks_check=not self.described.has_check
+            and any(each and each.from_image for each in checks),
             start_s=self.start_s,
             down_s=0.0 if self.killed is None else max(0.0, until - self.killed),
         )

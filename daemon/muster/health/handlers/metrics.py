@@ -216,6 +216,18 @@ def _programs(
     return samples
 
 
+def _group_members(field: str) -> Callable[[HealthHandlerContext], Iterable[Sample]]:
+    def samples(node: HealthHandlerContext) -> Iterable[Sample]:
+        hosting = node.worker_link()
+        newest = {state.name: state for state in (hosting.states if hosting is not None else ())}
+        for name, state in newest.items():
+            for member in state.members:
+                if (value := getattr(member, field)) is not None:
+                    yield (name, member.name), value
+
+    return samples
+
+
 def _calls(node: HealthHandlerContext) -> Iterable[Sample]:
     for name, calls in node.recent_calls().items():
         yield (name, "answered"), calls.total - calls.errors
@@ -339,6 +351,14 @@ FAMILIES: Final = (
            _programs(lambda instance: instance.cores)),
     Family("muster_program_memory_bytes", False, "Memory that a program uses on this host.",
            ("program",), _programs(lambda instance: instance.memory_bytes)),
+    Family("muster_group_member_restarts", True,
+           "Times that a member was started again after a failure, since its group started.",
+           ("program", "member"), _group_members("restarts")),
+    Family("muster_group_member_cores", False,
+           "Processor time that a member of a group uses, in cores.", ("program", "member"),
+           _group_members("cores")),
+    Family("muster_group_member_memory_bytes", False, "Memory that a member of a group uses.",
+           ("program", "member"), _group_members("memory_bytes")),
     Family("muster_local_health", False,
            "Lifeguard's local health score: 0 if this node's probes are answered in time, higher "
            "if not.", (), _local_health),

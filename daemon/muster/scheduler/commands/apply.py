@@ -30,6 +30,7 @@ EXAMPLES = """
 muster apply programs.toml             # shows what it will change, and asks
 muster apply programs.toml </dev/null  # only shows it
 muster apply programs.toml --yes --prune
+muster apply shop.toml --yes --keep-secrets  # in CI, which lacks the secrets
 """
 
 HELP = """
@@ -64,6 +65,11 @@ def arguments(parser: Parser) -> None:
     parser.add_argument(
         "--pull", action="store_true", help="run the images that the tags name in the registry now"
     )
+    parser.add_argument(
+        "--keep-secrets",
+        action="store_true",
+        help="keep the stored secrets, and do not read their files",
+    )
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     parser.epilog = HELP
 
@@ -71,7 +77,9 @@ def arguments(parser: Parser) -> None:
 def run(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.waiting import call_with_retry
 
-    wanted = _read(args.file, context)
+    wanted = _read(args.file, context, keeps_secrets=args.keep_secrets)
+    if args.keep_secrets and not any("kept_secrets" in fields for fields in wanted.values()):
+        raise UsageError(f"--keep-secrets has no effect: no program in {args.file} has a secret")
     if args.prune and not wanted:  # perhaps it was not written completely
         raise UsageError(f"{args.file}: there is no program in it, and --prune would remove all")
     if args.pull:
@@ -202,7 +210,7 @@ def _wait(
     return code
 
 
-def _read(file: str, context: Context) -> dict[str, dict[str, Any]]:
+def _read(file: str, context: Context, *, keeps_secrets: bool = False) -> dict[str, dict[str, Any]]:
     """The parameters of `programs.put` for each program of the file. Errors: UsageError."""
     from muster.base.config.text_files import parse_toml, read_text, without_strings
     from muster.scheduler.commands.pools import queues_of
@@ -230,6 +238,9 @@ def _read(file: str, context: Context) -> dict[str, dict[str, Any]]:
             options = from_table(table)
             for each in (options, *options.members):
                 context.warn_of_repeats(each, f"{file}: [{name}]: ")
+                if keeps_secrets:
+                    each.kept_secrets += tuple(text.partition("=")[0] for text in each.secret)
+                    each.secret = []
             wanted[name] = declared(name, options, context, directory=os.path.dirname(file))
             warn_of_zone(name, options, context)
             for queue, fields in queues_of(wanted[name], context).items():

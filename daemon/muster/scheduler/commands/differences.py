@@ -32,8 +32,11 @@ def differences(before: Program | None, after: Program, changes: Sequence[str] =
     ]
     has_new_id = bool(old.secrets_id and after.secrets_id) and old.secrets_id != after.secrets_id
     has_same_names = old.task.secrets == after.task.secrets
-    if after.task.secrets and has_same_names and (has_new_id or "secrets" in changes):
-        lines.append(f"secret: new contents (of {', '.join(after.task.secrets)})")
+    files = [file for file in after.task.secrets if file in old.task.secrets]
+    if after.secret_origins:
+        files = [file for file in files if old.secret_origin(file) != after.secret_origin(file)]
+    if files and (has_same_names or after.secret_origins) and (has_new_id or "secrets" in changes):
+        lines.append(f"secret: new contents (of {', '.join(files)})")
     return lines
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Literal
 
 from muster.control.cli import render
 from muster.control.cli.context import Command, Exit
+from muster_protocol.errors import UsageError
 
 if TYPE_CHECKING:
     import argparse
@@ -29,6 +30,7 @@ muster start backup          # a program with a schedule: one run now
 
 RESTART_EXAMPLES = """
 muster restart web          # several instances restart one after the other
+muster restart shop/db      # one member of a group, while the others run on
 """
 
 
@@ -38,6 +40,17 @@ def _start(args: argparse.Namespace, context: Context) -> int:
 
 def _restart(args: argparse.Namespace, context: Context) -> int:
     return _begin(context, "programs.restart", args.names)
+
+
+def _restart_member(context: Context, name: str, member: str) -> int:
+    from muster.scheduler.commands import program_views as views
+    from muster.scheduler.commands.verdicts import until_up
+
+    if not member:
+        raise UsageError(f"name a member after {name}/, or leave out the slash")
+    context.client.programs.restart(name, member=member)
+    context.show(until_up(context, name), views.up)
+    return Exit.OK
 
 
 def _begin(
@@ -52,6 +65,8 @@ def _begin(
     refuse_input(context)
 
     def start(name: str) -> int:
+        if method == "programs.restart" and "/" in name:
+            return _restart_member(context, *name.split("/", 1))
         context.require(method, name)
         programs = context.client.programs
         rows = programs.list(name).programs

@@ -64,7 +64,14 @@ def _figures(result: ProgramsResult | PerformanceResult, most: int | None = None
         (row.name, instance) for row in result.programs for instance in row.copies if instance.node
     ]
     instances.sort(key=lambda each: (each[1].calls, each[1].cores or 0.0), reverse=True)
-    rows = [[name, instance.node, *figures([instance])] for name, instance in instances[:most]]
+    rows = []
+    for name, instance in instances[:most]:
+        rows.append([name, instance.node, *figures([instance])])
+        for each in () if most else instance.members:
+            own = replace(
+                instance, restarts=each.restarts, cores=each.cores, memory_bytes=each.memory_bytes
+            )
+            rows.append([f"{name}/{each.name}", instance.node, *figures([own])])
     table = Table(["NAME", "HOST", *map(str.upper, FIGURES)], rows)
     above: list[Block] = [""] if most else []
     return [*above, table, *_targets(result, only_missed=bool(most))] if rows else []

@@ -40,7 +40,9 @@ muster ps --json | jq -r '.programs[] | select(.state == "failed") | .name'
 
 
 def _ps_arguments(parser: Parser) -> None:
-    parser.add_argument("name", nargs="?", default="", metavar="NAME", help="only this program")
+    parser.add_argument(
+        "name", nargs="?", default="", metavar="NAME", help="only this program, with its members"
+    )
     parser.add_argument("--watch", action="store_true", help="refresh every 2 s")
 
 
@@ -50,12 +52,13 @@ def _ps(args: argparse.Namespace, context: Context) -> int:
     def ask() -> Any:
         return listed(context, args.name) if args.name else context.client.programs.list()
 
+    view = views.with_members if args.name else views.programs
     if args.watch:
         from muster.control.cli.follow import watch
 
-        watch(context, ask, views.programs)
+        watch(context, ask, view)
     try:
-        context.show(ask(), views.programs)
+        context.show(ask(), view)
     except NotQuorate:
         if not context.as_json:
             here = context.requests.programs_list(name=args.name, here=True)
@@ -113,6 +116,7 @@ muster logs web                # the newest hundred lines
 muster logs -f web             # and new ones, also when the program moves
 muster logs web --since 1h -n 1000
 muster logs -q web             # without time, host, key and call
+muster logs shop/db            # of one member of a group
 muster logs cart/anna          # of an agent with a key, and of the others in its shard
 muster logs --call 5f0c2a9be1d47733  # one call to an agent, and all that followed from it
 """
@@ -171,6 +175,22 @@ def _call_logs(args: argparse.Namespace, context: Context) -> int:
     return Exit.OK
 
 
+def _is_member(context: Context, name: str, key: str) -> bool:
+    """Whether NAME/KEY means a member of a group, and neither an instance nor an agent."""
+    from muster.client.errors import NotQuorate
+
+    context.require("programs.logs", name)
+    try:
+        (row,) = listed(context, f"{name}/{key}").programs
+    except NotQuorate:
+        context.terminal.note(
+            f"without the quorum, {key} is taken for a member of the group {name}"
+        )
+        return True
+    names = row.program.task.member_names if row.program is not None else ()
+    return key in names or bool(names and not row.copies)
+
+
 def _logs(args: argparse.Namespace, context: Context) -> int:
     from muster.client.errors import NotFound
 
@@ -184,7 +204,10 @@ def _logs(args: argparse.Namespace, context: Context) -> int:
     name, _, key = args.name.partition("/")
     if re.match(NAME, name) is None:
         raise NotFound(f"there is no program {args.name!r}", "muster ps")
-    if key:
+    member = key if key and _is_member(context, name, key) else ""
+    if member:
+        args.name = name
+    elif key:
         context.require("programs.logs", name)
         (row,) = listed(context, args.name).programs
         args.name = name
@@ -196,6 +219,7 @@ def _logs(args: argparse.Namespace, context: Context) -> int:
         "last": args.tail,
         "since": args.since,
         "quiet": args.quiet,
+        **({"member": member} if member else {}),
     }
     if args.follow:
         from muster.control.cli.failover import resumed

@@ -83,6 +83,25 @@ def programs(result: ProgramsResult) -> list[Block]:
     return [*held, table, *dict.fromkeys(long_notes), *rollouts]
 
 
+def with_members(result: ProgramsResult) -> list[Block]:
+    """As `programs`, with a line for each member of a group."""
+    rows = [
+        [
+            each.name,
+            _state(each.state),
+            instance.node,
+            str(each.restarts),
+            each.image or "-",
+            _short(each.problem, NOTE_SHOWN),
+        ]
+        for row in result.programs
+        for instance in row.copies
+        for each in instance.members
+    ]
+    table = Table(["MEMBER", "STATE", "NODE", "RESTARTS", "IMAGE", "NOTE"], rows)
+    return [*programs(result), "", table] if rows else programs(result)
+
+
 def programs_here(result: ProgramsResult) -> list[Block]:
     """The same without a quorum."""
     if not result.programs:
@@ -177,6 +196,7 @@ def _short(text: str, length: int) -> str:
 def _note(row: ProgramRow, instance: InstanceRow) -> str:
     """The GPUs of an instance, why it does not run, its next run, and how it ended last."""
     notes = [_reworded(instance)]
+    notes += [f"{each.name} has failed" for each in instance.members if each.state == "failed"]
     if instance.gpus:
         from muster_protocol.scheduler.gpus import format_gpus
 
@@ -270,7 +290,16 @@ def _up(row: ProgramRow) -> list[Block]:
     ]
     is_address = row.program is not None and row.program.task.where
     text = f"{what(row.program)} is on {hosts}" if is_address else f"{row.name} runs on {hosts}"
-    return [Styled(text, "good"), *notes, *_unpinned(row.program)]
+    return [Styled(text, "good"), *notes, *_unpinned(row.program), *_unchecked(row)]
+
+
+def _unchecked(row: ProgramRow) -> list[str]:
+    from muster_protocol.programs.rollouts import UNCHECKED
+
+    wants_rollback = row.program is not None and row.program.on_failure == "rollback"
+    if wants_rollback and any(instance.lacks_check for instance in row.copies):
+        return [Styled(f"no image of {row.name} has a HEALTHCHECK, {UNCHECKED}", "warn")]
+    return []
 
 
 def _unpinned(program: Program | None) -> list[str]:
@@ -355,8 +384,14 @@ def _step(step: PutResult) -> list[str]:
     lines = differences(step.before, step.after, step.changes) if step.before and step.after else []
     if not lines:
         return [f"change {step.name}{_changes(step)}"]
-    head = f"change {step.name}{' (it restarts)' if step.restarts else ''}:"
+    head = f"change {step.name}{_restarts(step)}:"
     return [head, *(f"  {line}" for line in lines)]
+
+
+def _restarts(result: PutResult) -> str:
+    if result.members:
+        return f" (this affects only {', '.join(result.members)})"
+    return " (it restarts)" if result.restarts else ""
 
 
 def _outline(program: Program) -> str:
@@ -384,7 +419,7 @@ def _changes(result: PutResult) -> str:
     if not result.changes:
         return ""
     options = dict.fromkeys(map(option_of, result.changes))
-    return f": {', '.join(options)}{' (it restarts)' if result.restarts else ''}"
+    return f": {', '.join(options)}{_restarts(result)}"
 
 
 def log_line(item: ProgramLogItem) -> list[Block]:

@@ -256,6 +256,8 @@ def is_up(row: ProgramRow, instance: InstanceRow, *, min_age_s: float = UP_S) ->
         return False
     if code_of(instance.reason) is Code.UNRESPONSIVE:
         return False
+    if any(each.state in ("waiting", "starting", "stopping") for each in instance.members):
+        return False
     return row.program.task.agent is not None or (instance.age_s or 0.0) >= min_age_s
 
 
@@ -318,6 +320,8 @@ def _has_ended(context: Context, row: ProgramRow, instance: InstanceRow) -> NotD
 def _may_recover(row: ProgramRow, rollout: RolloutRow) -> bool:
     """Whether a version that has failed is on its way to becoming healthy after all."""
     if rollout.state != "failed":
+        return False
+    if any(member.state == "failed" for each in row.copies for member in each.members):
         return False
     refused = [each for each in row.copies if each.is_refused and step_of(each.reason) is None]
     if len(refused) == len(row.copies) or any(each.node for each in refused):

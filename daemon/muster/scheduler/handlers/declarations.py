@@ -25,11 +25,16 @@ from muster_protocol.control.declarations import DeclarationItem, DeclarationsPa
 from muster_protocol.control.rollouts import DeclarationRow, HistoryResult, RollbackParams
 from muster_protocol.control.visibility import HIDDEN, has_hidden_values
 from muster_protocol.errors import Refused, UsageError
-from muster_protocol.programs import declare, history, ingress, pools, rollouts, routes
+from muster_protocol.programs import declare, history, ingress, members, pools, rollouts, routes
 from muster_protocol.programs.addresses import check_address
 from muster_protocol.programs.dependencies import stored_files, with_digests
 from muster_protocol.programs.images import DIGESTS_SINCE, containers
-from muster_protocol.programs.options import GROUPS_SINCE, STACKS_SINCE, needed_versions
+from muster_protocol.programs.options import (
+    GROUPS_SINCE,
+    MEMBERS_SINCE,
+    STACKS_SINCE,
+    needed_versions,
+)
 from muster_protocol.programs.records import (
     CLUSTER,
     CODE,
@@ -78,8 +83,9 @@ class DeclarationHandlers(LeaderHandlers):
             resolved, note = self._with_failure_action(
                 images.with_known_digests(wanted, versions), before
             )
-            has_new_files = not await versions.has_secrets(params.secrets)
             resolved = routes.with_host_ports(name, resolved, before)
+            same_secrets = await versions.same_secrets(params.secrets)
+            has_new_files = len(same_secrets) < len(params.secrets)
             resolved = await permitted(
                 self._node, caller, before, resolved, has_new_files=has_new_files
             )
@@ -91,9 +97,9 @@ class DeclarationHandlers(LeaderHandlers):
             updated = await self._with_new_images(params, caller, before, resolved)
             if updated is None:
                 return p.PutResult(name=name, outcome="pulling")
-            after = self._next_record(versions, updated, records, params, has_new_files)
+            after = self._next_record(versions, updated, records, params, same_secrets)
             after = _stopped(before, after, has_new_files) if params.stays_stopped else after
-            result = _put_result(name, before, after, has_new_files=has_new_files)
+            result = _put_result(name, versions, after, has_new_files=has_new_files)
             declaration = None
             if before is None or result.changes:
                 check_fallbacks(caller, after, await versions.fallbacks(after))
@@ -119,6 +125,7 @@ class DeclarationHandlers(LeaderHandlers):
             result = replace(result, before=before, after=after)
         note = note or size_note(before, after)
         note = note or _why_unprotected(versions, after) or await self._note(params, after)
+        note = "; ".join(filter(None, (note, _why_unchecked(name, after))))
         return replace(result, number=after.number, note=note)
 
     async def _with_kept_secrets(
@@ -153,7 +160,7 @@ class DeclarationHandlers(LeaderHandlers):
         if self._node.config.cluster.on_failure == "rollback":
             with contextlib.suppress(Refused):  # with an older member, the setting cannot apply
                 await until_cluster_version(self._node, ROLLOUTS_SINCE)
-        if containers(params.program.task):
+        if containers(params.program.task) or params.program.task.members:
             with contextlib.suppress(Refused):  # with an older member, images run by their tags
                 await until_cluster_version(self._node, DIGESTS_SINCE)
         wanted: Program = DECODERS[PROGRAMS].decode(record_bytes(params.program))
@@ -184,9 +191,10 @@ class DeclarationHandlers(LeaderHandlers):
         wanted: Program,
         records: StoredRecords,
         params: p.PutParams,
-        has_new_files: bool,
+        same_secrets: list[str],
     ) -> Program:
         """The record for a declaration, still with the number of the present one."""
+        has_new_files = len(same_secrets) < len(params.secrets)
         before = versions.program
         secrets_id = before.secrets_id if before is not None and params.secrets else ""
         wanted = replace(
@@ -195,6 +203,9 @@ class DeclarationHandlers(LeaderHandlers):
             secrets_id=versions.new_secrets_id() if has_new_files else secrets_id,
         )
         if before is not None:
+            if wanted.task.members and self._knows_members(before):
+                origins = members.secret_origins(before, wanted, same_secrets)
+                wanted = replace(wanted, secret_origins=origins)
             return self._changed(versions, before, wanted, has_new_files, restart=params.restart)
         wall = self._clock.wall()
         wanted = declare.with_choice(wanted, None, has_data=False, wall=wall)
@@ -217,8 +228,14 @@ class DeclarationHandlers(LeaderHandlers):
             has_new_files=has_new_files,
             restart=restart,
             may_go_on=self._node.cluster_version() >= GROUPS_SINCE,
+            by_member=self._knows_members(before),
             wall=wall,
         )
+
+    def _knows_members(self, program: Program) -> bool:
+        """Just after its start, this node may not know the cluster version yet."""
+        is_in_use = bool(program.in_place_since or program.secret_origins)
+        return is_in_use or self._node.cluster_version() >= MEMBERS_SINCE
 
     async def _note(self, params: p.PutParams, after: Program) -> str:
         """What the user should know about a declaration."""
@@ -310,6 +327,7 @@ class DeclarationHandlers(LeaderHandlers):
             version=records.revision + 1,
             number=1,
             alike_since=0,
+            in_place_since=0,
             is_wanted=False,
             declared_wall=self._clock.wall(),
             asked_wall=0.0,
@@ -495,9 +513,17 @@ def _why_unprotected(versions: Versions, after: Program) -> str:
     return "this version gets no automatic rollback, because the present one was never healthy"
 
 
+def _why_unchecked(name: str, after: Program) -> str:
+    """A note if a version with `on_failure` could hardly fail its trial."""
+    if after.on_failure != "rollback" or rollouts.has_check(after.task):
+        return ""
+    return f"{name} has no health check, {rollouts.UNCHECKED}"
+
+
 def _put_result(
-    name: str, before: Program | None, after: Program, *, has_new_files: bool
+    name: str, versions: Versions, after: Program, *, has_new_files: bool
 ) -> p.PutResult:
+    before = versions.program
     if before is None:
         return p.PutResult(name=name, outcome="created")
     changes = declare.changes(before, after)
@@ -511,4 +537,9 @@ def _put_result(
     # A planned run ends before its program changes.
     is_new = after.version != before.version and not after.alike_since
     restarts = before.is_wanted and is_new and not before.has_schedule
-    return p.PutResult(name=name, outcome=outcome, changes=changes, restarts=restarts)
+    result = p.PutResult(name=name, outcome=outcome, changes=changes, restarts=restarts)
+    needs_snapshot = after.data and after.on_failure == "rollback" and versions.has_good_version
+    replaced = members.changed_members(before, after)
+    if not restarts or needs_snapshot or versions.is_gated or replaced is None:
+        return result
+    return replace(result, restarts=bool(replaced), members=list(replaced))

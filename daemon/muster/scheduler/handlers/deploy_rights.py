@@ -106,17 +106,18 @@ async def _running_versions(
         item.key.removeprefix(PROGRAMS): DECODERS[PROGRAMS].decode(item.value)
         for item in await records.list_prefix(PROGRAMS)
     }
-    outdated: dict[str, set[int]] = {}
+    outdated: dict[str, None] = {}
     for item in await records.list_prefix(ALLOCATIONS):
         name = item.key.removeprefix(ALLOCATIONS).partition("/")[0]
         allocation = DECODERS[ALLOCATIONS].decode(item.value)
         if allocation.session and name in programs and allocation.version != programs[name].version:
-            outdated.setdefault(name, set()).add(allocation.version)
+            outdated[name] = None
     running = list(programs.items())
-    for name, in_use in outdated.items():
+    for name in outdated:
         versions = Versions(node, records, name)
         await versions.read()
-        for version in sorted(in_use):
+        in_use = {allocation.version for allocation in versions.allocations if allocation.session}
+        for version in sorted(in_use - {programs[name].version}):
             running += [(name, each) for each in _declared_as(versions, version)]
     return running
 

@@ -16,13 +16,15 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Final
 
 import trio
+from msgspec.structs import replace
 
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.agents.log_labels import unlabelled
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.control.programs import ProgramLogItem, ProgramLogsParams
 from muster_protocol.errors import MusterError, Refused
-from muster_protocol.programs.records import PROGRAMS
+from muster_protocol.programs.members import find_member
+from muster_protocol.programs.records import DECODERS, PROGRAMS
 from muster_protocol.scheduler.stored import no_program
 from muster_protocol.types import NodeId
 from muster_protocol.worker.messages import LogLine, LogsWanted
@@ -53,6 +55,7 @@ class ProgramLogs:
         self._node = node
         self._read = read
         self._params = params
+        self._prefix = f"{params.member}: " if params.member else ""
         self._newest: dict[NodeId, float] = {}
         """The time of the newest line of each host."""
         self._failures: Counter[NodeId] = Counter()
@@ -105,9 +108,12 @@ class ProgramLogs:
 
         last = max(1, params.last)  # at least one, because we need to know the newest line
         while True:
-            wanted = LogsWanted(params.name, params.copy, last, params.since)
+            wanted = LogsWanted(
+                params.name, params.copy, last, params.since, containing=self._prefix
+            )
             sent = await self._read_host(node, wanted, take)
-            is_enough = not params.quiet or len(items) >= params.last or last == LINES_MAX
+            drops_lines = params.quiet or params.member
+            is_enough = not drops_lines or len(items) >= params.last or last == LINES_MAX
             if is_enough or sent < last or node in self._failures:
                 collected += items
                 return
@@ -121,6 +127,9 @@ class ProgramLogs:
         except Refused:
             return True  # without a quorum, assume that the program exists
         self._first_epoch = entry.created if entry is not None else 0
+        if entry is not None and self._params.member:
+            task = DECODERS[PROGRAMS].decode(entry.value).task
+            find_member(self._params.name, task, self._params.member)
         return entry is not None
 
     async def new(self, nursery: trio.Nursery) -> AsyncGenerator[ProgramLogItem]:
@@ -150,7 +159,9 @@ class ProgramLogs:
         async def follow_host(node: NodeId) -> None:
             since = max(self._params.since, self._newest.get(node, 0.0) + 1e-6)
             params = self._params
-            wanted = LogsWanted(params.name, params.copy, LINES_MAX, since, follow=True)
+            wanted = LogsWanted(
+                params.name, params.copy, LINES_MAX, since, follow=True, containing=self._prefix
+            )
             await self._read_host(node, wanted, send.send)
             del reading[node]
 
@@ -190,7 +201,9 @@ class ProgramLogs:
                     self._newest[node] = line.wall
                     self._failures.pop(node, None)
                     is_wanted = not (self._params.quiet and line.is_note)
+                    is_wanted &= line.text.startswith(self._prefix)
                     if is_wanted and line.epoch >= self._first_epoch:
+                        line = replace(line, text=line.text.removeprefix(self._prefix))
                         await on_item(_item(name, unlabelled(line)))
         except Refused:
             pass  # this host runs no programs

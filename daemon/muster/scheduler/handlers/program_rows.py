@@ -195,6 +195,8 @@ class ProgramRows:
         `key`: only the instance with this agent, as in the names of agents."""
         program = self._overview.programs.get(name)
         slot = shard_of(key) if key and program is not None and program.keyed else key
+        if program is not None and key in program.task.member_names:
+            slot = ""
         instances = [
             self._instance_row(view, program)
             for view in self._instances.get(name, ())
@@ -278,6 +280,8 @@ class ProgramRows:
         """The version that an instance runs, or ran. After a rollback, one that never left the good
         version has the newest."""
         version = max(view.allocation.version, view.state.version if view.state is not None else 0)
+        if (state := view.state) is not None and state.members:  # its order may be on its way
+            version = state.version
         rollout = self._overview.rollouts.get(view.name)
         if program is not None and rollout is not None and view.epoch:
             return program.version if version in rollout.continuing else version
@@ -371,7 +375,7 @@ def _metrics(state: InstanceState) -> dict[str, Any]:
     members = [
         MemberRow(
             name=each.name,
-            state=each.phase.value,
+            state="stopping" if each.is_outdated else each.phase.value,
             image=each.image,
             problem=each.problem,
             restarts=each.restarts,

@@ -36,10 +36,10 @@ from muster_protocol.control.bases import DoneResult, NoParams
 from muster_protocol.control.visibility import within_one_reply
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.membership.member import resolve_member
-from muster_protocol.programs import declare
-from muster_protocol.programs.exchange import VOLUMES_SINCE
+from muster_protocol.programs import declare, members
+from muster_protocol.programs.exchange import VOLUMES_SINCE, Phase
 from muster_protocol.programs.history import history_key
-from muster_protocol.programs.options import GROUPS_SINCE
+from muster_protocol.programs.options import GROUPS_SINCE, MEMBERS_SINCE
 from muster_protocol.programs.pools import is_pool_queue, queue_name
 from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import (
@@ -180,13 +180,38 @@ class ProgramHandlers(LeaderHandlers):
         await self._change(command, p.ProgramParams(name=params.name), caller, change)
         return DoneResult(message=f"the schedule of {params.name} {state}")
 
-    async def programs_restart(self, params: p.ProgramParams, caller: Caller) -> DoneResult:
+    async def programs_restart(self, params: p.RestartParams, caller: Caller) -> DoneResult:
+        if params.member:
+            return await self._restart_member(params, caller)
         wall = self._after_runs(await self._allocations(params.name))
         if await restart_with_moved_tags(self._node, params.name, caller, wall=wall):
             self._audit.command(caller, "restart", {"program": params.name})
             return DoneResult(message=f"{params.name} restarts with the image that was pulled")
         change = partial(declare.started, is_running=False, wall=wall)
         return await self._change("restart", params, caller, change)
+
+    async def _restart_member(self, params: p.RestartParams, caller: Caller) -> DoneResult:
+        name = params.name
+        await until_cluster_version(self._node, MEMBERS_SINCE)
+        if self._node.cluster_version() < MEMBERS_SINCE:
+            reason = f"restarting one member needs cluster version {MEMBERS_SINCE}"
+            raise Refused("unsupported", f"{reason}: see muster upgrade")
+        overview = await self._overview()
+        if is_gated(overview, name):
+            raise Refused("conflict", f"{name} is on trial: wait for its verdict")
+        states = (each.state for each in overview.instances if each.name == name and each.epoch)
+        running = [state for state in states if state and state.phase is Phase.RUNNING]
+
+        def restart(before: Program) -> Program:
+            after = members.restarted(name, before, member=params.member)
+            if any(members.outdated_members(after, state) is None for state in running):
+                reason = f"{name} can only restart as a whole now, because it runs an earlier "
+                reason += f"version, or an earlier release has started it: muster restart {name}"
+                raise Refused("conflict", reason)
+            return after
+
+        await self._change("restart", params, caller, restart)
+        return DoneResult(message=f"{name}/{params.member} restarts")
 
     async def _allocations(self, name: str) -> list[Allocation]:
         allocations = await StoredRecords(self._node).list_prefix(allocation_key(name, ""))

@@ -29,16 +29,25 @@ from muster_protocol.programs.records import (
     ROLLOUTS,
     ROLLOUTS_SINCE,
     UNDO,
+    UPDATES,
     Allocation,
     Program,
     Task,
     allocation_key,
     record_bytes,
     secret_key,
+    update_key,
 )
 from muster_protocol.programs.rollouts import ROLLOUT_RECORDS, Rollout
 from muster_protocol.scheduler.secret_files import NONCE_BYTES, seal, unseal
-from muster_protocol.store.commands import Condition, Delete, Put, Rejected, Transacted, Transaction
+from muster_protocol.store.commands import (
+    Condition,
+    Delete,
+    Put,
+    Rejected,
+    Transacted,
+    Transaction,
+)
 
 if TYPE_CHECKING:
     from muster.control.requests import Caller
@@ -71,15 +80,24 @@ class Versions:
         listed = await records.list_prefix(history_key(self._name))
         declarations = (DECLARATIONS.decode(each.value) for each in listed)
         self._stored = {each.program.number: each for each in declarations}
-        allocations = await records.list_prefix(allocation_key(self._name, ""))
-        self.allocations = [
-            DECODERS[ALLOCATIONS].decode(allocation.value) for allocation in allocations
-        ]
+        self.allocations = await self._read_allocations()
         self.rollout = None
         if self.program is not None and (entry := await records.read(ROLLOUTS + self._name)):
             stored = ROLLOUT_RECORDS.decode(entry.value)
             self.rollout = rollouts.current(stored, self.program, self.allocations, self._cluster)
         return self.program
+
+    async def _read_allocations(self) -> list[Allocation]:
+        """The program's allocations, with their updates."""
+        listed = await self._records.list_prefix(update_key(self._name, ""))
+        updates = [DECODERS[UPDATES].decode(each.value) for each in listed]
+        allocations = []
+        for item in await self._records.list_prefix(allocation_key(self._name, "")):
+            allocation = DECODERS[ALLOCATIONS].decode(item.value)
+            for update in updates:
+                allocation = update.applied(allocation, item.revision)
+            allocations.append(allocation)
+        return allocations
 
     @property
     def _cluster(self) -> str:
@@ -137,12 +155,9 @@ class Versions:
 
     # --- secret files -------------------------------------------------------------------------
 
-    async def has_secrets(self, secrets: Mapping[str, bytes]) -> bool:
-        """Whether the present version has these files, with these contents."""
-        for file, content in secrets.items():
-            if await self._secret(file) != content:
-                return False
-        return True
+    async def same_secrets(self, secrets: Mapping[str, bytes]) -> list[str]:
+        """Those of these files that the present version has with the same contents."""
+        return [file for file, content in secrets.items() if await self._secret(file) == content]
 
     async def kept_secret(self, file: str) -> bytes:
         """The content of a secret of the present version. Errors: UsageError if it has none."""

@@ -9,8 +9,9 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -19,8 +20,15 @@ from msgspec.structs import replace
 
 from muster.base.config.schema import WorkerSection
 from muster.base.linux import memfd_create
+from muster.volumes.fill import resolve
+from muster.worker.containers.image_checks import check_of_image
 from muster.worker.containers.image_lookups import ImageLookups
-from muster.worker.containers.mounts import Mounts, prepare_member_mounts, prepare_mounts
+from muster.worker.containers.mounts import (
+    Mounts,
+    is_mounted,
+    prepare_member_mounts,
+    prepare_mounts,
+)
 from muster.worker.containers.networks import Networks
 from muster.worker.containers.options import (
     image_of,
@@ -29,7 +37,7 @@ from muster.worker.containers.options import (
     stop_signal,
     why_not_allowed,
 )
-from muster.worker.containers.podman import Podman
+from muster.worker.containers.podman import Podman, last_line
 from muster.worker.containers.routed_ports import routed_ports
 from muster.worker.host.gpus import why_no_cdi
 from muster.worker.host.host_command import (
@@ -39,11 +47,11 @@ from muster.worker.host.host_command import (
     token_variables,
     volume_variables,
 )
-from muster.worker.instances import NOT_STARTED, CannotStart
+from muster.worker.instances import NOT_STARTED, PAYLOAD, CannotStart
 from muster.worker.leftovers import LABEL
 from muster_protocol.programs.exchange import RunInstance
 from muster_protocol.programs.reasons import Code, Reason
-from muster_protocol.programs.records import Task
+from muster_protocol.programs.records import Health, Task
 from muster_protocol.programs.wording import say
 
 SECRETS: Final = "/run/secrets"
@@ -58,16 +66,15 @@ RUN: Final = (
     "run",
     "--replace",
     "--cgroups=split",
+    "--no-healthcheck",  # Podman would run it from a timer, outside the instance
     "--log-driver=none",  # the worker has the output
     "--sdnotify=ignore",  # the worker's socket is not for programs
     "--http-proxy=false",  # nor is its proxy, whose address may have a password
 )
 
-PAYLOAD: Final = "libpod-payload-*"
-"""The control group of the container itself."""
-
 INSPECT: Final = (
     "signal={{.Config.StopSignal}};\nuser={{.Config.User}};\n"
+    "id={{.ID}};\nhealth={{json .HealthCheck}};\n"
     "{{range $path, $_ := .Config.Volumes}}volume={{$path}};\n{{end}}"
 )
 """Each fact is a line with an end: Podman's warnings come with them, and the output may be
@@ -80,6 +87,8 @@ class Image(msgspec.Struct, frozen=True):
     stop_signal: int
     user: str
     volumes: tuple[str, ...]
+    id: str = ""
+    healthcheck: str = ""
 
 
 class Containers:
@@ -97,6 +106,8 @@ class Containers:
         self._pulls: dict[str, str] = {}
         """Why the last attempt to pull an image has failed; "" at first."""
         self._pulling: set[str] = set()
+        self._has_path: dict[tuple[str, str], bool] = {}
+        """Whether the image with this id has this working directory."""
 
     # --- images -------------------------------------------------------------------------------
 
@@ -148,11 +159,38 @@ class Containers:
         mount = partial(prepare_member_mounts, group_volume) if group_volume else prepare_mounts
         below = self._commands.data_below
         prepare = partial(mount, task, image.volumes, user=image.user, below=below)
-        return await trio.to_thread.run_sync(prepare, abandon_on_cancel=True)
+        mounts = await trio.to_thread.run_sync(prepare, abandon_on_cancel=True)
+        if await self._lacks_directory(task, image):
+            # Podman refuses a missing directory. As an anonymous volume, it is new at each start.
+            mounts = replace(mounts, options=(*mounts.options, f"--volume={task.directory}"))
+        return mounts
+
+    async def _lacks_directory(self, task: Task, image: Image) -> bool:
+        """Whether neither the image nor a mount has the working directory. Errors: CannotStart."""
+        path = task.directory
+        if not path or ":" in path or is_mounted(task, image.volumes, path):
+            return False  # with a colon, `--volume` would mount a path of the host
+        if (image.id, path) not in self._has_path:
+            output = await self.podman.demand("image", "mount", image.id, what="mount its image")
+            try:
+                exists = partial(_exists, Path(last_line(0, output)), path)
+                self._has_path[image.id, path] = await trio.to_thread.run_sync(exists)
+            finally:
+                self.podman.nursery.start_soon(self.podman.ask, "image", "unmount", image.id)
+        return not self._has_path[image.id, path]
+
+    def health_of(self, task: Task) -> Health | None:
+        """The check for `health = "image"`, after `prepare`. Errors: CannotStart."""
+        assert task.container is not None
+        assert task.health is not None
+        return check_of_image(task.health, self._images[image_of(task.container)].healthcheck)
 
     @contextlib.contextmanager
-    def of_instance(self, run: RunInstance, name: str, *more: str) -> Iterator[ProcessSpec]:
-        """The command that runs the container `name`. `more`: options. Errors: CannotStart."""
+    def of_instance(
+        self, run: RunInstance, name: str, *more: str, readable: Collection[str] = ()
+    ) -> Iterator[ProcessSpec]:
+        """The command that runs the container `name`. `more`: options. `readable`: secrets that
+        each user in it may read. Errors: CannotStart."""
         container = run.task.container
         assert container is not None
         account = Accounts(["root"]).find("")
@@ -162,6 +200,8 @@ class Containers:
             self._commands.token_of(run, account) as token,
             os.fdopen(memfd_create("environment"), "w", encoding="utf-8") as file,
         ):
+            if secrets and readable:
+                secrets = _share(Path(secrets), readable)
             variables = {
                 **run.task.environment,
                 "MUSTER_PROGRAM": run.name,
@@ -202,11 +242,37 @@ class Containers:
                 self.podman.remove_soon(name)
 
 
+def _exists(root: Path, path: str) -> bool:
+    """Whether a mounted image has a path. Errors: CannotStart."""
+    try:
+        return resolve(root, path).exists()
+    except OSError as error:
+        raise CannotStart(f"cannot look for {path} in its image: {error.strerror}") from error
+
+
+def _share(private: Path, readable: Collection[str]) -> str:
+    """Move secrets into a directory that only `private` protects, for an image that drops root.
+    Errors: CannotStart."""
+    inner = private / ".shared"
+    try:
+        files = list(private.iterdir())
+        inner.mkdir()
+        inner.chmod(0o755)
+        for file in files:
+            file.chmod(0o444 if file.name in readable else 0o400)
+            file.rename(inner / file.name)
+    except OSError as error:
+        raise CannotStart(f"cannot write its secret files: {error.strerror}") from error
+    return str(inner)
+
+
 def _image(output: str) -> Image:
     """Parse the output of `INSPECT`."""
-    facts = re.findall(r"^(signal|user|volume)=(.*);$", output, re.MULTILINE)
+    facts = re.findall(r"^(signal|user|volume|id|health)=(.*);$", output, re.MULTILINE)
     return Image(
         stop_signal=stop_signal(dict(facts).get("signal", "")),
         user=dict(facts).get("user", ""),
+        id=dict(facts).get("id", ""),
+        healthcheck=dict(facts).get("health", ""),
         volumes=tuple(value for key, value in facts if key == "volume"),
     )

@@ -103,6 +103,15 @@ def prepare_member_mounts(
     return Mounts(tuple(_only_anonymous(anonymous)), anonymous, tuple(resolved))
 
 
+def is_mounted(task: Task, volumes: Sequence[str], path: str) -> bool:
+    """Whether a path of the container is inside a mount. `volumes`: those of the image."""
+    assert task.container is not None
+    given = (_split(volume)[1] for volume in task.container.volumes)
+    in_memory = (each.partition(":")[0] for each in task.container.tmpfs)
+    targets = (*given, *in_memory, *volumes, *task.volume, "/dev", "/proc", "/sys")
+    return any(map(PurePosixPath(posixpath.normpath(path)).is_relative_to, targets))
+
+
 def _split(volume: str) -> tuple[str, str, list[str]]:
     """The source, the target and the options of a `--volume`."""
     source, target, *options = volume.split(":", 2) if ":" in volume else ("", volume)

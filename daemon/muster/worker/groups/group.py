@@ -9,27 +9,38 @@ do. Too many fail the group, so that it can move. While an earlier member is not
 that one may be the cause, and has its own limit. Without a health check, such a member is up only
 after it has run for a while. Otherwise, a crash loop would count as a healthy group.
 
+**A member that may finish** (`Task.restart`) restarts alone, but not after a success, or never.
+The group then goes on without it.
+
+**A new version** stops the members that differ in reverse order, and then starts the missing ones
+in order. The others run on.
+
 **At the end of the lease** all are killed at once, because there is no time for a sequence. Only
 the mounts wait for a moment: what still runs could otherwise write below their empty directories.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import partial
+from collections import Counter
+from collections.abc import Awaitable, Callable
 from typing import Final
 
-import msgspec
 import trio
 from msgspec.structs import replace
 
 from muster.base.process_tree import Source
 from muster.base.world import Clock
 from muster.volumes.freeze import thaw
-from muster.worker.groups.parents import Parent
-from muster.worker.instances import ExitStatus, OrderedInstance, RunningInstance
+from muster.worker.groups.member import Member, Shared, digest_in, waiting_state
+from muster.worker.instances import ExitStatus
 from muster_protocol.backoff import ExponentialBackoff
-from muster_protocol.programs.exchange import HealthChecked, Killed, RunInstance
+from muster_protocol.programs.exchange import (
+    Described,
+    HealthChecked,
+    Killed,
+    MemberPhase,
+    RunInstance,
+)
 from muster_protocol.programs.reasons import Code, Reason, prefixed
 from muster_protocol.programs.records import Allocation, InstanceEnd, Program, Task
 from muster_protocol.programs.wording import say
@@ -43,53 +54,13 @@ SETTLE_S: Final = 5.0
 """A member that restarts alone, and has no health check, is up after this time. The leader waits as
 long for a program without a check."""
 
+CONNECT_TIMEOUT_S: Final = 30.0
+"""How long a replacement waits for a container that is just starting. If Podman is killed while it
+connects one, the member's address stays allocated."""
+CONNECT_POLL_INTERVAL_S: Final = 0.1
+
 EXCUSED_FAILURES_MAX: Final = 3
 """A member's count stays there while an earlier one is not up, and its backoff at 4 s."""
-
-
-class Shared(msgspec.Struct, frozen=True, kw_only=True):
-    """What the members of a group share on this host."""
-
-    parent: Parent | None = None
-    """For a group with a volume."""
-    volume: tuple[str, ...] = ()
-    variables: Mapping[str, str] = {}
-    """For its commands."""
-    networks: Sequence[tuple[str, ...]] = ()
-    """For a group with a network: the options of `podman run` for each member."""
-
-
-class Member(OrderedInstance):
-    """One start of a member of a group."""
-
-    def __init__(self, run: RunInstance, number: int, group: Group) -> None:
-        """`run`: of the group. `number`: the member's place in it."""
-        self.shared = group.shared
-        task = run.task.member(number)
-        if task.container is None:
-            task = replace(task, environment={**task.environment, **self.shared.variables})
-        super().__init__(replace(run, task=task), partial(group.on_member_event, self))
-        self.number = number
-        self.name = run.task.member_names[number]
-        self.network = self.shared.networks[number] if self.shared.networks else ()
-        self.problem: Reason = ""
-        self.is_up = False
-        self.failed_check: Reason = ""
-        """Why its health check ends it, if it restarts alone."""
-        self.has_started = trio.Event()
-        self.is_dead = trio.Event()
-        """Set once it is certain that none of its processes runs any more."""
-        self.has_ended = trio.Event()
-
-    @property
-    def must_settle(self) -> bool:
-        """Whether only time shows that it is up."""
-        task = self.run.task
-        return task.restarts_alone and task.health is None and not task.once
-
-    def started(self, running: RunningInstance) -> None:
-        super().started(running)
-        self.has_started.set()
 
 
 class Group:
@@ -102,11 +73,12 @@ class Group:
         *,
         run_member: Callable[[Member], Awaitable[ExitStatus]],
         report: Callable[[HealthChecked | Killed], object],
+        describe: Callable[[Described], object],
         note: Callable[[str], object],
         clock: Clock,
     ) -> None:
         """`run_member` runs a member to its end. `report`: as in `OrderedInstance`. `note` writes
-        to the group's log."""
+        to the group's log. `describe` gets each change of a member's state."""
         self.shared = shared
         self.is_up = trio.Event()
         self.culprit = ""
@@ -116,9 +88,14 @@ class Group:
         self._report = report
         self._note = note
         self._clock = clock
-        self._members: list[Member] = []
-        """The newest start of each member that has had its turn."""
-        self._lets_next_start = [trio.Event() for _ in run.task.members]
+        self._describe = describe
+        self._described: Described | None = None
+        self._first_version = run.version
+        self._members: dict[str, Member] = {}
+        """The newest start of each member that has had its turn, in the order of the group."""
+        self._restarts: Counter[str] = Counter()
+        self._endings: dict[str, str] = {}
+        self._has_changed = trio.Event()
         self._must_stop = trio.Event()
         self._must_die = trio.Event()
         self._status = ExitStatus(0)
@@ -126,7 +103,13 @@ class Group:
     @property
     def problem(self) -> Reason:
         """Why a member does not work well; "" if all do."""
-        return next((member.problem for member in self._members if member.problem), "")
+        troubled = (each for each in self._members.values() if each.problem and not each.outcome)
+        return next((prefixed(each.name, each.problem) for each in troubled), "")
+
+    @property
+    def members(self) -> list[Member]:
+        """The members that have begun to start, and have not ended."""
+        return [each for each in self._members.values() if not each.has_ended.is_set()]
 
     @property
     def source(self) -> Source | None:
@@ -134,48 +117,104 @@ class Group:
         parent = self.shared.parent
         return None if parent is None or self._must_stop.is_set() else parent.path
 
-    @property
-    def sources(self) -> list[Source]:
-        """The processes of each member, for `usage.Meter`."""
-        running = [member for member in self._members if not member.has_ended.is_set()]
-        return [member.source for member in running if member.source is not None]
-
     def ask_to_stop(self) -> None:
         if source := self.source:
             thaw(source)  # it may be frozen for a snapshot, and would not get the signals
         self._must_stop.set()
-        for event in self._lets_next_start:
-            event.set()  # nobody waits for its start any more
+        self._changed()
 
     def kill(self) -> None:
         self.ask_to_stop()
         self._must_die.set()
 
+    def update(self, run: RunInstance) -> None:
+        """Replace the members that differ from this order."""
+        self._run = run
+        for member in self._members.values():
+            member.is_outdated |= member.digest != digest_in(run, member.name)
+        self._changed()
+
     async def wait(self) -> ExitStatus:
         async with trio.open_nursery() as self._nursery:
             self._nursery.start_soon(self._kill_all)
-            for number, lets_next_start in enumerate(self._lets_next_start):
-                if not self._must_stop.is_set():
-                    self._members.append(Member(self._run, number, self))
-                    self._nursery.start_soon(self._supervise, number)
-                    await lets_next_start.wait()
-            await self._must_stop.wait()
-            for member in reversed(self._members):
+            while not self._must_stop.is_set():
+                self._has_changed = trio.Event()
+                if outdated := [each for each in self._members.values() if each.is_outdated]:
+                    await self._remove(outdated[-1])
+                else:
+                    self._start_next()
+                await self._has_changed.wait()
+            for member in reversed(self._members.values()):
                 await self._stop(member)
             self._nursery.cancel_scope.cancel()
         return self._status
 
-    # --- health -------------------------------------------------------------------------------
+    def _start_next(self) -> None:
+        """Start the first missing member, if those before it allow that."""
+        names = self._run.task.member_names
+        for name in names:
+            if name not in self._members:
+                member = self._new_member(name)
+                member.is_replacement = self._run.version != self._first_version
+                self._nursery.start_soon(self._supervise, member)
+                self._changed()
+            if not self._members[name].lets_next_start:
+                break
+        self._members = {name: self._members[name] for name in names if name in self._members}
 
-    def on_member_event(self, member: Member, event: HealthChecked | Killed) -> None:
+    def _new_member(self, name: str) -> Member:
+        self._members[name] = Member(self._run, name, self.shared, self._on_member_event)
+        return self._members[name]
+
+    async def _remove(self, member: Member) -> None:
+        what = "replaced" if member.name in self._run.task.member_names else "removed"
+        self._note(f"{member.name}: it is {what}, while the group runs on")
+        with self._clock.move_on_after(CONNECT_TIMEOUT_S):
+            while (
+                member.lacks_container and member in self.members and not self._must_stop.is_set()
+            ):
+                await self._clock.sleep(CONNECT_POLL_INTERVAL_S)
+        await self._stop(member)
+        del self._members[member.name]
+        self._report_health()
+
+    # --- reports ------------------------------------------------------------------------------
+
+    def _changed(self) -> None:
+        """Wake `wait`, and report the members if their state is new."""
+        self._has_changed.set()
+        run = self._run
+        wanted = dict(zip(run.task.member_names, run.task.members, strict=True))
+        states = {name: waiting_state(run, name, task) for name, task in wanted.items()}
+        states |= {name: each.state for name, each in self._members.items()}
+        members = tuple(
+            replace(
+                state,
+                serves=state.serves and not self._must_stop.is_set(),
+                restarts=self._restarts[name],
+                ending=self._endings.get(name, ""),
+            )
+            for name, state in states.items()
+        )
+        tasks = wanted | {name: each.run.task for name, each in self._members.items()}
+        has_check = any(task.health for task in tasks.values())
+        described = Described(run.epoch, run.version, members, has_check)
+        if described != self._described:
+            self._described = described
+            self._describe(described)
+
+    def _on_member_event(self, member: Member, event: HealthChecked | Killed) -> None:
         """Take a member's health report, or the news that it was killed."""
         task = member.run.task
         if isinstance(event, Killed):
             member.is_dead.set()
+        elif member.is_outdated:
+            return  # its check may fail while it stops
         elif event.may_go_on and event.why:
             self._set_problem(member, event.why)
         elif event.may_go_on and not task.once:
-            self._lets_next_start[member.number].set()
+            member.has_worked = True
+            member.lets_next_start = True
             if member.is_up or not member.must_settle:
                 self._set_up(member)
         elif event.why and task.restarts_alone:
@@ -183,24 +222,31 @@ class Group:
             self._set_problem(member, event.why)
             self._nursery.start_soon(self._stop, member)
         elif event.why:
-            member.problem = f"{member.name}: {event.why}"
-            self._blame(member, ExitStatus(0, member.problem))
-            self._report(replace(event, why=member.problem))  # the worker then stops the group
+            member.problem = event.why
+            reason = f"{member.name}: {event.why}"
+            self._blame(member, ExitStatus(0, reason))
+            self._report(replace(event, why=reason))  # the worker then stops the group
+        self._changed()
 
     def _set_problem(self, member: Member, reason: Reason) -> None:
-        member.problem = prefixed(member.name, reason)
-        self._report(HealthChecked(self._run.epoch, member.problem, may_go_on=True))
+        member.problem = reason
+        self._report(HealthChecked(self._run.epoch, prefixed(member.name, reason), may_go_on=True))
+        self._changed()
 
-    def _set_up(self, member: Member) -> None:
+    def _set_up(self, member: Member, problem: str = "") -> None:
         member.is_up = True
-        member.problem = ""
-        self._lets_next_start[member.number].set()
+        member.problem = problem
+        member.lets_next_start = True
+        self._report_health()
+
+    def _report_health(self) -> None:
         if self.is_up.is_set() or self.problem:  # without a problem, the group would count as up
             self._report(HealthChecked(self._run.epoch, self.problem, may_go_on=True))
-        are_up = sum(each.is_up for each in self._members) == len(self._lets_next_start)
+        up = [each for each in self._members.values() if each.is_up and not each.is_outdated]
         is_troubled = self.problem and self._run.task.has_stack_options
-        if are_up and not is_troubled and not self._must_stop.is_set():
+        if len(up) == len(self._run.task.members) and not (is_troubled or self._must_stop.is_set()):
             self.is_up.set()
+        self._changed()
 
     def _blame(self, member: Member, status: ExitStatus) -> None:
         """The first failure is the reason for the group's end."""
@@ -210,33 +256,47 @@ class Group:
 
     # --- one member ---------------------------------------------------------------------------
 
-    async def _supervise(self, number: int) -> None:
+    async def _supervise(self, member: Member) -> None:
         """Run a member, and restart it if it restarts alone."""
-        failures = 0
         settle_s = SETTLE_S
         while True:
-            member = self._members[number]
-            task = member.run.task
             began = self._clock.now()
             status = await self._run_to_end(member, settle_s)
             lived_s = self._clock.now() - began
-            if self._must_stop.is_set():
+            if self._must_stop.is_set() or member.is_outdated or self._finish(member, status):
                 return
-            if task.once and not status.code and not status.why:
-                self._note(f"{member.name}: {_ending(status)}")
-                self._set_up(member)
-                return
+            task = member.run.task
             member.is_up = False
-            failures = _count_failure(task, failures, status, lived_s)
-            if not all(earlier.is_up for earlier in self._members[:number]):
-                failures = min(failures, EXCUSED_FAILURES_MAX)
-            if not task.restarts_alone or failures >= FAILURES_MAX:
-                self._fail(member, status, failures)
+            member.failures = _count_failure(task, member.failures, status, lived_s)
+            if self._is_excused(member):
+                member.failures = min(member.failures, EXCUSED_FAILURES_MAX)
+            if not task.restarts_alone or member.failures >= FAILURES_MAX:
+                self._fail(member, status, member.failures)
                 return
             # It has to outlive its last start clearly, or each round of a loop would count as up.
             settle_s = SETTLE_S + (2 * lived_s if lived_s < STABLE_S else 0.0)
-            if not await self._restart(member, status, failures):
+            if not await self._restart(member, status):
                 return
+            member = self._members[member.name]
+
+    def _finish(self, member: Member, status: ExitStatus) -> bool:
+        """Let the group go on without a member that has ended. False if it cannot do that."""
+        task = member.run.task
+        has_failed = bool(status.code or status.why)
+        if task.restart != "no" and (has_failed or not (task.once or task.restart)):
+            return False
+        self._note(f"{member.name}: {_ending(status)}")
+        member.outcome = MemberPhase.FAILED if has_failed else MemberPhase.DONE
+        if has_failed:
+            self._endings[member.name] = _ending(status)
+        self._set_up(member, _ending(status) if has_failed else "")
+        return True
+
+    def _is_excused(self, member: Member) -> bool:
+        """Whether an earlier member is not up, and may be the cause of this one's failure."""
+        names = self._run.task.member_names
+        earlier = (self._members.get(name) for name in names[: names.index(member.name)])
+        return not all(each is not None and each.is_up for each in earlier)
 
     async def _run_to_end(self, member: Member, settle_s: float) -> ExitStatus:
         async with trio.open_nursery() as nursery:
@@ -251,7 +311,8 @@ class Group:
         task = member.run.task
         await member.has_started.wait()
         if not task.awaits_health and not task.once:
-            self._lets_next_start[member.number].set()
+            member.lets_next_start = True
+        self._changed()
         if not member.problem and task.once:
             self._set_problem(member, "it has not finished yet")
         if not member.problem and member.must_settle:
@@ -260,17 +321,23 @@ class Group:
             await self._clock.sleep(settle_s)
             self._set_up(member)
 
-    async def _restart(self, member: Member, status: ExitStatus, failures: int) -> bool:
-        """Wait for the backoff, and prepare the next start. Returns False if the group stops."""
-        backoff_s = ExponentialBackoff(1.0, BACKOFF_S_MAX).delay_s(failures - 1)
+    async def _restart(self, member: Member, status: ExitStatus) -> bool:
+        """Wait for the backoff, and prepare the next start. Returns False if there is none."""
+        self._restarts[member.name] += 1
+        self._endings[member.name] = _ending(status)
+        backoff_s = ExponentialBackoff(1.0, BACKOFF_S_MAX).delay_s(member.failures - 1)
         self._note(f"{member.name}: {_ending(status)}; it starts again in {backoff_s:.0f} s")
         self._set_problem(member, say(Code.MEMBER_RESTARTS, ending=_ending(status)))
         with self._clock.move_on_after(backoff_s):
             await self._must_stop.wait()
-        if self._must_stop.is_set():
+        if self._must_stop.is_set() or member.is_outdated:
             return False
-        self._members[member.number] = Member(self._run, member.number, self)
-        self._members[member.number].problem = member.problem
+        again = self._new_member(member.name)
+        again.problem = member.problem
+        again.failures = member.failures
+        again.lets_next_start = member.lets_next_start
+        again.is_replacement = member.is_replacement
+        self._changed()
         return True
 
     def _fail(self, member: Member, status: ExitStatus, failures: int) -> None:
@@ -291,6 +358,7 @@ class Group:
     async def _stop(self, member: Member) -> None:
         if not member.has_ended.is_set():
             member.ask_to_stop()
+            self._changed()
             with self._clock.move_on_after(member.run.task.stop_within_s):
                 await member.has_ended.wait()
         if not member.has_ended.is_set():
@@ -299,8 +367,8 @@ class Group:
 
     async def _kill_all(self) -> None:
         await self._must_die.wait()
-        mounts = [member for member in self._members if member.run.task.is_mount]
-        others = [member for member in self._members if member not in mounts]
+        mounts = [member for member in self._members.values() if member.run.task.is_mount]
+        others = [member for member in self._members.values() if member not in mounts]
         for member in others:
             member.kill()
         with self._clock.move_on_after(MOUNTS_WAIT_S):
@@ -308,7 +376,7 @@ class Group:
                 await member.is_dead.wait()
         for member in mounts:
             member.kill()
-        for member in self._members:
+        for member in (*others, *mounts):
             await member.is_dead.wait()
         self._report(Killed(self._run.epoch))
 

@@ -23,7 +23,7 @@ from muster.worker.containers.containers import Containers
 from muster.worker.containers.mounts import named_volumes
 from muster.worker.containers.options import image_of
 from muster.worker.containers.podman import last_line
-from muster.worker.groups.group import Shared
+from muster.worker.groups.member import Shared
 from muster.worker.groups.parents import new_parent
 from muster.worker.host.cgroups import Cgroups
 from muster.worker.host.host_command import Account, Commands, volume_variables
@@ -75,7 +75,9 @@ class GroupSetup:
                     )
                 if task.has_network:
                     options = await cleanup.enter_async_context(networks.of(run))
-                    shared = replace(shared, networks=options)
+                    shared = replace(
+                        shared, networks=dict(zip(task.member_names, options, strict=True))
+                    )
             if instance.preparing.cancelled_caught:
                 raise CannotStart(STOPPED_EARLY)
             yield shared

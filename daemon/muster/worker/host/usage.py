@@ -24,7 +24,7 @@ WINDOW_S: Final = 30.0
 K = TypeVar("K")
 
 
-def totals(parts: Mapping[tuple[int, int], Usage]) -> dict[int, Usage]:
+def totals(parts: Mapping[tuple[int, str], Usage]) -> dict[int, Usage]:
     """The usage of whole instances, by epoch. A group has several parts."""
     by_epoch: dict[int, Usage] = {}
     for (epoch, _), part in parts.items():

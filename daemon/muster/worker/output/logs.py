@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
 from collections import deque
 from collections.abc import Iterator, Mapping
 from functools import partial
@@ -245,7 +244,12 @@ class InstanceLog:
 
     def _add(self, lines: bytes, marker: bytes) -> None:
         if self._prefix:
-            lines = b"\n".join(self._prefix + line for line in lines.split(b"\n"))
+            size = max(1, LINE_BYTES_MAX - len(self._prefix))  # each piece names its member
+            lines = b"\n".join(
+                self._prefix + line[at : at + size]
+                for line in lines.split(b"\n")
+                for at in range(0, len(line) or 1, size)
+            )
         self._logs.add(self._run.name, _Chunk(self._group, self._clock.wall(), marker, lines))
 
     def stamped(self, wall: float, marker: bytes, lines: bytes) -> bytes:
@@ -347,15 +351,18 @@ class Tail:
     """Reads a program's lines, from the newest ones on. All methods block."""
 
     def __init__(self, directory: Path, name: str, last: int, containing: str = "") -> None:
-        """Begin with the newest `last` lines, or read all that contain a text."""
+        """Begin with the newest `last` lines that contain a text, or a little earlier."""
         self._containing = containing.encode()
         self._path = directory / name
         self._file: BinaryIO | None = None
-        missing = sys.maxsize if containing else last
+        missing = last
         for path in (self._path, _older(self._path)):
             with contextlib.suppress(FileNotFoundError):
                 file = path.open("rb")
-                missing = _seek_lines(file, missing)
+                if containing:
+                    missing = _seek_matches(file, missing, self._containing)
+                else:
+                    missing = _seek_lines(file, missing)
                 if self._file is not None:
                     self._file.close()
                 self._file = file
@@ -425,6 +432,18 @@ def _seek_lines(file: BinaryIO, count: int) -> int:
         count = -surplus
     file.seek(0)
     return count
+
+
+def _seek_matches(file: BinaryIO, count: int, text: bytes) -> int:
+    """As `_seek_lines`, for the lines with this text. It goes back by whole blocks."""
+    end = file.seek(0, os.SEEK_END)
+    while end and count > 0:
+        start = file.seek(max(0, end - BLOCK_BYTES))
+        block = file.read(end - start)
+        first = block.find(b"\n", 0, -1) + 1 if start else 0
+        count -= sum(text in line for line in block[first:].split(b"\n"))
+        end = file.seek(start + first)
+    return max(0, count)
 
 
 def _parsed(line: bytes) -> Iterator[LogLine]:

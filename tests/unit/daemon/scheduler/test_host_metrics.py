@@ -21,7 +21,7 @@ def test_a_start_after_a_failure_is_a_restart_and_counts_once() -> None:
     calls = RecentCalls()
     calls.observe(0.05, has_failed=True, now=1.0)
     node = FakeNode(recent_calls=lambda: {"web": calls}, clock=SimpleNamespace(now=lambda: 2.0))
-    figures = HostMetrics(node)
+    figures = HostMetrics(node, emit=[].append)
 
     def restarts(*states: InstanceState) -> int:
         renew = WorkerRenewal(1, "5" * 32, False, HostFacts("b"), HostLoad(), states)

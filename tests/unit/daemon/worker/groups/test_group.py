@@ -12,9 +12,11 @@ import trio.testing
 from msgspec.structs import replace
 
 from muster.base.world import TrioClock
-from muster.worker.groups.group import Group, Member, Shared
+from muster.worker.groups.group import Group
+from muster.worker.groups.member import Member, Shared
 from muster.worker.instances import ExitStatus
-from muster_protocol.programs.exchange import HealthChecked, Killed, RunInstance
+from muster_protocol.programs.exchange import Described, HealthChecked, Killed, RunInstance
+from muster_protocol.programs.members import digests_of
 from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import Allocation, Health, InstanceEnd, Program, Task
 from muster_protocol.scheduler.instances import FAILURES_PER_HOST, freed
@@ -62,6 +64,11 @@ class Running:
         self.member.report(HealthChecked(7, why, may_go_on))
 
 
+def order(members: tuple[Task, ...], version: int = 1) -> RunInstance:
+    task = Task(members=members)
+    return RunInstance("shop", "0", 7, version, task, digests=digests_of(Program(task=task)))
+
+
 class Host:
     """Runs a group."""
 
@@ -70,13 +77,14 @@ class Host:
         self.notes: list[str] = []
         self.reported: list[HealthChecked | Killed] = []
         self.running: dict[str, Running] = {}
+        self.described: list[Described] = []
         self.ended: ExitStatus | None = None
-        run = RunInstance("shop", "0", 7, 1, Task(members=members))
         self.group = Group(
-            run,
+            order(members),
             Shared(),
             run_member=self._live,
             report=self.reported.append,
+            describe=self.described.append,
             note=self.notes.append,
             clock=TrioClock(),
         )

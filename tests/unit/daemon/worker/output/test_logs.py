@@ -239,7 +239,7 @@ async def test_a_label_is_no_part_of_the_text_and_each_piece_has_it(logs: Logs, 
     texts = ["x" * LINE_BYTES_MAX, "rest", f"[call={id_}] the program's own"]
     copy_of(logs).write(f"{label(key, id_)}{LABEL_END}{texts[0]}rest\n{texts[2]}".encode())
     await logs.flushed()
-    tail = Tail(logs.directory, "web", 0, id_)
+    tail = Tail(logs.directory, "web", 100, id_)
     lines = tail.more() or []
     tail.close()
     assert [line.text for line in lines] == texts

@@ -1,0 +1,123 @@
+"""Which members of a running group a new version replaces.
+
+An order carries a digest of each member, and one of all that they share. The worker reports the
+digests of what runs. If the shared one differs, the whole group restarts. Otherwise only the
+members with another digest do. Nothing depends on the versions in between, so this also holds for a
+rollback, and after a version that no host has taken.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Iterator, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from muster_protocol.errors import Refused, UsageError
+from muster_protocol.programs.exchange import GroupDigests, InstanceState
+from muster_protocol.programs.records import Allocation, Container, Program, Task
+from muster_protocol.programs.rules.paths import VOLUME_NAME
+
+
+def digests_of(program: Program) -> GroupDigests:
+    """The digests of a group's declaration."""
+    task = program.task
+    members = {}
+    # `not_as_root` only decides whether a host takes a version.
+    shared: list[object] = [
+        replace(task, members=(), secrets=(), stop_within_s=0.0, not_as_root=False),
+        _secrets(program, ""),
+    ]
+    for name, member in zip(task.member_names, task.members, strict=True):
+        container = replace(member.container or Container(image=""), resolve="")
+        plain = replace(member, container=container, not_as_root=False)
+        members[name] = _digest(plain, _secrets(program, name), program.member_restarts.get(name))
+        if member.once or member.is_mount:  # the members after it build on it
+            shared.append(members[name])
+    prepared = {each for member in task.members for each in _prepared_for(task, member)}
+    return GroupDigests(_digest(*shared, sorted(prepared)), members)
+
+
+def _prepared_for(group: Task, member: Task) -> Iterator[tuple[str, ...]]:
+    """What a host sets up for a member before the group starts, and cannot change afterwards."""
+    container = member.container
+    if container is None:
+        if group.data:
+            yield "owner", next(each.user for each in group.members if each.container is None)
+        return
+    yield from (("port", port) for port in container.publish)
+    if group.has_network and not container.network:
+        yield "names", member.name, container.hostname, *container.aliases
+    sources = (volume.partition(":")[0] for volume in container.volumes if group.data)
+    yield from (("folder", source) for source in sources if VOLUME_NAME.fullmatch(source))
+
+
+def _secrets(program: Program, member: str) -> dict[str, str]:
+    entries = program.task.secrets_of(member).values()
+    return {entry: program.secret_origin(entry) for entry in entries}
+
+
+def _digest(*parts: object) -> bytes:
+    content = msgspec.msgpack.encode(parts, order="sorted")
+    return hashlib.blake2b(content, digest_size=8).digest()
+
+
+def _differing(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> tuple[str, ...]:
+    return tuple(name for name in {**old, **new} if old.get(name) != new.get(name))
+
+
+def changed_members(before: Program, after: Program) -> tuple[str, ...] | None:
+    """The members that a declaration replaces, adds or removes. None if the group restarts."""
+    if not after.in_place_since:
+        return None
+    old = digests_of(before)
+    new = digests_of(after)
+    return _differing(old.members, new.members) if old.group == new.group else None
+
+
+def outdated_members(program: Program, state: InstanceState) -> tuple[str, ...] | None:
+    """The same for an instance, by the report of its worker."""
+    if not 0 < program.in_place_since <= state.version:
+        return None
+    new = digests_of(program)
+    running = {each.name: each.digest for each in state.members}
+    return _differing(running, new.members) if state.group_digest == new.group else None
+
+
+def serving_members(program: Program, allocation: Allocation, state: InstanceState) -> list[str]:
+    """The members that may get requests: they are up, and no order to replace them is under way."""
+    is_ordered = state.version < allocation.version
+    ordered = (outdated_members(program, state) if is_ordered else None) or ()
+    return [each.name for each in state.members if each.serves and each.name not in ordered]
+
+
+def secret_origins(before: Program, after: Program, unchanged: Collection[str]) -> dict[str, str]:
+    """`Program.secret_origins` for a declaration. `unchanged`: the files with the same contents."""
+    origins = {file: before.secret_origin(file) for file in after.task.secrets if file in unchanged}
+    return {file: origin for file, origin in origins.items() if origin != after.secrets_id}
+
+
+def find_member(name: str, task: Task, member: str) -> Task:
+    """A member of the program `name`. Errors: Refused if it has no such member."""
+    names = task.member_names
+    if member not in names:
+        others = f"only {', '.join(names)}" if names else "because it is not a group"
+        raise Refused("not-found", f"{name} has no member {member!r}, {others}")
+    return task.members[names.index(member)]
+
+
+def restarted(name: str, program: Program, *, member: str) -> Program:
+    """The record after `muster restart NAME/MEMBER`. Errors: Refused, UsageError."""
+    task = find_member(name, program.task, member)
+    if task.once or task.is_mount:
+        raise UsageError(f"{member} starts only with its whole group: muster restart {name}")
+    if not program.is_wanted:
+        raise Refused("conflict", f"{name} is stopped: muster start {name}")
+    version = program.version + 1
+    return replace(
+        program,
+        version=version,
+        in_place_since=program.in_place_since or program.version,
+        member_restarts={**program.member_restarts, member: version},
+    )

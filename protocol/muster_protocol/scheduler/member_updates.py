@@ -1,0 +1,52 @@
+"""The leader's order to replace some members of a running group (`programs.members`).
+
+The order is stored before the worker gets it. So even if the host dies, the cluster knows that the
+new version may have written to the volume. Writing the `Allocation` itself would change the epoch.
+The order is therefore an `Update` beside it, which `StoredReader` applies to the allocation.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from muster_protocol.programs.exchange import Phase
+from muster_protocol.programs.members import outdated_members
+from muster_protocol.programs.records import Program, Update, record_bytes, update_key
+from muster_protocol.scheduler.changes import PlannedChange
+from muster_protocol.scheduler.decision import Decision
+from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
+from muster_protocol.store.commands import Delete, Put
+
+
+class MemberUpdate(msgspec.Struct, frozen=True):
+    """These members stop once `change` is committed. Until then, each decision proposes it."""
+
+    members: tuple[str, ...]
+    change: PlannedChange
+
+
+def update_of(decision: Decision, instance: InstanceKey, program: Program) -> MemberUpdate | None:
+    """How an outdated instance gets the new version in place; None if it has to restart."""
+    stored = decision.stored
+    state = decision.state(instance)
+    if state is None or state.phase is Phase.STOPPING or instance in decision.previous_leaving:
+        return None
+    members = outdated_members(program, state)
+    if members is None or stored.is_gated(instance):  # its data return to the snapshot
+        return None
+    entry = stored.allocations[instance]
+    update = Update(epoch=entry.revision, version=program.version)
+    earlier = stored.updates.get(instance)
+    put = Put(update_key(*instance), record_bytes(update), earlier.revision if earlier else 0)
+    signal = decision.signal("cluster.group.updated", instance, entry.record, members=list(members))
+    return MemberUpdate(members, PlannedChange(put, (signal,) if members else ()))
+
+
+def stale_updates(stored: StoredPrograms) -> list[PlannedChange]:
+    """The changes that delete the updates of instances that have ended."""
+    return [
+        PlannedChange(Delete(update_key(*instance), update.revision))
+        for instance, update in stored.updates.items()
+        if (entry := stored.allocations.get(instance)) is None
+        or entry.revision != update.record.epoch
+    ]
