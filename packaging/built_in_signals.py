@@ -170,6 +170,18 @@ _PROGRAMS: Final = Family(
             },
         ),
         BuiltIn(
+            "cluster.group.degraded",
+            Scope.CLUSTER,
+            "a member of a group has failed, and the others run on",
+            {"member": "its name", "why": "how it has ended"},
+        ),
+        BuiltIn(
+            "cluster.group.updated",
+            Scope.CLUSTER,
+            "a running group replaces, adds or removes members",
+            {"members": "their names"},
+        ),
+        BuiltIn(
             "cluster.agent.repaired",
             Scope.CLUSTER,
             "a verification has found that the replica of a volume on `node` differed, and has "

@@ -109,7 +109,8 @@ SECTIONS: Final = {
         _handle("cluster.programs", "typed.programs.AsyncPrograms"),
         Item(
             "muster.Program",
-            bookkeeping="version is_wanted declared_wall asked_wall alike_since number secrets_id",
+            bookkeeping="version is_wanted declared_wall asked_wall alike_since number secrets_id "
+            "in_place_since member_restarts secret_origins",
         ),
         Item("muster.Task", bookkeeping="not_as_root"),
         Item("muster.Container", bookkeeping="resolve"),

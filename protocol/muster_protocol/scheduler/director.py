@@ -30,6 +30,7 @@ from muster_protocol.programs.exchange import (
     digest_of,
 )
 from muster_protocol.programs.images import DIGESTS_SINCE
+from muster_protocol.programs.members import digests_of
 from muster_protocol.programs.reasons import Reason
 from muster_protocol.programs.records import (
     CLUSTER,
@@ -59,6 +60,7 @@ from muster_protocol.scheduler.host_notes import (
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.images import Images
 from muster_protocol.scheduler.instances import CLOCK_SKEW_S
+from muster_protocol.scheduler.member_updates import stale_updates
 from muster_protocol.scheduler.moves import MoveTracker
 from muster_protocol.scheduler.names import named_programs
 from muster_protocol.scheduler.overview import (
@@ -197,7 +199,12 @@ class Director:
         leaving = self._withdrawals.stopping
         orders = self._replicas.orders
         assigned = [
-            (entry.revision, _revision(programs.get(instance[0])), instance in leaving)
+            (
+                entry.revision,
+                _revision(programs.get(instance[0])),
+                instance in leaving,
+                entry.record.version,
+            )
             for instance, entry in self._held_in(stored).by_session.get(session, ())
         ]
         unexpected = [state.epoch for state in self._unexpected(session, stored)]
@@ -281,7 +288,10 @@ class Director:
             return stop
         data = self._replicas.order(entry, program.record, is_trial=stored.is_gated(instance))
         version = entry.record.version
-        run = RunInstance(name, slot, entry.revision, version, program.record.task, data=data)
+        task = program.record.task
+        is_its_task = version == program.record.version or not has_started
+        digests = digests_of(program.record) if task.members and is_its_task else None
+        run = RunInstance(name, slot, entry.revision, version, task, data=data, digests=digests)
         return run if has_started else replace(run, delay_s=start_delay_s(stored, instance))
 
     # --- changes of the store ---------------------------------------------------------------
@@ -331,7 +341,8 @@ class Director:
             now=now,
             wall=wall,
         )
-        Plan(decision).make()
+        plan = Plan(decision)
+        plan.make()
         changes += self._trials.decide(decision) + stale_rollouts(stored)
         duplicated = self._new_duplicates(decision)
         changes += self._tracker.cancel_overdue(pending, hosts, decision.notes, now=now)
@@ -345,6 +356,7 @@ class Director:
         changes += self._pins(stored, decision)
         self._checks.update(decision.checks, stored, self._open_workers(stored).values(), now=now)
         changes += decision.changes
+        changes += [update.change for update in plan.updates.values()] + stale_updates(stored)
         return [
             replace(each, signals=deduplicated(each.signals, classes, now=now)) for each in changes
         ]

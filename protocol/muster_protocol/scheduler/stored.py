@@ -35,12 +35,14 @@ from muster_protocol.programs.records import (
     ROLLOUTS,
     SESSIONS,
     UNDO,
+    UPDATES,
     Allocation,
     Drain,
     Fence,
     NewestReplica,
     Program,
     StoredRecord,
+    Update,
     WorkerSession,
 )
 from muster_protocol.programs.rollouts import ROLLOUT_RECORDS, Rollout, is_gated
@@ -75,6 +77,8 @@ class StoredPrograms(msgspec.Struct, frozen=True):
     fences: Mapping[str, StoredRecord[Fence]] = {}
     """By node."""
     rollouts: Mapping[str, StoredRecord[Rollout]] = {}
+    updates: Mapping[InstanceKey, StoredRecord[Update]] = {}
+    """They are applied to `allocations` already."""
 
     @property
     def is_held(self) -> bool:
@@ -119,6 +123,8 @@ class StoredReader:
             prefix: _listed(prefix, list(items(read, prefix)), before)
             for prefix, before in self._listings.items()
         }
+        is_same = all(listings[each] is self._listings[each] for each in (ALLOCATIONS, UPDATES))
+        allocations = self._stored.allocations if self._stored and is_same else _updated(listings)
         self._listings = listings
         self.damaged = {
             key: reason for each in listings.values() for key, reason in each.damaged.items()
@@ -129,7 +135,8 @@ class StoredReader:
             home=home,
             may_resume=_text(read(Get(RESUME)))[1] == cluster,
             programs=listings[PROGRAMS].entries,
-            allocations=listings[ALLOCATIONS].entries,
+            allocations=allocations,
+            updates=listings[UPDATES].entries,
             sessions=listings[SESSIONS].entries,
             drains=listings[DRAINS].entries,
             moves=listings[MOVES].entries,
@@ -141,6 +148,16 @@ class StoredReader:
         return self._stored
 
 
+def _updated(listings: Mapping[str, _Listing]) -> dict[InstanceKey, StoredRecord[Allocation]]:
+    """The allocations with their updates."""
+    allocations = listings[ALLOCATIONS].entries
+    return allocations | {
+        instance: replace(entry, record=update.record.applied(entry.record, entry.revision))
+        for instance, update in listings[UPDATES].entries.items()
+        if (entry := allocations.get(instance)) is not None
+    }
+
+
 def _listed(prefix: str, current: list[KeyValue], before: _Listing) -> _Listing:
     """The records under a prefix, by the rest of their keys."""
     if current == before.items:  # nearly all changes of the store concern other keys
@@ -149,7 +166,7 @@ def _listed(prefix: str, current: list[KeyValue], before: _Listing) -> _Listing:
     damaged = {}
     for item in current:
         rest = item.key.removeprefix(prefix)
-        key = _instance_key(rest) if prefix in (ALLOCATIONS, MOVES) else rest
+        key = _instance_key(rest) if prefix in (ALLOCATIONS, MOVES, UPDATES) else rest
         entry = before.entries.get(key)
         if entry is None or entry.revision != item.revision:
             try:

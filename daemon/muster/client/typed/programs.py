@@ -108,9 +108,10 @@ class AsyncPrograms:
         """Pause a program's schedule, or resume it with `is_held=False`."""
         return await self._client.call("programs.hold", name=name, is_held=is_held)
 
-    async def restart(self, name: str) -> DoneResult:
-        """Restart all instances of a program."""
-        return await self._client.call("programs.restart", name=name)
+    async def restart(self, name: str, *, member: str = "") -> DoneResult:
+        """Restart all instances of a program, or only this `member` of a group."""
+        given = {"member": member} if member else {}  # an earlier release refuses this parameter
+        return await self._client.call("programs.restart", name=name, **given)
 
     async def remove(self, name: str) -> DoneResult:
         """Stop a program and delete its declaration. An agent's state is deleted too; files on the

@@ -9,7 +9,14 @@ import msgspec
 import pytest
 
 from muster_protocol.base.wire.framing import Decoder, encode
-from muster_protocol.programs.exchange import CheckProgram, Fit, InstanceState, RunInstance, Usage
+from muster_protocol.programs.exchange import (
+    CheckProgram,
+    Fit,
+    HostLoad,
+    InstanceState,
+    Measured,
+    RunInstance,
+)
 from muster_protocol.programs.loading import building, loading
 from muster_protocol.programs.reasons import Cause, Code, cause_of, code_of
 from muster_protocol.programs.records import Allocation, Program, Task
@@ -99,7 +106,7 @@ def relayed_by_0_4(message):
 
 def reported(**fields) -> InstanceState:
     run = RunInstance("web", "0", 7, 1, Task())
-    return TrackedInstance(run, 7, 0.0, **fields).state(Usage(), 1.0)
+    return TrackedInstance(run, 7, 0.0, **fields).state(Measured(HostLoad()), 1.0)
 
 
 @pytest.mark.parametrize(

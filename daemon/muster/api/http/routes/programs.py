@@ -13,21 +13,23 @@ from muster.api.http.routes.cluster import Last, Since
 from muster.api.http.streams import Duration, following
 from muster.api.http.terms import renamed
 from muster_protocol.control.bases import Params, Result
-from muster_protocol.control.programs import Declared, ProgramLogItem, ProgramRow, SecretName
+from muster_protocol.control.programs import Declared, ProgramLogItem, ProgramRow, SecretPath
 from muster_protocol.types import UInt
 
 
 class Declaration(Params, frozen=True, kw_only=True):
     """`secrets`: the contents of the program's secret files, by name. `code`: a zip file with the
     code of an agent. `replace`: false to refuse a change of an existing program. `restart`: start
-    its instances again even if nothing has changed. `dry_run`: only say what would change."""
+    its instances again even if nothing has changed. `dry_run`: only say what would change.
+    `kept_secrets`: the secrets that keep their stored contents."""
 
     program: Declared
-    secrets: dict[SecretName, bytes] = {}
+    secrets: dict[SecretPath, bytes] = {}
     code: bytes = b""
     replace: bool = True
     restart: bool = False
     dry_run: bool = False
+    kept_secrets: tuple[SecretPath, ...] = ()
 
     def __repr__(self) -> str:
         return "Declaration()"
@@ -39,12 +41,19 @@ class Rollback(Params, frozen=True, kw_only=True):
     to: UInt = 0
 
 
+class Restart(Params, frozen=True, kw_only=True):
+    """`member`: restart only this member of a group."""
+
+    member: str = ""
+
+
 class LogsQuery(Named, frozen=True, kw_only=True):
     """Selects lines of a program's output."""
 
     instance: Annotated[str, msgspec.Meta(description="Only this instance.")] = ""
     since: Since = 0.0
     last: Last = 100
+    member: Annotated[str, msgspec.Meta(description="Only this member of a group.")] = ""
 
 
 class LogsStreamQuery(LogsQuery, frozen=True, kw_only=True):
@@ -67,7 +76,8 @@ async def get_program(request: Incoming[Named, None]) -> ProgramRow:
 
 
 def _fields(query: LogsQuery) -> dict[str, Any]:
-    return {"name": query.name, "copy": query.instance, "since": query.since, "last": query.last}
+    fields = {"name": query.name, "copy": query.instance, "since": query.since, "last": query.last}
+    return fields | ({"member": query.member} if query.member else {})
 
 
 async def get_logs(request: Incoming[LogsQuery, None]) -> Logs:
@@ -126,7 +136,7 @@ ROUTES: Final = (
         params=Named,
         errors=(404, 409),
     ),
-    _command("restart", "Restart all instances of a program"),
+    _command("restart", "Restart all instances of a program, or one member", Restart),
     _command("stop", "Stop a program until it is started"),
     _command("start", "Start a stopped program, or run a job once more"),
     _command("rollback", "Return a program to an earlier declaration", Rollback),

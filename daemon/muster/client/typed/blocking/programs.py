@@ -109,18 +109,17 @@ class Programs:
         """Pause a program's schedule, or resume it with `is_held=False`."""
         return self._client.call("programs.hold", name=name, is_held=is_held)
 
-    def restart(self, name: str) -> DoneResult:
-        """Restart all instances of a program."""
-        return self._client.call("programs.restart", name=name)
+    def restart(self, name: str, *, member: str = "") -> DoneResult:
+        """Restart all instances of a program, or only this `member` of a group."""
+        given = {"member": member} if member else {}  # an earlier release refuses this parameter
+        return self._client.call("programs.restart", name=name, **given)
 
     def remove(self, name: str) -> DoneResult:
         """Stop a program and delete its declaration. An agent's state is deleted too; files on the
         hosts stay."""
         return self._client.call("programs.remove", name=name)
 
-    def move(
-        self, name: str, *, to: str = "", instance: str = "", copy: str = ""
-    ) -> MoveResult:
+    def move(self, name: str, *, to: str = "", instance: str = "", copy: str = "") -> MoveResult:
         """Move a program to the host `to`, by default to the best other one. If it has several
         instances, `instance` says which. `copy` is an earlier name of `instance`."""
         return self._client.call("programs.move", name=name, to=to, copy=instance or copy)
