@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from muster.volumes.btrfs.mounting import release_all
-from muster.worker import systemctl
+from muster.worker import firewall_rules, systemctl
 from muster.worker.network_removal import remove_networks
 from muster_protocol.errors import LocalError
 
@@ -74,7 +74,7 @@ def main() -> int:
 
 def remove_containers() -> None:
     """Let Podman forget the containers of dead workers, of which no process is left, and then their
-    networks. Blocks."""
+    networks and firewall rules. Blocks."""
     if shutil.which("podman") is None:
         return
     try:
@@ -88,9 +88,10 @@ def remove_containers() -> None:
             )
             if not removed.returncode:
                 remove_networks(f"label={LABEL}")
+                firewall_rules.install(())
                 return
         print(removed.stderr, end="", file=sys.stderr)
-    except subprocess.TimeoutExpired as error:
+    except (subprocess.TimeoutExpired, LocalError) as error:
         print(error, file=sys.stderr)
 
 

@@ -12,6 +12,7 @@ import collections
 from collections.abc import Mapping
 
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.host_ports import floating_ip, parsed, published_ports
 from muster_protocol.programs.records import Program
 from muster_protocol.types import parse_interface
 
@@ -30,11 +31,31 @@ def address_conflicts(programs: Mapping[str, Program]) -> dict[str, list[str]]:
     }
 
 
+def _foreign_ports(name: str, programs: Mapping[str, Program]) -> list[tuple[str, str, str]]:
+    """Where this program and another one meet, because one publishes a port on the address of the
+    other: that address, its owner, and the one that publishes."""
+    tasks = {each: program.task for each, program in programs.items()}
+    pairs = (pair for each in tasks if each != name for pair in ((name, each), (each, name)))
+    return [
+        (port.address, owner, other)
+        for owner, other in pairs
+        if tasks[owner].address and not tasks[owner].where
+        for port in parsed(published_ports(tasks[other]))
+        if port.address == floating_ip(tasks[owner]) != floating_ip(tasks[other])
+    ]
+
+
 def check_address(name: str, programs: Mapping[str, Program], before: Program | None) -> None:
     """Check that this program claims no address that another one has. `programs`: all of them.
     `before`: this one as it is, whose address it may keep. Errors: UsageError."""
+    tolerated = _foreign_ports(name, {**programs, name: before}) if before is not None else []
+    for address, owner, other in _foreign_ports(name, programs):
+        if (address, owner, other) not in tolerated:
+            raise UsageError(
+                f"{address} belongs to {owner}, so {other} cannot publish a port on it"
+            )
     if before is not None and before.task.address == programs[name].task.address:
         return
     if others := address_conflicts(programs).get(name):
-        address = parse_interface(programs[name].task.address).ip
+        address = floating_ip(programs[name].task)
         raise UsageError(f"{address} belongs to {others[0]}: an address can be on one host only")

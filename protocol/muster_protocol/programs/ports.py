@@ -30,6 +30,11 @@ class Published(msgspec.Struct, frozen=True):
         return self.protocol == "tcp" and not self.address and len(self.inside) == 1
 
     @property
+    def is_wildcard(self) -> bool:
+        """It is on all IPv4 addresses of the host."""
+        return self.address in ("", "0.0.0.0")  # noqa: S104 (nothing is bound here)
+
+    @property
     def is_service(self) -> bool:
         """Clients on other hosts can reach it by TCP, so the cluster's DNS names it."""
         is_local = bool(self.address) and ipaddress.ip_address(self.address).is_loopback
@@ -37,10 +42,10 @@ class Published(msgspec.Struct, frozen=True):
 
     def common_ports(self, other: Published) -> range:
         """The ports of the host that both need."""
-        if self.protocol != other.protocol or not _addresses_meet(self.address, other.address):
-            return range(0)
         start = max(self.outside.start, other.outside.start)
-        return range(start, min(self.outside.stop, other.outside.stop))
+        common = range(start, min(self.outside.stop, other.outside.stop))
+        is_same = common and self.protocol == other.protocol
+        return common if is_same and _addresses_meet(self.address, other.address) else range(0)
 
 
 def published(text: str) -> Published | None:

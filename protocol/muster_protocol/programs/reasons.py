@@ -40,6 +40,8 @@ class Code(enum.StrEnum):
     TOO_FEW_GPUS = "too-few-gpus"
     GPUS_BUSY = "gpus-busy"
     GPUS_RESERVED = "gpus-reserved"
+    PORT_TAKEN = "port-taken"
+    PORT_BUSY = "port-busy"
     NO_REPLICA = "no-replica"
     COPYING = "copying"
     CONVERTING = "converting"

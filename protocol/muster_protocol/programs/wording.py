@@ -22,6 +22,8 @@ SENTENCES: Final = {
     Code.TOO_FEW_GPUS: "the host has {gpus}",
     Code.GPUS_BUSY: "its GPUs are in use",
     Code.GPUS_RESERVED: "its free GPUs are reserved for programs that come first",
+    Code.PORT_TAKEN: "{program} has port {port} there",
+    Code.PORT_BUSY: "{program} has not freed port {port} there yet",
     Code.NO_REPLICA: "it has no replica of its volume yet",
     Code.COPYING: "its data go there first{left}",
     Code.CONVERTING: "converting its volume ({detail})",

@@ -109,6 +109,21 @@ class Decision:
         unsettled = (*self.written, *self.notes, *self.leaving, *self.missed)
         return [*self.checks, *self.on_trial, *(name for name, _ in unsettled)]
 
+    def port_targets(self) -> dict[InstanceKey, str]:
+        """The reservations of ports that the next decision has to keep: those of instances that
+        are stopping, or have stopped and wait for the hosts' checks."""
+        return {
+            instance: node
+            for instance, node in self.hosts.ports.targets.items()
+            if instance in self.leaving
+            or instance in self.written
+            or self._is_about_to_start(instance)
+        }
+
+    def _is_about_to_start(self, instance: InstanceKey) -> bool:
+        is_waiting = instance in self.notes and not self.allocation(instance).session
+        return is_waiting and instance[0] in self.checks and instance not in self.refused
+
     def slots(self, name: str, program: Program) -> list[str]:
         """The slots of the instances that there should be. A program that runs everywhere leaves
         out those hosts where an operator does not want it."""

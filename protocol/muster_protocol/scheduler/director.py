@@ -73,6 +73,7 @@ from muster_protocol.scheduler.overview import (
 )
 from muster_protocol.scheduler.placement import Choice, Strategy
 from muster_protocol.scheduler.plan import Plan
+from muster_protocol.scheduler.port_usage import PortUsage, StoredPorts
 from muster_protocol.scheduler.rebalancing import Rebalancing
 from muster_protocol.scheduler.replicas import Replicas
 from muster_protocol.scheduler.shards import ShardSignals
@@ -141,6 +142,8 @@ class Director:
         self._shortage_checked = -math.inf
         self._pending = PendingPrograms()
         self._held = HeldInstances(StoredPrograms())
+        self._ports = StoredPorts(StoredPrograms())
+        self._port_targets: Mapping[InstanceKey, str] = {}
         self._shard_signals = ShardSignals()
         self._duplicates: Mapping[InstanceKey, list[str]] = {}
         self._missed: Mapping[InstanceKey, ReportedMisses] = {}
@@ -380,6 +383,7 @@ class Director:
         self._withdrawals.update(decision)
         self._duplicates = decision.duplicates
         self._missed = decision.missed
+        self._port_targets = decision.port_targets()
 
     def rebalance(
         self, stored: StoredPrograms, names: Mapping[NodeId, str], *, now: float
@@ -580,6 +584,8 @@ class Director:
         allocations: Mapping[InstanceKey, StoredRecord[Allocation]],
     ) -> Hosts:
         """`allocations`: those of the programs for which hosts are evaluated."""
+        if not self._ports.is_of(stored):
+            self._ports = StoredPorts(stored)
         return Hosts(
             workers=self._open_workers(stored),
             counts=self._held_in(stored).by_node,
@@ -591,6 +597,7 @@ class Director:
             memory=lambda: self._memory.now(stored.programs, stored.allocations),
             classes=self._held_in(stored).classes,
             gpus=self._held_in(stored).gpus,
+            ports=PortUsage(self._ports, self._port_targets),
         )
 
     def _states(self, stored: StoredPrograms) -> Mapping[tuple[str, int], InstanceState]:

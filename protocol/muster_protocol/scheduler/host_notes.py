@@ -39,7 +39,7 @@ def no_other_host_notes(stored: StoredPrograms, hosts: Hosts) -> dict[InstanceKe
             continue  # the instance does not run, or should not
         if entry.record.task.once or not may_move(entry.record):
             continue  # its user does not expect another host to take over
-        unwanted = hosts.unwanted(entry.record, but=allocation.record.node)
+        unwanted = hosts.unwanted(entry.record, but=allocation.record.node, name=instance[0])
         if unwanted is not None:
             notes[instance] = explained(say(Code.NO_OTHER_HOST), unwanted)
     return notes

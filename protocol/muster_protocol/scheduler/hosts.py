@@ -18,6 +18,7 @@ from muster_protocol.programs.exchange import (
     HostLoad,
     Phase,
 )
+from muster_protocol.programs.host_ports import PORTS_SINCE, binds_its_address
 from muster_protocol.programs.images import DIGESTS_SINCE, is_pinned, is_unresolved
 from muster_protocol.programs.options import is_too_new
 from muster_protocol.programs.reasons import Code, Reason, code_of
@@ -37,6 +38,7 @@ from muster_protocol.scheduler.placement import (
     refusal,
     strays,
 )
+from muster_protocol.scheduler.port_usage import PortUsage
 from muster_protocol.scheduler.worker_sessions import ReportedWorker
 from muster_protocol.types import NodeId
 
@@ -75,6 +77,7 @@ class Hosts:
         memory: Callable[[], Memory] = Memory,
         classes: Collection[str] = (),
         gpus: GpuUsage | None = None,
+        ports: PortUsage | None = None,
     ) -> None:
         """`workers`: by session, only those that may get instances. `counts`: how many each node
         has. `allocations`: of the programs that are evaluated, with their names. `names`: of the
@@ -86,6 +89,7 @@ class Hosts:
         self._get_memory = memory
         self._classes = classes
         self._gpus = gpus or GpuUsage()
+        self.ports = ports or PortUsage()
         self._by_node = {worker.node: (session, worker) for session, worker in workers.items()}
         self._loads = self.effective_loads({w.node: w.renew.load for w in workers.values()})
         self._counts = collections.Counter(counts)
@@ -296,14 +300,16 @@ class Hosts:
 
     def best(self, name: str, program: Program) -> Choice | None:
         """The first host of `evaluate`, without evaluating all of them. None if any host cannot run
-        this program or has not checked it, or if none may get it. Not for programs with
-        `prefer`."""
+        this program or has not checked it, if none may get it, or if ports may collide. Not for
+        programs with `prefer`."""
         if (name, program.version) not in self._runnable_everywhere:
             return None
         full = None
         for node, score in self._ranking:
             host = self._candidate(node, name, program)
             if not refusal(program, host):
+                if host.ports.is_possible:
+                    return None
                 choice = Choice(node, host.name, "", score, host.has_capacity)
                 if host.has_capacity:
                     return choice
@@ -361,22 +367,25 @@ class Hosts:
         data = self._by_node[node][1].data.get(name)
         if program.data is not None and not (data and data.mark.term):
             return False  # all its data would have to go there first
-        reason = refusal(program, self._candidate(node, name, program))
+        host = self._candidate(node, name, program)
+        reason = host.ports.why_not or refusal(program, host)
         return not reason or code_of(reason) is Code.UNCHECKED
 
     def strays(self, name: str, program: Program) -> list[str]:
         """The hosts where this program's unit runs without the cluster."""
         return strays([self._candidate(node, name, program) for node in self._by_node])
 
-    def unwanted(self, program: Program, *, but: str = "") -> list[Choice] | None:
+    def unwanted(self, program: Program, *, but: str = "", name: str = "") -> list[Choice] | None:
         """Why an operator excludes this program from every host. None if a host is left where it
         may run. `but`: a node that does not count. What the hosts themselves lack does not matter
-        here."""
+        here. With the program's `name`, the ports of other services exclude it, too."""
         choices = []
         for node in self._by_node:
             if node == but:
                 continue
-            reason = excluded(program, self._candidate(node, "", program))
+            host = self._candidate(node, name, program)
+            taken = host.ports.why_not if is_refusal(host.ports.why_not) else ""
+            reason = excluded(program, host) or taken
             if not reason:
                 return None
             choices.append(Choice(node, self.name(node), reason, 0.0))
@@ -409,6 +418,8 @@ class Hosts:
             fit = None
         is_older = program.needs_new_worker and renew.data is None
         is_older = is_older or is_too_new(program, renew.version)
+        if renew.version < PORTS_SINCE and program.data and program.on_failure == "rollback":
+            is_older = is_older or binds_its_address(program.task)
         if fit is not None and renew.version < DIGESTS_SINCE:  # it has checked only the tags
             is_older = is_older or is_pinned(program.task)
             if is_unresolved(program.task):
@@ -428,6 +439,7 @@ class Hosts:
             is_drained=self.is_drained(node),
             has_capacity=has_one_less or self.has_capacity(node, name),
             gpus=len(renew.facts.gpus),
+            ports=self.ports.conflict(name, node),
         )
 
     def loads(self) -> dict[NodeId, HostLoad]:

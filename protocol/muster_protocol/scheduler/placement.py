@@ -43,6 +43,7 @@ from muster_protocol.programs.reasons import (
 from muster_protocol.programs.records import Allocation, Program
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.gpus import is_busy, why_too_few
+from muster_protocol.scheduler.port_usage import PortConflict
 from muster_protocol.types import NodeId
 
 SLOW_CHECK: Final = "that takes long on"
@@ -53,7 +54,7 @@ NAMED_MAX: Final = 3
 """A note names no more hosts that have the same reason. `muster explain` names all."""
 
 _PROGRESS: Final = (Code.PULLING, Code.LOAD_BLOCKED, Code.UNCHECKED, Code.CHECK_HANGS, Code.COPYING)
-_TRANSIENT: Final = (*_PROGRESS, *LOADS, Code.AWAITS_CHOSEN_HOST, Code.CONVERTING)
+_TRANSIENT: Final = (*_PROGRESS, *LOADS, Code.AWAITS_CHOSEN_HOST, Code.CONVERTING, Code.PORT_BUSY)
 
 Strategy = Literal["weighted", "least_connections", "round_robin"]
 
@@ -78,17 +79,20 @@ class CandidateHost(msgspec.Struct, frozen=True):
     has_capacity: bool = True
     gpus: int = 0
     """All that it has, also those in use."""
+    ports: PortConflict = PortConflict()
 
 
 class Choice(msgspec.Struct, frozen=True):
     """The evaluation of one host. `why_not`: "" if it may get the instance. `has_capacity`: as in
-    `CandidateHost`. A host without that gets an instance only if no other can."""
+    `CandidateHost`. A host without that gets an instance only if no other can. So does one that
+    `shares_port`: another program has the same port there, perhaps on another address."""
 
     node: NodeId
     name: str
     why_not: Reason
     score: float
     has_capacity: bool = True
+    shares_port: bool = False
 
 
 def evaluate(
@@ -109,7 +113,9 @@ def evaluate(
     for host, free_cpu, free_memory, near in zip(candidates, cpu, memory, nearness, strict=True):
         score = _score(_base_score(free_cpu, free_memory, near), host.instances, most)
         reason = refusal(program, host) or _why_elsewhere(program, host, running, homes)
-        choices.append(Choice(host.node, host.name, reason, score, host.has_capacity))
+        choices.append(
+            Choice(host.node, host.name, reason, score, host.has_capacity, host.ports.is_possible)
+        )
     return sorted(choices, key=lambda choice: _rank(program, choice, avoid))
 
 
@@ -204,7 +210,7 @@ def refusal(program: Program, host: CandidateHost) -> Reason:
         return reason
     if host.siblings and not (program.everywhere or program.keyed):
         return "an instance runs there already"
-    return say(Code.UNCHECKED) if host.fit is None else host.fit
+    return say(Code.UNCHECKED) if host.fit is None else host.fit or host.ports.why_not
 
 
 def _why_elsewhere(
@@ -223,11 +229,18 @@ def _why_elsewhere(
     return "" if host.name in running else f"{unit} runs on {names}"
 
 
-def _rank(program: Program, choice: Choice, avoid: str) -> tuple[bool, bool, bool, int, float, str]:
+def _rank(
+    program: Program, choice: Choice, avoid: str
+) -> tuple[bool, bool, bool, bool, int, float, str]:
     """The sort key of hosts: a preferred host comes before one with a better score."""
     is_preferred = choice.name in program.prefer
     preference = program.prefer.index(choice.name) if is_preferred else len(program.prefer)
-    is_last = bool(choice.why_not), choice.node == avoid, not choice.has_capacity
+    is_last = (
+        bool(choice.why_not),
+        choice.node == avoid,
+        choice.shares_port,
+        not choice.has_capacity,
+    )
     return *is_last, preference, -choice.score, choice.node
 
 

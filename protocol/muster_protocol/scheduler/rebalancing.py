@@ -140,11 +140,20 @@ class Rebalancing:
                     if node != allocation.node
                     and (name, slot, node) not in but
                     and hosts.may_get(node, name, program.record)
+                    and not hosts.ports.conflict(name, node).is_possible
                     and (not allocation.gpus or hosts.free_gpus(node) >= allocation.gpus)
                 ]
                 movable.append(Movable(name, slot, NodeId(allocation.node), tuple(others)))
         moves = levels.plan(movable, {node: hosts.name(node) for node in nodes}, hosts.memory)
-        return tuple(_within_free_gpus(moves, stored, hosts))
+        return tuple(_within_free_gpus(_with_free_ports(moves, hosts), stored, hosts))
+
+
+def _with_free_ports(moves: Iterable[Move], hosts: Hosts) -> Iterator[Move]:
+    """Leave out the moves for which earlier ones have taken a port."""
+    for move in moves:
+        if not hosts.ports.conflict(move.name, move.to).is_possible:
+            hosts.ports.reserve((move.name, move.slot), move.to)
+            yield move
 
 
 def _within_free_gpus(

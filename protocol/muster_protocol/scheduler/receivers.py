@@ -18,11 +18,17 @@ from muster_protocol.programs.reasons import Reason
 from muster_protocol.scheduler.gpus import needs_more_gpus
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.placement import Choice
+from muster_protocol.scheduler.port_usage import lacks_port
 from muster_protocol.types import NodeId
 
 REFUSAL_TIMEOUT_S: Final = 15.0
 """A host that takes no replicas for so long is replaced. One that dies first seems to refuse them,
 until its session is closed."""
+
+
+def for_replicas(choices: Sequence[Choice]) -> list[Choice]:
+    """These hosts as places for a replica, which needs no port."""
+    return [replace(each, why_not="") if lacks_port(each.why_not) else each for each in choices]
 
 
 class Receivers(msgspec.Struct):
@@ -55,6 +61,15 @@ class Receivers(msgspec.Struct):
             self.lack_gpus = True
         admitted = lacking if self.lack_gpus else []
         return [replace(each, why_not="") if each.node in admitted else each for each in choices]
+
+    def prefer_free_ports(self, choices: Sequence[Choice], wanted: int) -> list[Choice]:
+        """Let hosts where a port of the program is taken have replicas only if too few others can.
+        The program could not start there, but its data are safe. The best host comes first."""
+        free = [each.node for each in choices if not (each.why_not or each.shares_port)]
+        taken = [each.node for each in choices if each.shares_port]
+        surplus = [node for node in self.to if node in taken][max(0, wanted - len(free)) :]
+        self.to = tuple(node for node in self.to if node not in surplus)
+        return sorted(choices, key=lambda each: each.shares_port)
 
     def choose(
         self, others: Mapping[NodeId, Reason], wanted: int, *, boot_s: float, now: float

@@ -37,7 +37,8 @@ from muster_protocol.scheduler.hand_over import (
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.overview import DataView
 from muster_protocol.scheduler.placement import NO_WORKER, Choice, copying, reasons, summary
-from muster_protocol.scheduler.receivers import Receivers
+from muster_protocol.scheduler.port_usage import lacks_port
+from muster_protocol.scheduler.receivers import Receivers, for_replicas
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.scheduler.volume_events import VolumeEvents
 from muster_protocol.scheduler.worker_sessions import WorkerSessions
@@ -236,7 +237,7 @@ class Replicas:
             receivers.is_urgent = True
             receivers.chosen = -math.inf
         if now - receivers.chosen >= CHOOSE_INTERVAL_S:
-            choices = hosts.evaluate(name, program, instead=node)
+            choices = for_replicas(hosts.evaluate(name, program, instead=node))
             choices = [each for each in choices if each.node not in ("", node)]
             choices = [
                 replace(each, why_not=each.why_not or sent.get(each.node, ""))
@@ -247,14 +248,16 @@ class Replicas:
             }
             choices.sort(key=lambda each: marks.get(each.node, NO_MARK), reverse=True)
             receivers.refusals = reasons([each for each in choices if each.why_not])
-            others = {
-                each.node: each.why_not for each in choices if not hosts.is_drained(each.node)
-            }
             assert program.data is not None
             wanted = program.data.copies
             if receivers.trial_version == program.version:  # it cannot wait for a host to boot
                 receivers.to = tuple(each for each in receivers.to if each in hosts)
                 wanted = max(wanted, KEEPERS)
+            others = {
+                each.node: each.why_not
+                for each in receivers.prefer_free_ports(choices, wanted)
+                if not hosts.is_drained(each.node)
+            }
             receivers.choose(others, wanted, boot_s=self._known.boot_s, now=now)
         move = self._stored.moves.get(instance)
         more = [each for each in self._known.members if move and hosts.name(each) == move.record]
@@ -376,6 +379,9 @@ class Replicas:
         if target is None:
             return None, ""
         order = hand_over(data, volumes, target.node)
+        is_blocked = any(lacks_port(each.why_not) for each in choices if each.node in data.nodes)
+        if is_blocked and target.node not in data.nodes and data.origin.base != NO_MARK:
+            order = copy_for_trial(data, volumes, target.node, former)  # also after a failover
         reason = target.why_not or data.why_not
         if order is None and not reason:
             if target.node in data.nodes:
@@ -404,7 +410,7 @@ class Replicas:
         failed = self._failed_targets(name, allocation, [volumes.get(node) for node in data.nodes])
         choices = [
             each
-            for each in hosts.evaluate(name, program)
+            for each in for_replicas(hosts.evaluate(name, program))
             if not (each.why_not or each.node in data.nodes or hosts.is_older(each.node))
         ]
         target = best_target([each for each in choices if each.node not in failed], volumes, former)

@@ -9,7 +9,7 @@ same object as in the last result.
 It decides several times a second, and nearly all programs just run. So it decides again only
 about those of which something has changed, or where the last decision left something to do. The
 others would get the same result. The decision about one program depends on other programs only
-through the number of instances on each host, and that matters only to an instance that waits for a
+through the instances and ports on each host, and these matter only to an instance that waits for a
 host.
 """
 

@@ -20,17 +20,21 @@ import os
 import re
 import shutil
 from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
 from typing import Final
 
 import trio
 
+from muster.worker.containers.hosts_file import own_hosts_file
 from muster.worker.containers.options import container_name
 from muster.worker.containers.podman import Podman, last_line
+from muster.worker.host.firewall import Firewall
 from muster.worker.instances import CannotStart
 from muster.worker.leftovers import LABEL
 from muster.worker.network_removal import remove_networks
 from muster_protocol.programs.exchange import RunInstance
 from muster_protocol.programs.records import Task
+from muster_protocol.programs.rules.paths import mounts_of
 
 HELPERS: Final = (
     "/usr/local/libexec/podman",
@@ -41,7 +45,11 @@ HELPERS: Final = (
 """Where Podman looks for aardvark-dns. Before version 4.6, it does not say whether it finds it."""
 
 INSTALL: Final = "apt install netavark aardvark-dns (on Debian 13 also nftables)"
-INSPECT: Final = "dns={{.DNSEnabled}} subnet={{(index .Subnets 0).Subnet}};"
+INSPECT: Final = (
+    "dns={{.DNSEnabled}} subnet={{(index .Subnets 0).Subnet}} bridge={{.NetworkInterface}};"
+)
+
+HOSTS: Final = "/etc/hosts"
 
 LOW_PORTS: Final = "--sysctl=net.ipv4.ip_unprivileged_port_start=0"
 """Any user may bind port 80, as under Docker."""
@@ -50,7 +58,10 @@ LOW_PORTS: Final = "--sysctl=net.ipv4.ip_unprivileged_port_start=0"
 class Networks:
     """The networks of this host's groups."""
 
-    def __init__(self, podman: Podman) -> None:
+    def __init__(self, podman: Podman, firewall: Firewall, *, hosts_files: Path) -> None:
+        """`hosts_files`: a directory in memory."""
+        self._firewall = firewall
+        self._hosts_files = hosts_files
         self._podman = podman
         self._numbers = itertools.count(1)
         self._has_netavark = False
@@ -82,20 +93,41 @@ class Networks:
             raise CannotStart(reason)
         name = container_name(run.name, run.slot, f"{run.epoch}_{next(self._numbers)}")
         try:
-            yield member_options(run.task, name, await self._create(name, run.name))
+            subnet, bridge = await self._create(name, run.name)
+            hosts_file = self._write_hosts_file(run.task, name, subnet)
+            async with self._firewall.isolating(bridge):
+                yield member_options(run.task, name, subnet, hosts_file)
         finally:
+            (self._hosts_files / name).unlink(missing_ok=True)
             self._podman.nursery.start_soon(self._remove, name, run)
 
-    async def _create(self, name: str, program: str) -> ipaddress.IPv4Network:
-        """Errors: CannotStart."""
-        create = ("network", "create", "--opt=isolate=true", f"--label={LABEL}={program}", name)
+    async def _create(self, name: str, program: str) -> tuple[ipaddress.IPv4Network, str]:
+        """Returns the network's subnet and bridge. Errors: CannotStart."""
+        create = ("network", "create", f"--label={LABEL}={program}", name)
         await self._podman.demand(*create, what="create its network")
         inspect = ("network", "inspect", f"--format={INSPECT}", name)
         output = await self._podman.demand(*inspect, what="inspect its network")
-        found = re.search(r"dns=true subnet=([0-9./]+);", output)
+        found = re.search(r"dns=true subnet=([0-9./]+) bridge=([\w.-]+);", output)
         if found is None:
             raise CannotStart(f"its network has no DNS, or no IPv4 subnet: {last_line(0, output)}")
-        return ipaddress.IPv4Network(found[1])
+        return ipaddress.IPv4Network(found[1]), found[2]
+
+    def _write_hosts_file(
+        self, group: Task, name: str, subnet: ipaddress.IPv4Network
+    ) -> Path | None:
+        """The members' /etc/hosts; None if Podman can write it. Errors: CannotStart."""
+        members = {each: address for own, address in _members(group, subnet) for each in own}
+        path = self._hosts_files / name
+        try:
+            base = Path(HOSTS).read_text(errors="replace") if Path(HOSTS).exists() else ""
+            if not (text := own_hosts_file(base, members, gateway=subnet[1])):
+                return None
+            self._hosts_files.mkdir(exist_ok=True)
+            path.write_text(text)
+            path.chmod(0o644)
+        except OSError as error:
+            raise CannotStart(f"cannot make its {HOSTS}: {error}") from error
+        return path
 
     async def _remove(self, name: str, run: RunInstance) -> None:
         for member in run.task.member_names:
@@ -104,19 +136,32 @@ class Networks:
 
 
 def member_options(
-    group: Task, network: str, subnet: ipaddress.IPv4Network
+    group: Task, network: str, subnet: ipaddress.IPv4Network, hosts_file: Path | None = None
 ) -> list[tuple[str, ...]]:
     """The options of `podman run` for each member; none for one that is not in the network. Errors:
     CannotStart."""
+    members = _members(group, subnet)
+    entries = [f"--add-host={name}:{address}" for own, address in members for name in own]
+
+    def hosts(member: Task) -> list[str]:
+        has_own = HOSTS in (*mounts_of(member), *(file.path for file in member.files))
+        return entries if hosts_file is None or has_own else [f"--volume={hosts_file}:{HOSTS}"]
+
+    return [
+        (_join(network, own, address), LOW_PORTS, *hosts(member)) if own else ()
+        for member, (own, address) in zip(group.members, members, strict=True)
+    ]
+
+
+def _members(
+    group: Task, subnet: ipaddress.IPv4Network
+) -> list[tuple[list[str], ipaddress.IPv4Address]]:
+    """The host names and the address of each member. Errors: CannotStart."""
     names = [_names(*each) for each in zip(group.member_names, group.members, strict=True)]
     if len(names) > subnet.num_addresses - 3:
         raise CannotStart(f"its network {subnet} has too few addresses for {len(names)} members")
     addresses = [subnet[number + 2] for number in range(len(names))]  # the first is the gateway's
-    members = list(zip(names, addresses, strict=True))
-    hosts = [f"--add-host={name}:{address}" for own, address in members for name in own]
-    return [
-        (_join(network, own, address), LOW_PORTS, *hosts) if own else () for own, address in members
-    ]
+    return list(zip(names, addresses, strict=True))
 
 
 def _names(name: str, member: Task) -> list[str]:

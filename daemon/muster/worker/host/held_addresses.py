@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 
 from muster.base.logs import Logger
 from muster.base.world import Clock
 from muster.worker.host.addresses import Addresses
+from muster.worker.host.firewall import Firewall
 from muster.worker.instances import CannotStart, OrderedInstance
 from muster.worker.output.logs import InstanceLog
+from muster_protocol.programs.host_ports import binds_its_address
 
 
 class HeldAddresses:
     """The addresses of this host's instances. Programs of an earlier release may share one."""
 
-    def __init__(self, addresses: Addresses, *, clock: Clock, logger: Logger) -> None:
+    def __init__(
+        self, addresses: Addresses, firewall: Firewall, *, clock: Clock, logger: Logger
+    ) -> None:
         self._addresses = addresses
+        self._firewall = firewall
         self._clock = clock
         self._logger = logger
         self._leased_until = 0.0
@@ -32,22 +37,25 @@ class HeldAddresses:
             except CannotStart as error:  # the kernel deletes the address at the old time
                 self._logger.warning("address.not-renewed", name=instance.run.name, why=str(error))
 
-    @contextlib.contextmanager
-    def of(self, instance: OrderedInstance, allowed: Sequence[str]) -> Iterator[None]:
+    @contextlib.asynccontextmanager
+    async def of(self, instance: OrderedInstance, allowed: Sequence[str]) -> AsyncIterator[None]:
         """Hold the address of an instance from before its start until its processes have ended. One
-        on trial gets it later, from `watch`. Errors: CannotStart."""
+        on trial gets it later, from `watch`, or has it closed until then. Errors: CannotStart."""
         address = instance.run.task.address
         if address and (reason := self._addresses.why_not(address, allowed)):
             raise CannotStart(reason)
-        try:
-            if address and instance.may_serve.is_set():
-                self._take(instance)
-            yield
-        finally:
-            if instance in self._holders:
-                self._holders.remove(instance)
-                if all(other.run.task.address != address for other in self._holders):
-                    self._addresses.drop(address)
+        async with self._firewall.guarding(instance):
+            try:
+                if (address and instance.may_serve.is_set()) or binds_its_address(
+                    instance.run.task
+                ):
+                    self._take(instance)
+                yield
+            finally:
+                if instance in self._holders:
+                    self._holders.remove(instance)
+                    if all(other.run.task.address != address for other in self._holders):
+                        self._addresses.drop(address)
 
     async def watch(
         self,
@@ -59,14 +67,16 @@ class HeldAddresses:
         another machine has it, too."""
         task = instance.run.task
         address = task.address
-        if instance not in self._holders:
+        if not instance.may_serve.is_set():
             log.note(f"it gets the address {address} once it is healthy")
             await instance.may_serve.wait()
-            try:
+        try:
+            if instance not in self._holders:
                 self._take(instance)
-            except CannotStart as error:
-                report_health(str(error), False)
-                return
+            await self._firewall.update()
+        except CannotStart as error:
+            report_health(str(error), False)
+            return
 
         def on_conflict(other: str) -> None:
             reason = f"another machine has its address {address}, too: {other}" if other else ""

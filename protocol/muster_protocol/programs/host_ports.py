@@ -1,0 +1,51 @@
+"""The ports of its host that a program needs, in the syntax of `Container.publish`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from muster_protocol.programs.ports import Published, published
+from muster_protocol.programs.records import Program, Task
+from muster_protocol.types import parse_interface
+
+PORTS_SINCE: Final = 6
+"""From this version on, allocations list their ports, and workers can close an address."""
+
+
+def claimed_ports(program: Program) -> tuple[str, ...]:
+    """The ports that each instance certainly binds. No other program on its host can have them."""
+    return published_ports(program.task)
+
+
+def published_ports(task: Task) -> tuple[str, ...]:
+    """The ports that Podman binds for a container, or for the members of a group."""
+    containers = (each.container for each in (task, *task.members))
+    return tuple(
+        text for each in containers if each and each.has_own_ports for text in each.publish
+    )
+
+
+def announced_ports(program: Program) -> tuple[str, ...]:
+    """The other ports of `--port`. The program binds them itself, on addresses of its choice."""
+    if not program.ports or program.task.where:
+        return ()
+    claimed = [port.outside for port in parsed(claimed_ports(program)) if port.protocol == "tcp"]
+    numbers = (each for each in program.ports.values() if not any(each in c for c in claimed))
+    return tuple(f"{number}:{number}" for number in numbers)
+
+
+def parsed(texts: Iterable[str]) -> list[Published]:
+    """These ports, without those whose number Podman chooses."""
+    return [port for port in map(published, texts) if port is not None and port.outside]
+
+
+def floating_ip(task: Task) -> str:
+    """The floating address as `Published.address` spells it; "" if there is none."""
+    return str(parse_interface(task.address).ip) if task.address else ""
+
+
+def binds_its_address(task: Task) -> bool:
+    """Whether a container publishes a port on the program's own floating IPv4 address."""
+    ip = floating_ip(task)
+    return "." in ip and any(port.address == ip for port in parsed(published_ports(task)))
