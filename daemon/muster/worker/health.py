@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import ssl
@@ -13,6 +14,7 @@ import trio
 
 from muster.base.world import Clock
 from muster.version import __version__
+from muster.worker.host.firewall import connect_for_check
 from muster.worker.instances import CannotStart
 from muster_protocol.base.addresses import basic_auth_of
 from muster_protocol.errors import first_of
@@ -80,6 +82,8 @@ def _reason(error: Exception) -> str:
     if isinstance(error.__cause__, ExceptionGroup):
         first = first_of(error.__cause__)
         return os.strerror(first.errno or 0) if isinstance(first, OSError) else str(first)
+    if isinstance(error, OSError) and error.errno in errno.errorcode:
+        return os.strerror(error.errno or 0)
     return str(error)
 
 
@@ -90,7 +94,7 @@ async def _connect(target: str) -> str:
     port = url.port or {"http": 80, "https": 443}.get(url.scheme, 0)
     if url.scheme not in ("http", "https", "tcp") or not url.hostname or not port:
         return f"{target} is neither an http or https URL nor HOST:PORT"
-    stream: trio.abc.Stream = await trio.open_tcp_stream(url.hostname, port)
+    stream: trio.abc.Stream = await connect_for_check(url.hostname, port)
     async with stream:
         if url.scheme == "tcp":
             return ""

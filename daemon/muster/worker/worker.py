@@ -26,6 +26,7 @@ from muster.worker import health
 from muster.worker.admission import Admission
 from muster.worker.containers.containers import Containers
 from muster.worker.containers.image_lookups import ImageLookups
+from muster.worker.containers.networks import Networks
 from muster.worker.containers.options import container_name
 from muster.worker.containers.pinned_tags import PinnedTags
 from muster.worker.containers.podman import Podman
@@ -35,6 +36,7 @@ from muster.worker.groups.member import Member
 from muster.worker.host.addresses import Addresses
 from muster.worker.host.cgroups import Cgroups
 from muster.worker.host.config_files import ConfigFiles
+from muster.worker.host.firewall import Firewall
 from muster.worker.host.gpus import Gpus
 from muster.worker.host.held_addresses import HeldAddresses
 from muster.worker.host.host_command import Accounts, Commands, ProcessSpec
@@ -142,7 +144,10 @@ class Worker:
         output = Path(section.state_dir) / "output"
         self.logs = Logs(output, clock=clock, offload=self._offload, logger=logger)
         self.addresses = Addresses()
-        self._held_addresses = HeldAddresses(self.addresses, clock=clock, logger=logger)
+        self._firewall = Firewall(clock=clock, logger=logger)
+        self._held_addresses = HeldAddresses(
+            self.addresses, self._firewall, clock=clock, logger=logger
+        )
         self.processes = Processes(clock=clock, lock=sessions.lock, cgroups=cgroups)
         self.commands = Commands(
             Accounts(section.users),
@@ -204,7 +209,8 @@ class Worker:
             report=self.driver.complete,
             clock=self.clock,
         )
-        self.containers = Containers(self.commands, self._podman, lookups)
+        networks = Networks(self._podman, self._firewall, hosts_files=runtime / "hosts")
+        self.containers = Containers(self.commands, self._podman, lookups, networks)
         self._groups = GroupSetup(
             self.commands,
             self.containers,
@@ -248,6 +254,7 @@ class Worker:
             self._nursery.start_soon(self.logs.run)
             self._nursery.start_soon(self.agents.run)
             self._nursery.start_soon(self._podman.run)
+            self._nursery.start_soon(self._firewall.run)
             self._nursery.start_soon(self.server.run, listener)
             self._nursery.start_soon(
                 report_usage, self._instances, self.clock, self.driver.complete
@@ -389,11 +396,11 @@ class Worker:
 
     async def _run_to_end(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
         try:
-            with (
-                self._held_addresses.of(instance, self._admission.section.addresses),
-                self._environments.in_use(instance.run.name, instance.run.task),
-            ):
-                async with self.gpus.held_by(instance, log.note):
+            with self._environments.in_use(instance.run.name, instance.run.task):
+                async with (
+                    self._held_addresses.of(instance, self._admission.section.addresses),
+                    self.gpus.held_by(instance, log.note),
+                ):
                     return await self._run(instance, log)
         except CannotStart as error:
             return ExitStatus(NOT_STARTED, str(error))

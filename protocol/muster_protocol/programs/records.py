@@ -686,6 +686,8 @@ class Allocation(Record, frozen=True, kw_only=True):
     """How many GPUs it holds, or held. Its program may need another number by now."""
     may: tuple[str, ...] = ()
     """The grants of the version that it runs, from `OWN_GRANTS_SINCE` on."""
+    ports: tuple[str, ...] = ()
+    """The `claimed_ports` of that version, from `PORTS_SINCE` on."""
 
 
 class Update(Record, frozen=True, kw_only=True):

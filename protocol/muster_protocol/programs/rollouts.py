@@ -24,6 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from muster_protocol.base.wire.framing import Decoder
+from muster_protocol.programs.host_ports import binds_its_address
 from muster_protocol.programs.reasons import Cause, Reason
 from muster_protocol.programs.records import (
     IMPORT_TIMEOUT_S,
@@ -266,10 +267,13 @@ def why_no_snapshot(program: Program, before: Program | None, *, hosts: int) -> 
 
 
 def _needs_its_address(task: Task) -> bool:
-    """Whether a health check or a published port names the program's floating address."""
+    """Whether a health check or a published port names the program's floating address, and
+    would not reach it. If Podman binds that address, it is open to the worker's own checks."""
     address = task.address.partition("/")[0]
     texts: list[str] = []
     for each in (task, *task.members):
-        texts += each.container.publish if each.container is not None else ()
-        texts += (each.health.target, *each.health.command) if each.health is not None else ()
+        texts += each.health.command if each.health is not None else ()
+        if not binds_its_address(task):
+            texts += each.container.publish if each.container is not None else ()
+            texts += (each.health.target,) if each.health is not None else ()
     return bool(address) and address in re.findall(r"[\d.]{7,}|(?<=\[)[\da-f:]+", " ".join(texts))

@@ -93,7 +93,7 @@ class ChoiceView(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, choice: Choice) -> ChoiceView:
-        node, name, reason, score, has_capacity = msgspec.structs.astuple(choice)
+        node, name, reason, score, has_capacity, _ = msgspec.structs.astuple(choice)
         return cls(node, name, str(reason), score, has_capacity, cause_of(reason))
 
 

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from muster_protocol.programs.addresses import address_conflicts
 from muster_protocol.programs.exchange import InstanceState, Phase
+from muster_protocol.programs.host_ports import PORTS_SINCE, claimed_ports
 from muster_protocol.programs.reasons import Code, Reason, code_of
 from muster_protocol.programs.records import (
     OWN_GRANTS_SINCE,
@@ -309,6 +310,8 @@ class Plan:
         )
         if decision.cluster_version >= OWN_GRANTS_SINCE:
             after = replace(after, may=kind.program.task.may)
+        if decision.cluster_version >= PORTS_SINCE:
+            after = replace(after, ports=claimed_ports(kind.program))
         after = decision.fencing.marked(kind.program, after, session)
         for constraint in self._constraints[name]:
             after = constraint.assigned(allocation, after)
@@ -332,6 +335,8 @@ class Plan:
     def find_host(self, instance: InstanceKey, allocation: Allocation) -> Choice | None:
         """The host for this instance. None if there is none yet; a note then has the reason."""
         choice = self._search(instance, allocation)
+        if choice is not None:
+            self._hosts.ports.reserve(instance, choice.node)
         if instance in self._gpus.instances:
             self._gpus.reserve(instance, [choice] if choice else self.choices(instance, allocation))
         return choice

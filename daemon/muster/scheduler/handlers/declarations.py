@@ -28,6 +28,7 @@ from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs import declare, history, ingress, members, pools, rollouts, routes
 from muster_protocol.programs.addresses import check_address
 from muster_protocol.programs.dependencies import stored_files, with_digests
+from muster_protocol.programs.host_ports import published_ports
 from muster_protocol.programs.images import DIGESTS_SINCE, containers
 from muster_protocol.programs.options import (
     GROUPS_SINCE,
@@ -277,7 +278,8 @@ class DeclarationHandlers(LeaderHandlers):
         self, records: StoredRecords, name: str, wanted: Program, *, takes_address: bool = False
     ) -> None:
         """Errors: UsageError or Refused if another program has its address, unit or volume."""
-        if not (wanted.task.address or wanted.task.data or wanted.task.units):
+        task = wanted.task
+        if not (task.address or task.data or task.units or published_ports(task)):
             return
         overview = await self._overview()
         before = overview.programs.get(name)

@@ -94,12 +94,14 @@ class Image(msgspec.Struct, frozen=True):
 class Containers:
     """The containers of this host, and their images."""
 
-    def __init__(self, commands: Commands, podman: Podman, lookups: ImageLookups) -> None:
+    def __init__(
+        self, commands: Commands, podman: Podman, lookups: ImageLookups, networks: Networks
+    ) -> None:
         self.lookups = lookups
         self.podman = podman
-        self.networks = Networks(podman)
         self.host_address = ""
         """The address at which the ingress reaches this host."""
+        self.networks = networks
         self._commands = commands
         self._images: dict[str, Image] = {}
         """By name, for those that are here."""
