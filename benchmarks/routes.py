@@ -36,7 +36,8 @@ LOADS: Final = {
 """Each with its path, and its script for wrk."""
 
 NGINX: Final = """
-daemon off; master_process off; pid nginx.pid; error_log stderr; events {{ worker_connections 900; }}
+daemon off; master_process off; pid nginx.pid; error_log stderr;
+events {{ worker_connections 900; }}
 http {{ access_log off; server {{
     {listens}
     location / {{ return 200 '{{"port": $server_port}}'; }}

@@ -9,6 +9,7 @@ import shutil
 import socket
 import ssl
 import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -17,7 +18,7 @@ from muster import Container, Forbidden, Program, Route, Task, UsageError
 from muster.client.blocking import Client
 from muster.node.commands.local_cluster import wait_for
 from muster_protocol.programs.ingress import IngressReport
-from testkit.routed_sites import HTTP_PORT, TIMEOUT_S, Sites, self_signed
+from testkit.routed_sites import HTTP_PORT, TIMEOUT_S, WEB_SITE, Sites, self_signed
 
 pytestmark = [
     pytest.mark.integration,
@@ -63,6 +64,43 @@ def test_requests_wait_through_moves_trials_and_a_failover(make_cluster):
         hashlib.sha256(b"x" * 100_000).hexdigest()
     }
     assert sorted(sites.ledger.read_text().split()[1::2]) == sorted(answers)
+
+
+def test_requests_wait_for_instances_that_start_slowly_and_for_a_member(make_cluster, tmp_path):
+    sites = Sites(make_cluster(2))
+    sites.enable("--internal", "*")
+    sites.trust_ingress()
+    gate = tmp_path / "gate"
+    serve = f"exec {sys.executable} {WEB_SITE} $0 {sites.cluster.network} $1 {sites.ledger}"
+    slow = "sh", "-c", f"until test -e {gate}; do sleep 0.1; done; {serve}", "two", "18000"
+    sites.muster("run", "--name", "two", "--replicas", 2, "--route", "two.test:18000", "--", *slow)
+    sites.serial("two.test")
+
+    def apply(app, db):
+        (tmp_path / "shop.toml").write_text(f"""
+            [[shop.members]]
+            name = "db"
+            command = ["sh", "-c", "{serve}", "{db}", "18002"]
+            [[shop.members]]
+            name = "app"
+            command = ["sh", "-c", "{serve}", "{app}", "18001"]
+            route = "shop.test:18001"
+        """)
+        sites.muster("apply", tmp_path / "shop.toml", "--yes")
+
+    with sites.posting("two.test") as waited:
+        apply("old", "old")
+        early = dict(waited)
+        gate.touch()
+    assert not early
+    assert {each["site"] for each in waited.values()} == {"two"}
+
+    with sites.posting("shop.test") as answers, ThreadPoolExecutor() as pool:
+        apply("new", "old")
+        replacing = pool.submit(apply, "new", "new")
+        sites.until_route("shop.test", lambda row: not row.backends)
+        replacing.result()
+    assert {each["site"] for each in answers.values()} == {"old", "new"}
 
 
 def test_a_route_reaches_only_its_site_and_no_write_is_repeated(make_cluster, tmp_path):

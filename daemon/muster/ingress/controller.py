@@ -84,15 +84,18 @@ class Controller:
         """Returns the port on which it says whether a name has a route."""
         _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-        with socket.create_server(("127.0.0.1", 0)) as ask:
+        with socket.create_server(("127.0.0.1", 0)) as ask, socket.socket() as closed:
+            closed.bind(("127.0.0.1", 0))  # HAProxy inherits it, so nobody else gets this port
             text = haproxy.configuration(
                 wait_s=self._settings.wait_s,
                 ask_descriptor=ask.fileno(),
+                closed_port=closed.getsockname()[1],
                 connections=min(CONNECTIONS_MAX, (files_max - SPARE_FILES) // 2),
             )
             await trio.Path("haproxy.cfg").write_text(text)
             await trio.Path(haproxy.MAP_FILE).touch()
-            await self._start("haproxy", "-q", "-db", "-f", "haproxy.cfg", pass_fds=[ask.fileno()])
+            inherited = ask.fileno(), closed.fileno()
+            await self._start("haproxy", "-q", "-db", "-f", "haproxy.cfg", pass_fds=inherited)
             await self._until_listening(partial(trio.open_unix_socket, haproxy.API_SOCKET))
             await trio.Path("haproxy.cfg").unlink()  # after a kill, the directory stays
             return int(ask.getsockname()[1])

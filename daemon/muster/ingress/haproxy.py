@@ -3,9 +3,10 @@
 It starts with a *slot* for each possible route. A map leads from a host name to its slot, and the
 runtime API changes the map and the slot's servers. The configuration file has no text of users.
 
-**Waiting.** A slot without a server falls back to a socket that does not exist. HAProxy retries a
-failed connection each second, and chooses the server anew. It retries nothing else, so it never
-repeats a request that a backend may have seen.
+**Waiting.** A slot without a server sends to a closed port. HAProxy retries a failed connection
+each second, and chooses the server anew. It retries nothing else, so it never repeats a request
+that a backend may have seen. All servers are declared as backups, because with two active ones,
+HAProxy would use up its retries without any delay.
 
 **Reads and writes** have a backend each. Reads share idle connections, and Caddy repeats one if its
 connection turns out to be dead. All other requests get a new connection, which shows that the
@@ -61,7 +62,7 @@ defaults common
     srvtcpka-idle 30s
     srvtcpka-intvl 10s
     srvtcpka-cnt 3
-    # With round robin, HAProxy would retry without a delay.
+    option allbackups
     balance leastconn
     retries {retries}
     retry-on conn-failure
@@ -88,17 +89,17 @@ frontend traffic from common
 SLOT: Final = """
 backend reads{slot} from common
     http-request deny deny_status 503 if {{ be_conn gt {share} }}
-    server none unix@none.sock backup
+    server none 127.0.0.1:{closed} backup
 
 backend writes{slot} from common
     http-request deny deny_status 503 if {{ be_conn gt {share} }}
     http-reuse never
     option http-server-close
-    server none unix@none.sock backup
+    server none 127.0.0.1:{closed} backup
 """
 
 
-def configuration(*, wait_s: float, ask_descriptor: int, connections: int) -> str:
+def configuration(*, wait_s: float, ask_descriptor: int, closed_port: int, connections: int) -> str:
     """The requests that wait for one site cannot take all of the `connections`."""
     head = CONFIG.format(
         connections=connections,
@@ -110,7 +111,9 @@ def configuration(*, wait_s: float, ask_descriptor: int, connections: int) -> st
         retries=math.ceil(wait_s),
         plain="content-type text/plain string",
     )
-    return head + "".join(SLOT.format(slot=slot, share=connections // 3) for slot in range(SLOTS))
+    share = connections // 3
+    slots = (SLOT.format(slot=slot, share=share, closed=closed_port) for slot in range(SLOTS))
+    return head + "".join(slots)
 
 
 class _Server(msgspec.Struct):
@@ -130,6 +133,8 @@ class Slots:
         """Each with the time at which it was freed, the oldest first."""
         self._slots: dict[str, int] = {}
         self._map: dict[str, str] = {}
+        self._served: set[int] = set()
+        """The slots that have a server."""
         self._servers: dict[tuple[int, Address], _Server] = {}
 
     def follow(self, table: BackendsResult, now: float) -> Iterator[str]:
@@ -164,10 +169,15 @@ class Slots:
         for key, backend in wanted.items():
             if key not in self._servers:
                 for name, options in zip(_names(*key), KINDS.values(), strict=True):
-                    yield f"add server {name} {key[1]} {options}"
+                    yield f"add server {name} {key[1]} backup {options}"
             if key not in self._servers or self._servers[key].disabled_at is not None:
                 yield from (f"enable server {name}" for name in _names(*key))
             self._servers[key] = _Server(backend.node, disabled_at=None, may_have_sessions=True)
+        served = {slot for slot, _ in wanted}
+        for slot in sorted(served ^ self._served):  # at no moment may a slot be without any server
+            verb = "disable" if slot in served else "enable"
+            yield from (f"{verb} server {kind}{slot}/none" for kind in KINDS)
+        self._served = served
         for key, server in self._servers.items():
             if key not in wanted and server.disabled_at is None:
                 server.disabled_at = now

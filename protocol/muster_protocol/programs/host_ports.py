@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from muster_protocol.programs.ingress import is_ingress, settings_of
 from muster_protocol.programs.ports import Published, published
 from muster_protocol.programs.records import Program, Task
-from muster_protocol.types import parse_interface
+from muster_protocol.programs.routes import assigned_port
+from muster_protocol.types import Address, parse_interface
 
 PORTS_SINCE: Final = 6
 """From this version on, allocations list their ports, and workers can close an address."""
@@ -15,7 +17,17 @@ PORTS_SINCE: Final = 6
 
 def claimed_ports(program: Program) -> tuple[str, ...]:
     """The ports that each instance certainly binds. No other program on its host can have them."""
-    return published_ports(program.task)
+    routed = dict.fromkeys(assigned_port(program, each) or each.port for each in program.routes)
+    own = (*(f"{port}:{port}" for port in routed), *_ingress_ports(program.task))
+    return (*published_ports(program.task), *own)
+
+
+def _ingress_ports(task: Task) -> list[str]:
+    if not is_ingress(task):
+        return []
+    settings = settings_of(task)
+    ports = settings.http_port, settings.https_port
+    return [f"{Address(settings.listen, port)}:{port}" for port in ports]
 
 
 def published_ports(task: Task) -> tuple[str, ...]:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.exchange import GroupDigests, InstanceState
-from muster_protocol.programs.records import Allocation, Container, Program, Task
+from muster_protocol.programs.records import Container, Program, Task
 from muster_protocol.programs.rules.paths import VOLUME_NAME
 
 
@@ -83,13 +83,6 @@ def outdated_members(program: Program, state: InstanceState) -> tuple[str, ...] 
     new = digests_of(program)
     running = {each.name: each.digest for each in state.members}
     return _differing(running, new.members) if state.group_digest == new.group else None
-
-
-def serving_members(program: Program, allocation: Allocation, state: InstanceState) -> list[str]:
-    """The members that may get requests: they are up, and no order to replace them is under way."""
-    is_ordered = state.version < allocation.version
-    ordered = (outdated_members(program, state) if is_ordered else None) or ()
-    return [each.name for each in state.members if each.serves and each.name not in ordered]
 
 
 def secret_origins(before: Program, after: Program, unchanged: Collection[str]) -> dict[str, str]:

@@ -10,11 +10,12 @@ requests of its port's last owner waits that long before it starts: see `start_d
 from __future__ import annotations
 
 import collections
-from collections.abc import Container, Iterable
+from collections.abc import Collection, Container, Iterable, Mapping
 
 from msgspec.structs import replace
 
-from muster_protocol.programs.exchange import Phase
+from muster_protocol.programs.exchange import MemberPhase, Phase
+from muster_protocol.programs.members import outdated_members
 from muster_protocol.programs.records import Route
 from muster_protocol.programs.routes import TABLE_LEASE_S, assigned_port, declared_ports
 from muster_protocol.scheduler.overview import InstanceView, RouteView
@@ -30,10 +31,14 @@ def only_routed(stored: StoredPrograms) -> StoredPrograms:
 
 
 def route_views(
-    stored: StoredPrograms, instances: Iterable[InstanceView], unheard: Container[str]
+    stored: StoredPrograms,
+    instances: Iterable[InstanceView],
+    unheard: Container[str],
+    replaced: Mapping[int, Collection[str]],
 ) -> tuple[RouteView, ...]:
     """`instances`: those that are neither withdrawn nor gated. `unheard`: as in
-    `names.named_programs`. A name that two programs claim leads to neither."""
+    `names.named_programs`. `replaced`: as `Withdrawals.members`. A name that two programs claim
+    leads to neither."""
     programs = {name: entry.record for name, entry in stored.programs.items()}
     held = collections.defaultdict(list)
     for instance in instances:
@@ -45,7 +50,12 @@ def route_views(
         for route in program.routes:
             is_contested = claims[route.name] > 1
             candidates = held[name] if program.is_wanted and not is_contested else ()
-            serving = (each for each in candidates if _serves(each, route, unheard))
+            serving = (
+                each
+                for each in candidates
+                if _serves(program, each, route, replaced.get(each.epoch, ()))
+                or (each.state is None and each.allocation.session in unheard)
+            )
             port = assigned_port(program, route)
             views.append(
                 RouteView(
@@ -61,10 +71,23 @@ def route_views(
     return tuple(sorted(views, key=lambda view: view.route.name))
 
 
-def _serves(instance: InstanceView, route: Route, unheard: Container[str]) -> bool:
-    if instance.state is None:
-        return instance.allocation.session in unheard
-    return instance.state.phase is Phase.RUNNING
+def _serves(
+    program: Program, instance: InstanceView, route: Route, replaced: Collection[str]
+) -> bool:
+    """A member depends on those before it, so requests also wait while one of these is replaced."""
+    state = instance.state
+    if state is None or state.phase is not Phase.RUNNING:
+        return False
+    if state.version < instance.allocation.version:  # the order has not reached the worker yet
+        replaced = outdated_members(program, state) or replaced
+    for member in state.members:
+        if member.name in replaced or member.is_outdated:
+            return False
+        if member.name == route.member:
+            return member.serves
+        if member.phase in (MemberPhase.WAITING, MemberPhase.STARTING) and not member.failures:
+            return False
+    return True
 
 
 def start_delay_s(stored: StoredPrograms, instance: InstanceKey) -> float:

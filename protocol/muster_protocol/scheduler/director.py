@@ -359,7 +359,7 @@ class Director:
         changes += self._pins(stored, decision)
         self._checks.update(decision.checks, stored, self._open_workers(stored).values(), now=now)
         changes += decision.changes
-        changes += [update.change for update in plan.updates.values()] + stale_updates(stored)
+        changes += self._withdrawals.due_updates(decision, plan.updates) + stale_updates(stored)
         return [
             replace(each, signals=deduplicated(each.signals, classes, now=now)) for each in changes
         ]
@@ -533,7 +533,7 @@ class Director:
     def _routes(self, stored: StoredPrograms) -> tuple[RouteView, ...]:
         routed = only_routed(stored)
         unheard = stored.sessions.keys() - self.worker_sessions.workers.keys()
-        return route_views(routed, self._in_service(routed), unheard)
+        return route_views(routed, self._in_service(routed), unheard, self._withdrawals.members)
 
     def _in_service(self, stored: StoredPrograms) -> list[InstanceView]:
         """The instances that clients may find once they work."""

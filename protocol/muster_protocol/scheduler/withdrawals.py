@@ -7,11 +7,13 @@ ingress holds their requests. A new leader begins the wait again.
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Mapping
 from typing import Final
 
 from muster_protocol.programs.exchange import Phase
+from muster_protocol.scheduler.changes import PlannedChange
 from muster_protocol.scheduler.decision import Decision
+from muster_protocol.scheduler.member_updates import MemberUpdate
 from muster_protocol.scheduler.stored import InstanceKey
 
 WITHDRAWAL_S: Final = 2.5
@@ -28,7 +30,10 @@ class Withdrawals:
     def __init__(self) -> None:
         self.stopping: dict[InstanceKey, None] = {}
         """The instances whose workers get the order to stop them."""
+        self.members: dict[int, tuple[str, ...]] = {}
+        """The members of routed groups that are about to be replaced, by epoch."""
         self._since: dict[int, float] = {}
+        self._members_since: dict[tuple[int, tuple[str, ...]], float] = {}
 
     @property
     def epochs(self) -> Container[int]:
@@ -50,6 +55,23 @@ class Withdrawals:
                 waited_s = decision.now - self._since[epoch]
             if waited_s >= wait_s:
                 self.stopping[instance] = None
+
+    def due_updates(
+        self, decision: Decision, updates: Mapping[InstanceKey, MemberUpdate]
+    ) -> list[PlannedChange]:
+        """The replacements of members that may begin, because the ingress sends them nothing."""
+        before = self._members_since
+        self._members_since = {}
+        due = []
+        for instance, update in updates.items():
+            if update.members and decision.stored.programs[instance[0]].record.routes:
+                key = decision.stored.allocations[instance].revision, update.members
+                since = self._members_since[key] = before.get(key, decision.now)
+                if decision.now - since < ROUTE_WITHDRAWAL_S:
+                    continue
+            due.append(update.change)
+        self.members = dict(self._members_since.keys())
+        return due
 
 
 def _wait_s(decision: Decision, instance: InstanceKey) -> float:

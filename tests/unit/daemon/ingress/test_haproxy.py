@@ -27,6 +27,7 @@ class Model:
         self.map = {}
         self.servers = {}
         self.enabled = set()
+        self.served = set()
 
     def run(self, commands):
         for command in commands:
@@ -39,12 +40,16 @@ class Model:
                 case ["add", "server", server, address, *_]:
                     assert server not in self.servers
                     self.servers[server] = address
+                case [verb, "server", server] if server.endswith("/none"):
+                    assert any(each.startswith(server[:-4]) for each in self.enabled)
+                    (self.served.add if verb == "disable" else self.served.remove)(server[:-5])
                 case ["enable", "server", server]:
                     self.enabled.add(server)
                 case ["disable", "server", server]:
                     self.enabled.remove(server)
                 case _:
                     raise AssertionError(command)
+        assert self.served == {each.partition("/")[0] for each in self.enabled}
 
     def routes(self, kind):
         return {
