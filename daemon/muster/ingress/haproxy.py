@@ -205,6 +205,6 @@ async def send(commands: Sequence[str]) -> None:
         async with await trio.open_unix_socket(API_SOCKET) as stream:
             await stream.send_all(f"{';'.join(batch)}\n".encode())
             reply = b"".join([chunk async for chunk in stream]).decode(errors="replace")
-        for line in reply.splitlines():
+        for line in reply.split("\n"):
             if line and not line.startswith("[6]"):  # the syslog level `info`
                 raise LocalError(f"HAProxy has refused a command: {line}")

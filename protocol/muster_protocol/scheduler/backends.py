@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from muster_protocol.programs.exchange import MemberPhase, Phase
 from muster_protocol.programs.members import outdated_members
-from muster_protocol.programs.records import Route
+from muster_protocol.programs.records import Program, Route
 from muster_protocol.programs.routes import TABLE_LEASE_S, assigned_port, declared_ports
 from muster_protocol.scheduler.overview import InstanceView, RouteView
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
