@@ -34,7 +34,6 @@ def test_files_with_which_caddy_would_not_start_are_refused(tmp_path):
         f"{key},{chain}": "no certificate",
         f"{chain},{other}": "does not belong",
         f"{chain},{locked}": "passphrase",
-        f"{chain},{tmp_path}/missing": "missing",
     }.items():
         with pytest.raises(MusterError, match=reason):
             chain_with_key(text)

@@ -119,7 +119,9 @@ class Programs:
         hosts stay."""
         return self._client.call("programs.remove", name=name)
 
-    def move(self, name: str, *, to: str = "", instance: str = "", copy: str = "") -> MoveResult:
+    def move(
+        self, name: str, *, to: str = "", instance: str = "", copy: str = ""
+    ) -> MoveResult:
         """Move a program to the host `to`, by default to the best other one. If it has several
         instances, `instance` says which. `copy` is an earlier name of `instance`."""
         return self._client.call("programs.move", name=name, to=to, copy=instance or copy)
