@@ -23,6 +23,7 @@ from muster_protocol.control.programs import (
     ProgramsParams,
 )
 from muster_protocol.control.rollouts import HistoryResult
+from muster_protocol.control.routes import RouteRow, RoutesResult
 from muster_protocol.errors import MusterError
 
 REPLY_TIMEOUT_S: Final = 3.0
@@ -57,10 +58,16 @@ class Source(Protocol):
 class PageView(LiveView, frozen=True, kw_only=True):
     """What all pages are made from. `events`: the newest first."""
 
+    routes: RoutesResult | None = None
+
     @property
     def rows(self) -> list[ProgramRow]:
         """The programs, as far as they are known."""
         return self.programs.programs if self.programs is not None else []
+
+    def routes_of(self, name: str) -> list[RouteRow]:
+        routes = self.routes.routes if self.routes is not None else ()
+        return [route for route in routes if route.program == name]
 
     def volume_of(self, name: str) -> DataRow | None:
         volumes = self.data.programs if self.data is not None else ()
@@ -97,6 +104,7 @@ async def collect_view(source: Source, clock: Clock) -> PageView:
         nursery.start_soon(replies.add, "programs", source.ask, "programs.list", ProgramsParams())
         nursery.start_soon(replies.add, "data", source.ask, "programs.data", DataParams())
         nursery.start_soon(replies.add, "topology", source.ask, "topology", NoParams())
+        nursery.start_soon(replies.add, "routes", source.ask, "routes.list", NoParams())
         await replies.add("health", source.ask, "health", NoParams())
         if "health" in replies.by_name:
             params = _history(replies.by_name["health"], status.uptime_s)

@@ -38,11 +38,12 @@ def serves(instance: InstanceRow) -> bool:
 
 
 def outages(view: PageView) -> dict[str, Outage]:
-    """By program. Jobs have none, and neither has a program that a user has stopped."""
-    return {row.name: outage for row in view.rows if (outage := _outage(row))}
+    """By program."""
+    return {row.name: outage for row in view.rows if (outage := outage_of(view, row))}
 
 
-def _outage(row: ProgramRow) -> Outage | None:
+def outage_of(view: PageView, row: ProgramRow) -> Outage | None:
+    """A job has none, and neither has a program that a user has stopped."""
     program = row.program
     if program is None or not program.is_wanted or program.task.once:
         return None
@@ -51,6 +52,9 @@ def _outage(row: ProgramRow) -> Outage | None:
         return Outage(row.name, _why_idle(idle[0]) if idle else "it has no instance")
     if row.rollout is not None and row.rollout.is_gated:
         return Outage(row.name, f"version {row.rollout.number} gets no clients until it is healthy")
+    routes = view.routes_of(row.name)
+    if down := [route for route in routes if route.is_down]:
+        return Outage(row.name, down[0].problem, is_partial=len(down) < len(routes))
     if idle and program.keyed:  # no other instance answers for these shards
         return Outage(row.name, _why_idle(idle[0]), is_partial=True)
     reasons = [

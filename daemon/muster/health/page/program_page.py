@@ -12,7 +12,7 @@ from muster.health.page.collect import PageView, ProgramDetails
 from muster.health.page.headline import lost_writes, origin, problems
 from muster.health.page.live_view import FIGURES
 from muster.health.page.markup import Html, join, tag
-from muster.health.page.outages import outages, serves, state_words
+from muster.health.page.outages import outage_of, serves, state_words
 from muster.health.page.program_tables import (
     TONES,
     figure_cells,
@@ -29,6 +29,7 @@ from muster_protocol.control.programs import (
     ProgramLogItem,
     ProgramRow,
 )
+from muster_protocol.control.routes import RouteRow
 from muster_protocol.control.visibility import PROGRAM_PROBLEMS
 from muster_protocol.health.signs import format_value
 from muster_protocol.programs.images import containers
@@ -45,7 +46,7 @@ LINE_CHARS_MAX: Final = 1_000
 
 def program_headline(view: PageView, row: ProgramRow) -> tuple[str, str]:
     """The tone and the text."""
-    if outage := outages(view).get(row.name):
+    if outage := outage_of(view, row):
         return "bad", f"{row.name} {outage.words}"
     serving = sum(map(serves, row.copies))
     if 0 < serving < len(row.copies):
@@ -63,6 +64,7 @@ def program_sections(view: PageView, row: ProgramRow, details: ProgramDetails) -
     return [
         _summary(view, row),
         lost_writes(view, row.name),
+        _routes(view, row),
         _members(row),
         _instances(view, row),
         _volume(view, row),
@@ -74,7 +76,7 @@ def program_sections(view: PageView, row: ProgramRow, details: ProgramDetails) -
 
 def _summary(view: PageView, row: ProgramRow) -> Html:
     tone, title = program_headline(view, row)
-    outage = outages(view).get(row.name)
+    outage = outage_of(view, row)
     facts = {"Kind": kind_of(row), **(_facts(row.program) if row.program is not None else {})}
     keys = [f"{kind}:{row.name}" for kind in PROGRAM_PROBLEMS]
     return tag(
@@ -103,6 +105,32 @@ def _facts(program: Program) -> dict[str, str]:
 
 def _image(container: Container | None) -> str:
     return join(container.image, dim(container.digest[:DIGEST_CHARS])) if container else ""
+
+
+def _routes(view: PageView, row: ProgramRow) -> Html:
+    if row.program is None or not row.program.routes:
+        return join()
+    if view.routes is None:
+        return section("Routes", tag("p", NO_LEADER))
+    rows = [
+        [
+            route.name,
+            _route_state(route),
+            route.member,
+            str(route.port),
+            ", ".join(f"{backend.node}:{backend.port}" for backend in route.backends),
+            clock(route.expires, view.wall) if route.expires else "",
+        ]
+        for route in view.routes_of(row.name)
+    ]
+    headings = ["Name", "State", "Member", "Port", "Backends", "Certificate expires (UTC)"]
+    return section("Routes", records(headings, rows, "routes"))
+
+
+def _route_state(route: RouteRow) -> Html:
+    if not route.problem:
+        return marked("good", "served")
+    return marked("bad" if route.is_down else "warn", route.problem)
 
 
 def _members(row: ProgramRow) -> Html:

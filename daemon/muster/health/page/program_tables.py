@@ -14,6 +14,9 @@ from muster.health.page.widgets import NO_LEADER, dim, marked, program_link, rec
 from muster_protocol.control.programs import InstanceRow, ProgramRow
 from muster_protocol.units import format_duration
 
+ROUTES_SHOWN: Final = 3
+"""Of one program in the overview. Its own page has all."""
+
 TONES: Final = {
     **dict.fromkeys(("running", "done", "scheduled", "healthy"), "good"),
     **dict.fromkeys(("failed", "rolled-back"), "bad"),
@@ -68,7 +71,12 @@ def figure_cells(instances: Sequence[InstanceRow]) -> list[str]:
 
 def entrances(row: ProgramRow) -> str:
     """Where users reach a program."""
-    return row.program.task.address if row.program is not None else ""
+    if row.program is None:
+        return ""
+    names = [route.name for route in row.program.routes]
+    if len(names) > ROUTES_SHOWN:
+        names[ROUTES_SHOWN:] = [f"{len(names) - ROUTES_SHOWN} more"]
+    return ", ".join(filter(None, (*names, row.program.task.address)))
 
 
 def kind_of(row: ProgramRow) -> str:

@@ -34,10 +34,11 @@ from muster_protocol.control.programs import (
     RolloutRow,
 )
 from muster_protocol.control.rollouts import DeclarationRow, HistoryResult
+from muster_protocol.control.routes import BackendRow, RouteRow, RoutesResult
 from muster_protocol.errors import Refused
 from muster_protocol.health.events import Draft
 from muster_protocol.programs.reasons import Cause, Code
-from muster_protocol.programs.records import AgentCode, Container, DataRules, Program, Task
+from muster_protocol.programs.records import AgentCode, Container, DataRules, Program, Route, Task
 from testkit.sights import WALL, a_host, a_program, an_event, degraded, healthy, split
 
 HOSTILE = "<script>alert(1)</script>\"'&"
@@ -76,7 +77,11 @@ def with_rows(*rows: ProgramRow) -> PageView:
 def a_stack(tag: int) -> Program:
     images = {"db": "postgres:17", "app": f"shop:{tag}"}
     members = tuple(Task(name=name, container=Container(image=images[name])) for name in images)
-    return Program(task=Task(members=members, data="/srv/shop"), number=tag)
+    return Program(
+        task=Task(members=members, data="/srv/shop"),
+        number=tag,
+        routes=(Route(name="shop.example.org", port=80),),
+    )
 
 
 def a_shop() -> tuple[PageView, ProgramDetails]:
@@ -105,6 +110,11 @@ def a_shop() -> tuple[PageView, ProgramDetails]:
         history=HistoryResult(name="shop", declarations=versions, current=2),
         output=[ProgramLogItem(wall=WALL, node="web2", copy="0", epoch=1, text="app: no config")],
     )
+    backends = [BackendRow(node="web2", host="10.0.0.2", port=20_000)]
+    route = RouteRow(
+        name="shop.example.org", program="shop", member="app", port=80, backends=backends
+    )
+    view = replace(view, routes=RoutesResult(routes=[replace(route, expires=WALL + 86_400)]))
     return replace(view, events=[moved], data=DataResult(programs=[volume])), details
 
 
@@ -216,6 +226,16 @@ def test_the_headline_names_a_service_only_if_users_miss_it(
     assert ("Everything works" in text(view)) == (expected == "HEALTHY")
 
 
+def test_a_running_program_is_down_if_its_routes_are() -> None:
+    served = RouteRow(name="a.example.org", program="shop", member="", port=80, backends=[])
+    expiring = replace(served, problem="its certificate is not renewed")
+    down = replace(served, problem="its certificate has expired", is_down=True)
+    assert [
+        headline(replace(healthy(), routes=RoutesResult(routes=routes)))
+        for routes in ([served, expiring], [served, down], [down])
+    ] == ["HEALTHY", "shop is partly down", "shop is down"]
+
+
 def test_many_outages_are_counted() -> None:
     rows = [a_program(f"p{number}", "", "waiting") for number in range(200)]
     assert headline(with_rows(*rows[:3])) == "p0, p1 and p2 are down"
@@ -244,6 +264,7 @@ def test_the_page_of_a_program_has_its_members_volume_history_and_output() -> No
         "db \u2713 running postgres:17 0 0.25 64 MiB app ! waiting exit code 3 shop:2 4",
         "web3 a replica, 9 seconds old ! it is full /srv/old",
         "ci on web1 shop:2 \u2713 healthy Version 1",
+        "shop.example.org \u2713 served app 80 web2:20000 2026-09-22",
         "web2 app: no config",
     ):
         assert expected in shown
