@@ -55,7 +55,7 @@ def _route_hint(ports: Iterable[str]) -> list[str]:
     for port in filter(None, map(published, ports)):
         if port.protocol == "tcp" and (port.inside[0] in WEB_PORTS or port.outside[0] in WEB_PORTS):
             return [
-                "# For HTTPS by host name, a route can replace this port (see `muster ingress`):",
+                "# For HTTPS by host name, a route can replace the web port (`muster ingress`):",
                 f'# route = ["www.example.org:{port.inside[0]}"]',
             ]
     return []

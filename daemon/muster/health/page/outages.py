@@ -65,12 +65,13 @@ def outage_of(view: PageView, row: ProgramRow) -> Outage | None:
 
 def _why_members_idle(group: Task, instance: InstanceRow) -> str:
     """Names the members that should serve and do not; "" if there are none."""
-    return "; ".join(
-        f"its member {member.name} {state_words(member.state)}"
-        + (f": {member.problem}" if member.problem else "")
-        for member in instance.members
-        if member.state not in ("running", "done") and member.name in group.member_names
-    )
+    reasons = []
+    for member in instance.members:
+        state = "unhealthy" if member.state == "running" and member.problem else member.state
+        if state not in ("running", "done") and member.name in group.member_names:
+            problem = member.problem and f": {member.problem}"
+            reasons.append(f"its member {member.name} {state_words(state)}{problem}")
+    return "; ".join(reasons)
 
 
 def state_words(state: str) -> str:

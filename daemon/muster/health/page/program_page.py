@@ -79,6 +79,7 @@ def _summary(view: PageView, row: ProgramRow) -> Html:
     outage = outage_of(view, row)
     facts = {"Kind": kind_of(row), **(_facts(row.program) if row.program is not None else {})}
     keys = [f"{kind}:{row.name}" for kind in PROGRAM_PROBLEMS]
+    keys += ["ingress"] if view.routes_of(row.name) else []
     return tag(
         "section",
         tag("h1", f"{MARKS[tone]} {title}"),

@@ -29,16 +29,20 @@ def programs(view: PageView) -> Html:
     title = "Programs and agents" if "agent" in map(kind_of, view.rows) else "Programs"
     if not view.rows:
         return section(title, tag("p", NO_LEADER if view.programs is None else "None."))
-    first = {*outages(view), *(row.name for row in view.rows if row.state in ("failed", "waiting"))}
+    down = outages(view)
+    first = {*down, *(row.name for row in view.rows if row.state in ("failed", "waiting"))}
     rows = []
     for row in sorted(view.rows, key=lambda row: row.name not in first):
         alike: dict[Html, list[str]] = {}
         for instance in row.copies:
             alike.setdefault(instance_state(row, instance), []).append(instance.node)
         version = str(row.program.number) if row.program is not None else ""
+        name = program_link(row.name)
+        if row.name in down:
+            name = join(name, " ", marked("bad", down[row.name].words))
         for state, nodes in alike.items():
             where = [", ".join(filter(None, nodes)), entrances(row), _replica(row, view)]
-            rows.append([program_link(row.name), kind_of(row), version, state, *where])
+            rows.append([name, kind_of(row), version, state, *where])
     headings = ["Name", "Kind", "Version", "State", "Host", "Reached at", "Newest replica"]
     return section(title, records(headings, rows, title))
 

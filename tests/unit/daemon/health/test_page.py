@@ -177,7 +177,7 @@ def test_a_service_that_is_down_makes_the_page_red_and_leads_the_table() -> None
     down = Problem(what="report: it waits for a host", key="program:report")
     shown = text(replace(view, status=replace(view.status, problems=[down])))
     assert "\u2717 The cluster is DEGRADED Not all programs work: report." in shown
-    assert "Host report program" in shown
+    assert "Host report \u2717 is down program" in shown
 
 
 def test_the_page_shows_addresses_the_age_of_replicas_and_a_busy_cpu() -> None:
@@ -200,6 +200,8 @@ def test_the_page_shows_addresses_the_age_of_replicas_and_a_busy_cpu() -> None:
 
 RUNS = InstanceRow(copy="0", state="running", node="web1")
 WAITS = InstanceRow(copy="1", state="waiting")
+SICK = replace(RUNS, members=[MemberRow(name="db", state="running", problem="no answer")])
+SEEDED = replace(RUNS, members=[MemberRow(name="db", state="done")])
 KEYED = Program(task=Task(agent=AgentCode(module="shop", keyed=True)))
 
 
@@ -211,6 +213,8 @@ KEYED = Program(task=Task(agent=AgentCode(module="shop", keyed=True)))
         ({"copies": [replace(RUNS, note="x", cause=Cause(Code.UNHEALTHY))]}, "shop is down"),
         ({"rollout": RolloutRow(number=2, state="trial", is_gated=True)}, "shop is down"),
         ({"rollout": RolloutRow(number=2, state="trial")}, "HEALTHY"),
+        ({"copies": [SICK], "program": a_stack(1)}, "shop is partly down"),
+        ({"copies": [SEEDED], "program": a_stack(1)}, "HEALTHY"),
         ({"copies": [RUNS, WAITS]}, "HEALTHY"),
         ({"copies": [RUNS, WAITS], "program": KEYED}, "shop is partly down"),
         ({"copies": [WAITS], "program": Program(task=Task(once=True))}, "HEALTHY"),
