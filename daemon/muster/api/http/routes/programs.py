@@ -149,6 +149,12 @@ ROUTES: Final = (
         errors=(404,),
     ),
     Route(
+        id="listRoutes",
+        call="GET /v1/routes",
+        summary="List the host names of the ingress, with their backends and certificates",
+        request="routes.list",
+    ),
+    Route(
         id="getLogs",
         call="GET /v1/programs/{name}/logs",
         summary="The newest output of a program",
