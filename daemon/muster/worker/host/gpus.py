@@ -56,6 +56,16 @@ NO_CDI: Final = (
     "--output=/etc/cdi/nvidia.yaml"
 )
 
+CDI_VERSION: Final = re.compile(r"""\bcdiVersion"?: *["']?(\d+)\.(\d+)""")
+CDI_WITH_GIDS: Final = (0, 7)
+"""This version has added `additionalGids`. Podman 4 ignores such a specification."""
+
+OLD_PODMAN: Final = re.compile(r"\bversion [1-4]\.")
+CDI_TOO_NEW: Final = (
+    "is too new for Podman 4: nvidia-ctk cdi generate --device-name-strategy=uuid "
+    "--feature-flag no-additional-gids-for-device-nodes --output="
+)
+
 
 class Gpus:
     """The GPUs that this host gives out."""
@@ -191,8 +201,9 @@ def cdi_devices(task: Task) -> list[str]:
     return [f"{CDI_KIND}={uuid}" for uuid in uuids]
 
 
-def why_no_cdi(directories: Sequence[Path] = CDI_DIRECTORIES) -> str:
-    """Why Podman cannot give GPUs to a container; "" if it can. Blocks."""
+def why_no_cdi(directories: Sequence[Path] = CDI_DIRECTORIES, *, podman: str = "") -> str:
+    """Why Podman cannot give GPUs to a container; "" if it can. `podman`: the output of
+    `podman --version`. Blocks."""
     reason = NO_CDI
     for directory in directories:
         for path in (*directory.glob("*.yaml"), *directory.glob("*.json")):
@@ -201,6 +212,11 @@ def why_no_cdi(directories: Sequence[Path] = CDI_DIRECTORIES) -> str:
             except OSError as error:
                 reason = f"cannot read {path}: {error.strerror}"
                 continue
-            if CDI_KIND in text and CDI_DEVICE.search(text):
+            if CDI_KIND not in text or not CDI_DEVICE.search(text):
+                continue
+            version = CDI_VERSION.search(text)
+            is_new = version is not None and (int(version[1]), int(version[2])) >= CDI_WITH_GIDS
+            if not (is_new and OLD_PODMAN.search(podman)):
                 return ""
+            reason = f"{path} {CDI_TOO_NEW}{path}"
     return reason

@@ -147,3 +147,21 @@ def test_containers_need_cdi_devices_with_uuids(
 ) -> None:
     (tmp_path / file).write_text(text)
     assert why_no_cdi([tmp_path / "missing", tmp_path]) == why
+
+
+@pytest.mark.parametrize("line", ['"cdiVersion": "{}",', "cdiVersion: {}"])
+@pytest.mark.parametrize(
+    ("cdi", "podman", "is_refused"),
+    [
+        ("0.5.0", "4.3.1", False),
+        ("0.7.0", "4.9.3", True),
+        ("1.0.0", "4.3.1", True),
+        ("0.7.0", "5.4.2", False),
+    ],
+)
+def test_podman_4_needs_an_older_cdi_specification(
+    tmp_path: Path, line: str, cdi: str, podman: str, is_refused: bool
+) -> None:
+    (tmp_path / "a.yaml").write_text(f"{line.format(cdi)}\nkind: nvidia.com/gpu\nname: GPU-1")
+    reason = why_no_cdi([tmp_path], podman=f"podman version {podman}")
+    assert "no-additional-gids" in reason if is_refused else reason == ""
