@@ -5,12 +5,14 @@ from __future__ import annotations
 import fcntl
 import os
 import re
+import shlex
 import shutil
 import socket
 import stat
 import subprocess
 import sys
 import termios
+import tomllib
 from collections.abc import Callable
 
 import pytest
@@ -170,4 +172,34 @@ def test_a_host_without_a_name_server_reports_that(make_cluster: MakeCluster) ->
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
     assert done.returncode == 2
     assert done.stderr.startswith(b"muster: web1.test has no address: ")
+    assert is_bare(node)
+
+
+def test_the_printed_join_command_sets_up_the_same_worker(make_cluster: MakeCluster) -> None:
+    first, second = map(bare, make_cluster(2).nodes)
+    options = "--worker --allow-image 'a/*' --allow-image b --allow-address 192.0.2.80/24"
+    result = set_up(first, "init", "--json", *shlex.split(options)).json
+    assert result["join"] == f"muster join {first.host} {options}"
+    first.start()
+    wait_for(lambda: verdict(first) == "HEALTHY", IN_TIME_S, "no cluster of one")
+    joined = set_up(second, *shlex.split(result["join"])[1:], stdin=result["secret"].encode())
+    assert f"muster-worker --config {second.config_path}" in joined.out
+    for node in (first, second):
+        worker = tomllib.loads(node.config_path.read_text())["worker"]
+        assert worker["images"][-2:] == ["a/*", "b"]
+        assert "192.0.2.80/24" in worker["addresses"]
+        assert "muster-ingress" in worker["users"][1:]
+        assert "/var/lib/muster-ingress" in worker["data"]
+    again = muster("join", second.host, "--worker", "--socket", str(first.socket))
+    assert (again.code, "no node yet" in again.stderr) == (8, True)
+
+
+@pytest.mark.parametrize(
+    "options", ["--allow-data /srv", "--worker --allow-data srv", "--worker --allow-address web"]
+)
+def test_a_wrong_option_of_the_worker_changes_nothing(
+    make_cluster: MakeCluster, options: str
+) -> None:
+    node = bare(make_cluster(1).nodes[0])
+    assert set_up(node, "init", *options.split()).code == 2
     assert is_bare(node)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from muster.client.errors import Conflict, SocketForbidden, TurnedAway, Unreachable
 from muster.control.cli.context import Command, Context, Exit
 from muster.control.cli.render import Block, Styled
+from muster.node.commands.worker_options import Allowed, add_worker_options, allowed_by
 from muster_protocol.base.addresses import parse_endpoint
 from muster_protocol.errors import IdentityError, UsageError
 
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 EXAMPLES = """
 muster join web1                              # on a new host: asks for the cluster's secret
 muster join web1 --secret-file secret
+muster join web1 --worker --allow-image 'docker.io/library/*' --allow-data /srv
 ssh web1 cat /etc/muster/secret | muster join web1
 muster join 10.0.0.7:7411 [fd00::7]:7411      # on a member: where it finds others
 """
@@ -53,15 +55,23 @@ def arguments(parser: Parser) -> None:
         metavar="FILE",
         help="set up a node with this configuration file, beside which the secret is written",
     )
+    add_worker_options(parser)
 
 
 def run(args: argparse.Namespace, context: Context) -> int:
     addresses = [
         parse_endpoint(text, default_port=0) for text in args.addresses
     ]  # report typos first
+    allowed = allowed_by(args)
     is_remote = not all(address.is_loopback for address in addresses)
     if not (args.config or args.secret_file) and _has_node(context, is_remote=is_remote):
         # The host is a node already: its daemon only gets the addresses.
+        if allowed is not None:
+            raise Conflict(
+                "--worker is only for root on a host that is no node yet; nothing changed",
+                "on a node, edit [worker] in /etc/muster/muster.toml, then: "
+                "systemctl enable --now muster-worker",
+            )
         result = _add_addresses(args.addresses, context)
         if result.hinted and _stays_alone(context):
             reason = "this host is a cluster of its own, and stays one: it found no member there"
@@ -69,7 +79,7 @@ def run(args: argparse.Namespace, context: Context) -> int:
             raise Conflict(reason, f"to join another cluster: {how}")
         context.show(result, _join_view)
         return Exit.OK
-    return _set_up(args, context)
+    return _set_up(args, context, allowed)
 
 
 def _has_node(context: Context, *, is_remote: bool) -> bool:
@@ -120,12 +130,12 @@ def _stays_alone(context: Context) -> bool:
         time.sleep(POLL_INTERVAL_S)
 
 
-def _set_up(args: argparse.Namespace, context: Context) -> int:
+def _set_up(args: argparse.Namespace, context: Context, allowed: Allowed | None) -> int:
     """Make this host a member. Errors: those of `setting_up.NewNode`."""
-    from muster.node.commands.setting_up import PROGRAMS, NewNode
+    from muster.node.commands.setting_up import NewNode
     from muster_protocol.control.methods import JoinResult
 
-    node = NewNode(args.config, context, args.addresses)
+    node = NewNode(args.config, context, args.addresses, worker=allowed)
     members = node.members()
     secrets = _secrets(args.secret_file, context)
     node.check(secrets, members)
@@ -136,7 +146,8 @@ def _set_up(args: argparse.Namespace, context: Context) -> int:
         is_healthy = status.verdict == "HEALTHY"
         state = "healthy" if is_healthy else f"{status.word} ({status.reason})"
         members_now = f"the cluster is {state}, with {status.members_alive} members"
-        lines = [f"{status.name} has joined: {members_now}", PROGRAMS]
+        lines = [f"{status.name} has joined: {members_now}"]
+    lines += node.worker_lines()
     context.show(JoinResult(hinted=[str(member) for member in members]), lambda _: lines)
     return Exit.OK
 

@@ -14,7 +14,9 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import pwd
 import re
+import shutil
 import subprocess
 import time
 import tomllib
@@ -42,6 +44,7 @@ from muster.health.doctor.findings import CheckVerdict, Finding
 from muster.health.doctor.peer_check import REFUSED, Target
 from muster.health.doctor.peer_findings import evaluate_peer
 from muster.health.doctor.state_directory import StoredIdentity
+from muster.node.commands.worker_options import OPTIONS, Allowed
 from muster.runtime.executor import write_record
 from muster.scheduler.commands.waiting import NotDone
 from muster.store.commands.recovery import opened_state
@@ -51,6 +54,7 @@ from muster_protocol.base.crypto.keyring import Keyring, format_secrets
 from muster_protocol.base.wire.diagnosis import FINE
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import UsageError
+from muster_protocol.programs import ingress
 from muster_protocol.store.bootstrap import Bootstrap, BootstrapRecord, CandidatesSeen
 from muster_protocol.text import toml_value
 from muster_protocol.types import Address, parse_address
@@ -65,6 +69,11 @@ HEALTHY_TIMEOUT_S: Final = 60.0
 POLL_INTERVAL_S: Final = 0.3
 
 PROGRAMS: Final = "to let the cluster run programs here: systemctl enable --now muster-worker"
+
+WORKER: Final = "muster-worker"
+
+DEFAULT_USER: Final = "muster-agents"
+"""The package creates it for programs."""
 
 BOOTED: Final = Path("/run/systemd/system")
 """This directory exists if systemd runs the host: sd_booted(3)."""
@@ -86,10 +95,17 @@ class NewNode:
     """The node that this host is to become."""
 
     def __init__(
-        self, config: str | None, context: Context, join: Sequence[str] = (), *, is_new: bool = True
+        self,
+        config: str | None,
+        context: Context,
+        join: Sequence[str] = (),
+        *,
+        is_new: bool = True,
+        worker: Allowed | None = None,
     ) -> None:
         """`config`: the node's configuration file; None for that of the host's service. `join`:
         where members are. `is_new`: False for a host that has its settings and its secret.
+        `worker`: set the worker up too, and allow it these things.
 
         Errors: Conflict if there is a node already; PermissionError; ConfigInvalid.
         """
@@ -112,6 +128,32 @@ class NewNode:
             self._text = read_text(self.config, bytes_max=FILE_BYTES_MAX)
         if is_new:
             self._check_is_new()
+        self._worker = worker
+        if worker is not None:
+            self._allow(worker)
+
+    def _allow(self, allowed: Allowed) -> None:
+        """Add to [worker] in the text that `write` stores. Errors: ConfigInvalid, UsageError."""
+        self._load({f"worker.{key}": values for key, values in allowed.items()})
+        # The first user is the default. That must not be the one with the ingress's private keys.
+        uid = os.geteuid()
+        present = self._load().config.worker.users
+        first = present[0] if present else (pwd.getpwuid(uid).pw_name if uid else DEFAULT_USER)
+        always = {"users": [first, ingress.USER], "data": [ingress.VOLUME]}
+        for key in OPTIONS:
+            for entry in (*always.get(key, ()), *allowed.get(key, ())):
+                self._text = with_worker_entry(self._text, key, entry)
+
+    def worker_lines(self) -> list[str]:
+        """What the user has to know about the worker, after `start`."""
+        if self._worker is None:
+            return [PROGRAMS] if self._is_service else []
+        lines = [f"start its worker: {WORKER} --config {quote(str(self.config))}"]
+        if self._is_service:
+            lines = [f"its worker runs what [worker] in {self.config} allows"]
+        if "images" in self._worker and shutil.which("podman") is None:
+            lines.append("containers need Podman, which is missing: apt install podman")
+        return lines
 
     @property
     def start_command(self) -> str:
@@ -120,12 +162,12 @@ class NewNode:
             return "systemctl start musterd"
         return f"musterd --config {quote(str(self.config))}"
 
-    def _load(self) -> Loaded:
+    def _load(self, flags: Mapping[str, Any] | None = None) -> Loaded:
         """The configuration as it will be. Errors: ConfigInvalid."""
         settings = {**self._settings, "secret_file": str(self.secret)}
         return load_config(
             self.config if self.config.exists() else os.devnull,
-            flags={f"cluster.{key}": value for key, value in settings.items()},
+            flags={f"cluster.{key}": value for key, value in settings.items()} | dict(flags or {}),
             host=ConfigHost(self._context.environ, os.geteuid(), os.uname().nodename),
         )
 
@@ -218,6 +260,10 @@ class NewNode:
         if not _systemctl("enable", "--now"):
             reason = "this host is set up, but musterd does not start"
             raise NotDone(reason, f"journalctl -u musterd says why; then: {self.start_command}")
+        for verb in ("enable", "restart") if self._worker is not None else ():
+            if not _systemctl(verb, unit=WORKER):
+                how = f"journalctl -u {WORKER} says why; then: systemctl enable --now {WORKER}"
+                raise NotDone(f"this host is set up, but {WORKER} does not start", how)
         try:
             with Client(self._load().config.control.socket, token="") as client:
                 return self._until_healthy(client, is_restored=is_restored)
@@ -241,21 +287,41 @@ class NewNode:
             time.sleep(POLL_INTERVAL_S)
 
 
-def with_settings(text: str, settings: Mapping[str, Any]) -> str:
-    """A configuration file with more settings in [cluster]. All else in it stays as it is. Errors:
-    UsageError if it has [cluster], but not as a section."""
+def with_settings(text: str, settings: Mapping[str, Any], section: str = "cluster") -> str:
+    """A configuration file with more settings in a section. All else in it stays as it is. Errors:
+    UsageError if it has that table, but not as a section."""
     added = "".join(f"{key} = {toml_value(value)}\n" for key, value in settings.items())
     text += "" if text.endswith("\n") or not text else "\n"
-    header = re.search(r"^[ \t]*\[[ \t]*cluster[ \t]*\].*\n", text, re.MULTILINE)
+    header = re.search(rf"^[ \t]*\[[ \t]*{section}[ \t]*\].*\n", text, re.MULTILINE)
     if header is None:
-        new = f"{text}\n[cluster]\n{added}".lstrip("\n")
+        new = f"{text}\n[{section}]\n{added}".lstrip("\n")
     else:
         new = text[: header.end()] + added + text[header.end() :]
     try:
         tomllib.loads(new)
     except tomllib.TOMLDecodeError as error:
-        raise UsageError("write [cluster] as a section of the configuration") from error
+        raise UsageError(f"write [{section}] as a section of the configuration") from error
     return new
+
+
+def with_worker_entry(text: str, key: str, entry: str) -> str:
+    """A configuration file with this entry in a list of [worker]. Comments stay. Errors: as
+    `with_settings`."""
+    wanted = tomllib.loads(text)
+    entries = wanted.get("worker", {}).get(key)
+    if entries is None:
+        return with_settings(text, {key: [entry]}, "worker")
+    if entry in entries:
+        return text
+    entries.append(entry)
+    # tomllib gives no positions, so it judges each place where the list may end.
+    for end in re.finditer(r"\]", text):
+        for comma in (", ", ""):
+            new = text[: end.start()] + comma + toml_value(entry) + text[end.start() :]
+            with contextlib.suppress(tomllib.TOMLDecodeError):
+                if tomllib.loads(new) == wanted:
+                    return new
+    raise UsageError(f"cannot add {entry} to worker.{key}: add it in the configuration")
 
 
 def _check_members(diagnosis: DiagnosisResult) -> None:
@@ -297,8 +363,8 @@ def _create_cluster(directory: Path) -> None:
         write_record(files, FOUNDING_NAME, encode(founder.record))
 
 
-def _systemctl(verb: str, *options: str) -> bool:
-    """Run `systemctl` for musterd. Returns whether it succeeded."""
-    command = ["systemctl", verb, *options, "musterd"]
+def _systemctl(verb: str, *options: str, unit: str = "musterd") -> bool:
+    """Run `systemctl` for a unit. Returns whether it succeeded."""
+    command = ["systemctl", verb, *options, unit]
     done = subprocess.run(command, capture_output=True, check=False)  # noqa: S603 (no user input)
     return done.returncode == 0

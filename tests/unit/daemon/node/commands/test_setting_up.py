@@ -111,3 +111,43 @@ def test_other_users_than_root_set_up_only_nodes_of_their_own(
     gone = muster("join", "10.0.0.7", environ={"XDG_RUNTIME_DIR": str(tmp_path)})
     assert gone.code == 3, "as ever, if a daemon does not run"
     assert "to set up a new host, run this command as root" in gone.stderr
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "# mine",
+        '[worker] # mine\n#users = ["x"]\n[node]\n',
+        "[worker]\nusers = [] # mine",
+        '[worker]\nunits = ["a"]\nusers = [\n  "a", # mine ]\n]\n',
+        '[worker]\nusers = ["a" # mine\n]\n',
+        'worker.users = ["a"] # mine',
+    ],
+)
+def test_an_entry_of_the_worker_is_added_once_and_comments_stay(text: str) -> None:
+    wanted = tomllib.loads(text)
+    wanted.setdefault("worker", {}).setdefault("users", []).append('b"]')
+    after = setting_up.with_worker_entry(text, "users", 'b"]')
+    assert tomllib.loads(after) == wanted
+    assert "# mine" in after
+    assert setting_up.with_worker_entry(after, "users", 'b"]') == after
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="other users than root cannot set a host up")
+def test_a_worker_that_does_not_start_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = tmp_path / "muster.toml"
+    config.write_text(f'[node]\nstate_dir = "{tmp_path}"\n')
+    calls = []
+
+    def systemctl(verb: str, *_options: str, unit: str = "musterd") -> bool:
+        calls.append(f"{verb} {unit}")
+        return verb != "restart"
+
+    changes = {"SYSTEM_CONFIG": str(config), "BOOTED": tmp_path, "_systemctl": systemctl}
+    for name, value in changes.items():
+        monkeypatch.setattr(setting_up, name, value)
+    with pytest.raises(NotDone, match="set up, but muster-worker does not start"):
+        setting_up.NewNode(None, SimpleNamespace(environ={}), worker={}).start()
+    assert calls[1:] == ["enable musterd", "enable muster-worker", "restart muster-worker"]
