@@ -43,6 +43,7 @@ from muster.membership.handlers.topology import TopologyHandlers
 from muster.node.handlers.admin import AdminHandlers, Reload
 from muster.node.handlers.cluster import ClusterHandlers
 from muster.scheduler.handlers.declarations import DeclarationHandlers
+from muster.scheduler.handlers.exec import ExecHandlers, relay_execs
 from muster.scheduler.handlers.names import NameHandlers, targets
 from muster.scheduler.handlers.programs import ProgramHandlers
 from muster.scheduler.handlers.volumes import DataHandlers
@@ -88,6 +89,7 @@ async def serve_host(
             nursery.start_soon(audit.run)
             nursery.start_soon(node.loop_lag.run)
             nursery.start_soon(BackupHandlers(node.ports, audit).serve_members)
+            nursery.start_soon(relay_execs, node.ports)
             control = _control_server(node, audit, nursery, feed, reload, connections_max)
             if listener is not None:
                 pages_server = HttpServer(
@@ -179,6 +181,7 @@ def answering_objects(
         DeclarationHandlers(node.ports, audit),
         DiscoveryHandlers(node.ports, audit),
         DoctorHandlers(node.ports),
+        ExecHandlers(node.ports, audit, nursery),
         HealthHandlers(node.ports, audit),
         LockHandlers(node.ports, audit, nursery),
         LogHandlers(node.ports, feed),

@@ -75,7 +75,8 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
     serve_volume: Callable[[Frames], Awaitable[None]]
     serve_archive: Callable[[Frames], Awaitable[None]]
     serve_code: Callable[[Frames], Awaitable[None]]
-    """These four take over a connection with their purpose."""
+    serve_exec: Callable[[Frames], Awaitable[None]]
+    """These five take over a connection with their purpose."""
     _stamp: int = msgspec.field(default_factory=read_stamp)
     _renewal: WorkerRenewal | None = None
     """The newest one, until it is sent. It replaces those that were not sent."""
@@ -156,6 +157,8 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
                 await self.serve_code(frames)
             elif purpose == "archives":
                 await self.serve_archive(frames)
+            elif purpose == "exec":
+                await self.serve_exec(frames)
             else:
                 await self._exchange(frames)
         except* RemoteError as errors:

@@ -22,6 +22,7 @@ from muster_protocol.control.bases import NoParams as NoParams
 from muster_protocol.control.bases import Params as Params
 from muster_protocol.control.bases import Result as Result
 from muster_protocol.control.declarations import DECLARATION_METHODS
+from muster_protocol.control.exec import EXEC_METHODS
 from muster_protocol.control.health import HEALTH_METHODS
 from muster_protocol.control.programs import PROGRAM_METHODS, GpuRow
 from muster_protocol.control.queues import QUEUE_METHODS
@@ -651,6 +652,7 @@ METHODS: Final[Mapping[str, Method]] = {
     **ACCESS_METHODS,
     **ALERT_METHODS,
     **BACKUP_METHODS,
+    **EXEC_METHODS,
     **HEALTH_METHODS,
     **LOCK_METHODS,
     **PROGRAM_METHODS,

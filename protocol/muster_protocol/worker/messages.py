@@ -13,6 +13,7 @@ connections of its own, so that a flood of log lines cannot hold up a lease.
                want this connection. Otherwise, one byte follows, with the socket's descriptor
     archives   the export or import of a volume (`archives`)
     code       the daemon sends a `StoredCode`, which the worker has asked for with `CodeWanted`
+    exec       a command in an instance (`exec`)
 
 Daemon and worker may have different releases, because an upgrade does not restart the worker. So
 fields are only appended.
@@ -41,7 +42,7 @@ LINES_MAX: Final = 500
 class WorkerHello(msgspec.Struct, frozen=True, array_like=True):
     """The first frame."""
 
-    purpose: Literal["renewals", "logs", "agents", "data", "archives", "scope", "code"]
+    purpose: Literal["renewals", "logs", "agents", "data", "archives", "scope", "code", "exec"]
     wants_scope: bool = False
     process: str = ""
 

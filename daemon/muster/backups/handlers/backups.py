@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Final, Protocol
 import trio
 from msgspec.structs import replace
 
-from muster.backups.link import TransferContext, relay, transfer
+from muster.backups.link import ARCHIVES, transfer
 from muster.base.net.peers import serving
 from muster.control.requests import Caller, Handlers
+from muster.scheduler.worker_streams import WorkerStreamContext
 from muster.shared.disk import encode_replica
 from muster.shared.handlers.shared import SharedHandlerContext, shared_of
 from muster.store.access import StoreAccess
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 _ITEMS: Final[Decoder[BackupItem]] = Decoder(BackupItem)
 
 
-class BackupHandlerContext(StoreAccess, SharedHandlerContext, TransferContext, Protocol):
+class BackupHandlerContext(StoreAccess, SharedHandlerContext, WorkerStreamContext, Protocol):
     """The ports that these handlers need."""
 
 
@@ -105,7 +106,7 @@ class BackupHandlers(Handlers[BackupHandlerContext]):
         """Errors: RemoteError, trio.BrokenResourceError."""
         request = await member.receive()
         if isinstance(a.WANTED.decode(request), a.ArchiveWanted):
-            await relay(self._node, member, request)
+            await ARCHIVES.relay(self._node, member, request)
             return
         items = self._local_store(Caller(0, os.getuid(), os.getgid()))
         try:

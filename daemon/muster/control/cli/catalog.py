@@ -24,6 +24,7 @@ GROUPS = {
         "ps": ("scheduler.program_status", "list programs with their status and hosts"),
         "where": ("scheduler.program_status", "show which hosts run a program"),
         "logs": ("scheduler.program_status", "show or follow a program's logs from all hosts"),
+        "exec": ("scheduler.exec", "run a command or a shell in a container or program"),
         "start": ("scheduler.lifecycle", "start stopped programs, or run a job now"),
         "stop": ("scheduler.lifecycle", "stop programs until you start them again"),
         "restart": ("scheduler.lifecycle", "restart programs"),

@@ -18,6 +18,7 @@ import signal
 from pathlib import Path
 from typing import Final
 
+from muster.base.process_tree import processes_in
 from muster.base.world import Clock
 from muster.worker.host.process_tags import ProcessTag, ProcessTags
 from muster_protocol.units import mib
@@ -55,6 +56,13 @@ class Cgroup:
         with contextlib.suppress(FileNotFoundError):
             (self.path / "cgroup.kill").write_text("1")
             self.signal(signal.SIGKILL)
+
+    async def kill_strays(self) -> None:
+        """Kill only the processes that have left the group."""
+        tagged = await self.tag.find_now()
+        for pid in sorted(set(tagged).difference(processes_in(self.path))):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
 
     async def emptied(self, clock: Clock) -> None:
         """Wait until none of its processes is left."""
@@ -128,7 +136,9 @@ class Cgroups:
         """A new group. `name`: a part of its directory's name. Errors: OSError."""
         group = self._new(name, parent or self.root)
         try:
-            if "memory" in self.limits:  # else the rest of a program might keep running
+            # Below a command's group, there are no controllers: the limits of that one apply.
+            is_guest = parent is not None and not (group.path / "memory.oom.group").exists()
+            if "memory" in self.limits and not is_guest:  # else a part might survive an OOM kill
                 (group.path / "memory.oom.group").write_text("1")
             group.limit(memory_bytes, cpus)
         except OSError:

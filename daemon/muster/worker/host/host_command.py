@@ -121,6 +121,9 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Descriptors that it inherits."""
     errors: int | None = None
     """Its standard error. Without one, it is the same as its output."""
+    stdio: tuple[int, ...] = ()
+    """Its input, output and errors, in place of the usual ones. A terminal becomes its controlling
+    terminal."""
     stop_signal: int = 0
     """Asks the command itself to stop, which then ends its other processes. 0: all get SIGTERM."""
     payload: str = ""

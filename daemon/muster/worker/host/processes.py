@@ -15,6 +15,7 @@ a subreaper when the *thread* ends that started it.
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import functools
 import math
 import os
@@ -22,7 +23,8 @@ import resource
 import shlex
 import signal
 import subprocess
-from collections.abc import Callable, Sequence
+import termios
+from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -72,12 +74,14 @@ class RunningCommand:
 
     def __init__(
         self,
+        spec: ProcessSpec,
         tree: ProcessTree,
         output: trio.lowlevel.FdStream,
         clock: Clock,
         *,
         stragglers_s: float = STRAGGLER_TIMEOUT_S,
     ) -> None:
+        self.spec = spec
         self.output = output
         self.source = tree.source
         self.is_up = already_set()
@@ -85,6 +89,38 @@ class RunningCommand:
         self._clock = clock
         self._stragglers_s = stragglers_s
         self._is_stopping = False
+        self.has_exited = False
+        """The command itself has ended, but perhaps not all its processes."""
+        self._is_closed = False
+        self._guests: dict[RunningCommand, trio.Event] = {}
+        """Each event is set when that guest has left."""
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether it has to stop, or has exited."""
+        return self._is_stopping or self.has_exited
+
+    @contextlib.asynccontextmanager
+    async def hosting(self, guest: RunningCommand) -> AsyncIterator[None]:
+        """Kill another command when this one exits, or at the end of the block. `wait` does not
+        return before that, so leave the block as soon as the guest has ended."""
+        self._guests[guest] = trio.Event()
+        try:
+            yield
+        finally:
+            await guest.end()
+            self._guests.pop(guest).set()
+
+    async def end(self) -> None:
+        """Kill what is left of it, and wait for that, even if the caller is cancelled."""
+        self.output.close()
+        if self._is_closed:
+            return
+        with trio.CancelScope(shield=True):
+            if isinstance(self._tree, _CgroupTree):
+                await self._tree.kill_strays()
+            self.kill()
+            await self.wait()
 
     def ask_to_stop(self) -> None:
         self._is_stopping = True
@@ -93,9 +129,16 @@ class RunningCommand:
     def kill(self) -> None:
         self._is_stopping = True
         self._tree.kill()
+        for guest in self._guests:
+            guest.kill()
 
     async def wait(self) -> ExitStatus:
         code = await self._tree.first_ended()
+        self.has_exited = True
+        for guest in self._guests:
+            guest.kill()
+        for has_left in list(self._guests.values()):
+            await has_left.wait()
         reason = ""
         with self._clock.move_on_after(self._stragglers_s) as grace:
             await self._tree.all_ended()
@@ -104,6 +147,7 @@ class RunningCommand:
             reason = IN_BACKGROUND
             self._tree.kill()
         await self._tree.all_ended()
+        self._is_closed = True
         return ExitStatus(code, self._tree.close() or reason)
 
 
@@ -123,6 +167,11 @@ class Processes:
     def limits(self) -> tuple[str, ...]:
         """The limits that this worker can set: "memory", "cpu"."""
         return self._cgroups.limits if self._cgroups is not None else ()
+
+    @property
+    def have_cgroups(self) -> bool:
+        """False: each command has a subreaper instead."""
+        return self._cgroups is not None
 
     @property
     def hold_containers(self) -> bool:
@@ -155,7 +204,7 @@ class Processes:
         if command.waits_for_all:
             stragglers_s = math.inf
         stream = trio.lowlevel.FdStream(output)
-        return RunningCommand(tree, stream, self._clock, stragglers_s=stragglers_s)
+        return RunningCommand(command, tree, stream, self._clock, stragglers_s=stragglers_s)
 
     async def run_short(
         self, command: ProcessSpec, *, timeout_s: float, bytes_max: int = OUTPUT_BYTES_MAX
@@ -254,6 +303,11 @@ class _CgroupTree:
     def kill(self) -> None:
         self._group.kill()
 
+    async def kill_strays(self) -> None:
+        """Kill what it has started in a container. If the runtime died first, these processes
+        would see a regular end of their input."""
+        await self._group.kill_strays()
+
     def close(self) -> str:
         """Free the resources when no process is left. Returns why the kernel killed them; "" if it
         did not."""
@@ -323,15 +377,23 @@ def _popen(
     become: Callable[[], None],
     pass_fds: Sequence[int] = (),
 ) -> subprocess.Popen[bytes]:
+    errors = output if command.errors is None else command.errors
+    stdin, stdout, stderr = command.stdio or (subprocess.DEVNULL, output, errors)
+
+    def prepare() -> None:
+        if command.stdio and os.isatty(0):
+            fcntl.ioctl(0, termios.TIOCSCTTY, 0)
+        become()
+
     return subprocess.Popen(  # noqa: S603 (the users' commands are what this is for)
         argv,
-        stdin=subprocess.DEVNULL,
-        stdout=output,
-        stderr=output if command.errors is None else command.errors,
+        stdin=stdin,
+        stdout=stdout,
+        stderr=stderr,
         env=command.environment,
         start_new_session=True,
         pass_fds=(*pass_fds, *command.pass_fds),
-        preexec_fn=become,
+        preexec_fn=prepare,
     )
 
 

@@ -92,6 +92,8 @@ class Purpose(enum.StrEnum):
     """The volumes of programs, from one worker to another (`worker.messages.DataStream`)."""
     BACKUP = "backup"
     """The archive of a volume, or the store, for a backup or a restore (`volumes.archives`)."""
+    EXEC = "exec"
+    """`muster exec`, to the node that runs the instance (`worker.exec`)."""
     DETOUR = "detour"
     """A relayed route to a member that the dialler does not reach directly (`Onward`)."""
 

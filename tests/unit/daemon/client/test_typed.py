@@ -33,7 +33,14 @@ def test_the_generated_methods_are_what_the_script_writes() -> None:
 def test_each_request_has_a_typed_method() -> None:
     typed = "".join(path.read_text() for path in [CLIENT / "agents.py", *CLIENT.glob("typed/*.py")])
     internal = [name for name in METHODS if f'"{name}"' not in typed]
-    assert internal == ["leases.renew", "ingress.backends", "ingress.report", "queues.vouch"]
+    assert sorted(internal) == [
+        "exec.send",
+        "exec.start",
+        "ingress.backends",
+        "ingress.report",
+        "leases.renew",
+        "queues.vouch",
+    ]
 
 
 @pytest.mark.parametrize("backend", BACKENDS)

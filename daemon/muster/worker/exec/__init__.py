@@ -1,0 +1,1 @@
+"""Runs the commands of `muster exec` in the instances of this host."""
