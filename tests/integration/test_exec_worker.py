@@ -138,6 +138,7 @@ def test_a_container_gives_a_user_a_terminal_and_all_output(shop):
     connection = shop.exec("cat; id -u; busybox stty size", user="12", terminal=e.Resize(31, 97))
     connection.send(e.Data(b""))
     assert outcome(connection) == (b"12\r\n31 97\r\n", e.Ended(0))
+    assert outcome(shop.exec("id", user="12:13"))[0].startswith(b"uid=12 gid=13")
     connection = shop.exec("busybox head -c 5000000 /dev/zero")
     for _ in range(e.WINDOW):  # with unread input, `podman exec` loses output
         connection.send(e.Data(bytes(e.CHUNK_BYTES)))

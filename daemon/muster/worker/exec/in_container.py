@@ -1,10 +1,11 @@
-"""Runs a command in a container, through the container's OCI runtime: crun or runc.
+"""Runs a command in a container.
 
-`podman exec` was rejected, because it loses output. With Podman 4.3, a slow reader misses the last
-bytes of a command that has not read all its input, and the exit code is 0 all the same.
+**Without a terminal,** its OCI runtime runs it, because `podman exec` loses output. With
+Podman 4.3, a slow reader misses the last bytes of a command that has not read all its input, and
+the exit code is 0 all the same. The command gets the `process` of the container's own OCI
+configuration, so it has the same user, variables, capabilities and security profiles.
 
-The command gets the `process` of the container's own OCI configuration. So it has the same user,
-variables, capabilities and security profiles.
+**With a terminal,** Podman runs it, because crun 1.8 does not pass a new window size on.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import json
 import os
 import re
 from collections.abc import AsyncIterator
-from typing import Any, Final
+from typing import Final
 
 import trio
 from msgspec.structs import replace
@@ -32,7 +33,16 @@ INSPECT: Final = "{{.State.Status}};{{.Id}};{{.OCIRuntime}};{{.OCIConfigPath}}"
 async def in_container(
     podman: Podman, name: str, request: ExecWanted
 ) -> AsyncIterator[ProcessSpec]:
-    """The runtime's command for the container `name`. Errors: CannotStart, OSError."""
+    """The host's command for the container `name`. Errors: CannotStart, OSError."""
+    try:
+        words = [word.decode() for word in request.argv]
+    except UnicodeDecodeError as error:
+        raise CannotStart("a container takes only arguments in UTF-8") from error
+    if request.terminal is not None:
+        user = [f"--user={request.user}"] if request.user else []
+        options = ("--interactive", "--tty", "--detach-keys=", f"--env=TERM={request.term}", *user)
+        yield podman.command("exec", *options, name, *words)
+        return
     output = await podman.demand(
         "container", "inspect", "--format", INSPECT, name, what="find its container"
     )
@@ -41,18 +51,13 @@ async def in_container(
     container_id, runtime, config = found.groups()
     try:
         process = json.loads(await trio.Path(config).read_bytes())["process"]
-        process["args"] = [word.decode() for word in request.argv]
-    except UnicodeDecodeError as error:
-        raise CannotStart("a container takes only arguments in UTF-8") from error
     except (ValueError, KeyError) as error:
         raise CannotStart(f"{config} is no OCI configuration") from error
-    process["terminal"] = request.terminal is not None
-    if (size := request.terminal) is not None:
-        process["consoleSize"] = {"height": size.rows, "width": size.columns}
-        process["env"] = [*_variables_without(process, "TERM"), f"TERM={request.term}"]
+    process |= {"args": words, "terminal": False}
     if request.user:
         process["user"] = await _look_up(podman, name, request.user)
-        process["env"] = _variables_without(process, "HOME")  # the runtime sets it then
+        # The runtime then sets that user's HOME.
+        process["env"] = [each for each in process.get("env", ()) if not each.startswith("HOME=")]
         bounding = process.get("capabilities", {}).get("bounding", [])
         held = [] if process["user"]["uid"] else bounding
         process["capabilities"] = {"bounding": bounding, "effective": held, "permitted": held}
@@ -64,10 +69,6 @@ async def in_container(
         environment = dict(command.environment)
         environment.pop("NOTIFY_SOCKET", None)  # a runtime would pass the worker's socket on
         yield replace(command, argv=argv, environment=environment, pass_fds=(file.fileno(),))
-
-
-def _variables_without(process: dict[str, Any], name: str) -> list[str]:
-    return [each for each in process.get("env", ()) if not each.startswith(f"{name}=")]
 
 
 async def _look_up(podman: Podman, name: str, user: str) -> dict[str, object]:

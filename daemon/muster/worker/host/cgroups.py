@@ -18,7 +18,7 @@ import signal
 from pathlib import Path
 from typing import Final
 
-from muster.base.process_tree import processes_in
+from muster.base.process_tree import children_by_parent, descendants, processes_in
 from muster.base.world import Clock
 from muster.worker.host.process_tags import ProcessTag, ProcessTags
 from muster_protocol.units import mib
@@ -57,12 +57,18 @@ class Cgroup:
             (self.path / "cgroup.kill").write_text("1")
             self.signal(signal.SIGKILL)
 
-    async def kill_strays(self) -> None:
-        """Kill only the processes that have left the group."""
+    async def kill_strays(self) -> bool:
+        """Kill only the processes that have left the group, parents first. Returns whether there
+        were any. The tag does not find all: crun gives a process that of its container."""
         tagged = await self.tag.find_now()
-        for pid in sorted(set(tagged).difference(processes_in(self.path))):
+        children = children_by_parent()
+        inside = list(processes_in(self.path))
+        below = [each for pid in inside for each in descendants(pid, children)]
+        strays = [pid for pid in (*below, *tagged) if pid not in inside]
+        for pid in strays:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
+        return bool(strays)
 
     async def emptied(self, clock: Clock) -> None:
         """Wait until none of its processes is left."""

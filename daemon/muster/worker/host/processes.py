@@ -306,7 +306,9 @@ class _CgroupTree:
     async def kill_strays(self) -> None:
         """Kill what it has started in a container. If the runtime died first, these processes
         would see a regular end of their input."""
-        await self._group.kill_strays()
+        if await self._group.kill_strays():
+            with self._clock.move_on_after(STRAGGLER_TIMEOUT_S):  # Podman deletes its record
+                await self.all_ended()
 
     def close(self) -> str:
         """Free the resources when no process is left. Returns why the kernel killed them; "" if it
