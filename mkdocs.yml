@@ -58,6 +58,7 @@ nav:
       - Jobs: docs/programs/jobs.md
       - Containers: docs/programs/containers.md
       - Groups: docs/programs/groups.md
+      - Exec: docs/programs/exec.md
       - Compose files: docs/programs/compose-files.md
       - Web stack: docs/programs/web-stack.md
       - Routes: docs/programs/routes.md

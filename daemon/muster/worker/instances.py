@@ -127,13 +127,17 @@ class OrderedInstance:
         """Set once it was asked to stop, or killed."""
         self.variables: dict[str, str] = {}
         """More variables for its command, and for its health check."""
+        self.parent: Path | None = None
+        """Without control groups: holds a command with a volume, and those of `muster exec`."""
         self._must_stop = False
         self._must_die = False
 
     @property
     def source(self) -> Source | None:
         """Its processes, if it runs and may be frozen for a snapshot."""
-        return None if self.running is None or self._must_stop else self.running.source
+        if self.running is None or self._must_stop:
+            return None
+        return self.parent or self.running.source
 
     @property
     def lacks_container(self) -> bool:

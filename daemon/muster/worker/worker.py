@@ -30,9 +30,11 @@ from muster.worker.containers.networks import Networks
 from muster.worker.containers.options import container_name
 from muster.worker.containers.pinned_tags import PinnedTags
 from muster.worker.containers.podman import Podman
+from muster.worker.exec.service import ExecService
 from muster.worker.groups.group import Group
 from muster.worker.groups.group_setup import GroupSetup
 from muster.worker.groups.member import Member
+from muster.worker.groups.parents import Parent, new_parent
 from muster.worker.host.addresses import Addresses
 from muster.worker.host.cgroups import Cgroups
 from muster.worker.host.config_files import ConfigFiles
@@ -177,6 +179,18 @@ class Worker:
             serve_volume=self.volumes.take_connection,
             serve_archive=archives.serve,
             serve_code=self._code.serve,
+            serve_exec=self._new_exec_service().serve,
+        )
+
+    def _new_exec_service(self) -> ExecService:
+        return ExecService(
+            instances=self._instances,
+            section=lambda: self._admission.section,
+            container_name=_container_name,
+            commands=self.commands,
+            processes=self.processes,
+            podman=self._podman,
+            clock=self.clock,
         )
 
     def _open_python(self, section: WorkerSection, environ: Mapping[str, str]) -> None:
@@ -425,7 +439,11 @@ class Worker:
         with (
             self.commands.of_instance(run) as command,
             self._files.of_command(task.files, command.account) as instance.variables,
+            contextlib.ExitStack() as cleanup,
         ):
+            if task.data and not self.processes.have_cgroups:
+                parent = new_parent(run.name, None, runtime=self._runtime, clock=self.clock)
+                instance.parent = cleanup.enter_context(parent).path
             ready = ingress_command(command) if is_ingress(task) else command
             return await self._run_command(instance, _with_variables(ready, instance), log)
 
@@ -489,6 +507,8 @@ class Worker:
         self, instance: OrderedInstance, command: ProcessSpec, log: InstanceLog
     ) -> ExitStatus:
         parent = instance.shared.parent if isinstance(instance, Member) else None
+        if instance.parent is not None:
+            parent = Parent(instance.parent, self.clock)
         if parent is None:
             async with self._starting:
                 running, errors = self._start(command, log)

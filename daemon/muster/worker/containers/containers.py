@@ -121,7 +121,9 @@ class Containers:
         reason = why_not_allowed(task.container, section.images, section.privileges)
         reason = reason or self.podman.why_not()
         if task.gpus and not reason:
-            reason = await trio.to_thread.run_sync(why_no_cdi, abandon_on_cancel=True)
+            _, version = await self.podman.ask("--version")
+            check = partial(why_no_cdi, podman=version)
+            reason = await trio.to_thread.run_sync(check, abandon_on_cancel=True)
         if task.container.resolve:
             return reason or self.lookups.why_unresolved(task.container.image) or say(Code.PULLING)
         return reason or await self._why_no_image(image_of(task.container))
