@@ -21,7 +21,7 @@ PRIVATE_DOMAINS: Final = ("localhost", "*.localhost", "*.local", "*.internal", "
 
 WILDCARD_LABELS_MAX: Final = 8
 
-GRACE_PERIOD: Final = "3s"
+GRACE_PERIOD: Final = "1s"
 """The time for running requests when the ingress stops. New connections fail meanwhile."""
 
 REPLAYED_HEADERS: Final = ("Idempotency-Key", "X-Idempotency-Key")
