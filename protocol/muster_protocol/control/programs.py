@@ -581,7 +581,7 @@ class RolloutRow(Result, frozen=True, kw_only=True):
     address and name only once it is healthy.
 
     Of a failure: `why`; `copy`, `node` and `epoch` of the instance, if one ran; `note`: what has
-    become of the data, or why there was no rollback.
+    become of the data, or why there was no rollback; `member`: of a group, if one is to blame.
     """
 
     number: int
@@ -595,6 +595,7 @@ class RolloutRow(Result, frozen=True, kw_only=True):
     epoch: int = 0
     note: str = ""
     cause: Cause | None = None
+    member: str = ""
 
 
 class TargetRow(Result, frozen=True, kw_only=True):

@@ -66,6 +66,8 @@ class Failure(Record, frozen=True, kw_only=True):
     epoch: UInt = 0
     note: str = ""
     cause: Cause | None = None
+    member: str = ""
+    """The first member of a running group that has a problem."""
 
     @property
     def reason(self) -> Reason:

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 
 from muster_protocol.programs import rollouts
 from muster_protocol.programs.exchange import InstanceState, MemberPhase, Phase
+from muster_protocol.programs.options import MEMBERS_SINCE
 from muster_protocol.programs.reasons import (
     FAILED_LOADS,
     LOADS,
@@ -343,8 +344,8 @@ class _Trial:
         is_started = self.decision.allocation(instance).version == self.program.version
         if state is None or not is_started or state.age_s - state.updated_s <= deadline_s:
             return ""
-        if state.members and state.version < self.program.version:
-            return ""  # its host has not got the order yet
+        if any(each.is_outdated or state.version < self.program.version for each in state.members):
+            return ""  # the deadline counts from the end of the outdated members
         if not self._is_on_trial(state.epoch):
             return ""
         if state.phase is not Phase.STARTING and not (self.is_up(instance) and self._is_ill(state)):
@@ -377,6 +378,8 @@ class _Trial:
     def _failure(self, instance: InstanceKey, reason: Reason, epoch: int = 0) -> Failure:
         allocation = self.decision.allocation(instance)
         has_ended = allocation.ended is not None and allocation.ended.epoch == epoch
+        state = self.decision.state(instance)
+        members = state.members if state and self.decision.cluster_version >= MEMBERS_SINCE else ()
         return Failure(
             number=self.program.number,
             why=str(reason),
@@ -385,6 +388,7 @@ class _Trial:
             slot=instance[1],
             node=allocation.ended.node if allocation.ended and has_ended else allocation.node,
             epoch=epoch,
+            member=next((each.name for each in members if each.problem), ""),
         )
 
     # --- rollback -----------------------------------------------------------------------------

@@ -351,7 +351,7 @@ def _failed_rollout(context: Context, row: ProgramRow, rollout: RolloutRow) -> N
         hint = refusal.hint
     lines = [first]
     if rollout.epoch:
-        lines += _last_lines(context, name, rollout.copy, rollout.epoch)
+        lines += _last_lines(context, name, rollout.copy, rollout.epoch, rollout.member)
     if is_rolled_back:
         lines.append(f"{name} was rolled back to version {rollout.good}")
         hint = f"muster history {name} {rollout.number} shows what the failed version changes"
@@ -374,12 +374,14 @@ def _after_failure(row: ProgramRow) -> str:
     return f"{again}, muster rm {name} gives up"
 
 
-def _last_lines(context: Context, name: str, slot: str, epoch: int) -> list[str]:
-    """The end of one run's output, indented."""
+def _last_lines(context: Context, name: str, slot: str, epoch: int, member: str = "") -> list[str]:
+    """The end of one run's output, indented. `member`: only its lines, since the others run on."""
+    prefix = f"{member}: " if member else ""
     try:
         items = context.requests.programs_logs(
             name=name, copy=slot, last=LINES_SEARCHED, quiet=True
         )
-        return [f"  {item.text}" for item in items if item.epoch == epoch][-LINES:]
+        texts = (item.text for item in items if item.epoch == epoch)
+        return [f"  {text}" for text in texts if text.startswith(prefix)][-LINES:]
     except (RequestError, Unreachable) as error:  # the verdict matters more
         return [f"its last lines are not available now: {error}"]

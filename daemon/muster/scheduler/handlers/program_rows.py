@@ -274,6 +274,7 @@ class ProgramRows:
             node=self._name(NodeId(failure.node)),
             epoch=failure.epoch,
             note=failure.note,
+            member=failure.member,
         )
 
     def _version(self, view: InstanceView, program: Program | None) -> int:

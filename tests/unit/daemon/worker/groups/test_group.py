@@ -379,3 +379,70 @@ async def test_random_events_never_run_a_member_twice_or_after_the_stop(
     for name in host.running:
         life = [each for each in host.events if each in (f"start {name}", f"{name} has ended")]
         assert life == [f"start {name}", f"{name} has ended"] * (len(life) // 2)
+
+
+@pytest.mark.parametrize(
+    ("policy", "codes", "phase"),
+    [("on-failure", (1, 1, 0), "done"), ("no", (0,), "done"), ("no", (1,), "failed")],
+)
+async def test_a_one_shot_member_neither_delays_nor_ends_its_group(
+    policy: str, codes: tuple[int, ...], phase: str, autojump_clock: object
+) -> None:
+    host = Host((Task(command=("seed",), restart=policy, restarts_alone=True), MEMBERS[1]))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(host.run)
+        for name in ("seed", DB):
+            await trio.sleep(0.1)
+            host.running[name].works()
+        for code in codes:
+            host.running["seed"].status = ExitStatus(code)
+            host.running["seed"].end.set()
+            await trio.sleep(3.0)
+        await trio.sleep(100.0)
+        seed, db = host.described[-1].members
+        assert (seed.phase, seed.restarts, db.serves) == (phase, len(codes) - 1, True)
+        assert host.events.count("start seed") == len(codes)
+        assert host.group.is_up.is_set()
+        assert not host.group.problem
+        host.group.ask_to_stop()
+
+
+@pytest.mark.parametrize("seed", range(40))
+async def test_overlapping_updates_end_with_the_last_and_spare_the_unchanged(
+    seed: int, autojump_clock: object
+) -> None:
+    rng = random.Random(seed)
+
+    def random_members() -> tuple[Task, ...]:
+        names = rng.sample("abcd", rng.randint(0, 4))
+        tasks = (Task(name=n, command=(rng.choice("xy"),), restarts_alone=True) for n in names)
+        return (MEMBERS[1], *tasks)
+
+    async def run_for(steps: int, crash_probability: float) -> None:
+        for _ in range(steps):
+            await trio.sleep(0.7)
+            for each in [each for each in host.running.values() if not each.end.is_set()]:
+                each.ignores_stop = rng.random() < 0.3
+                each.works()
+                if each.name != DB and rng.random() < crash_probability:
+                    each.end.set()
+
+    host = Host(random_members())
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(host.run)
+        for version in range(2, 10):
+            await run_for(rng.randint(0, 8), 0.1)
+            wanted = random_members()
+            host.group.update(order(wanted, version))
+            assert not any(each.serves and each.is_outdated for each in host.described[-1].members)
+        await run_for(200, 0.0)
+        assert tuple(each.run.task for each in host.group.members) == wanted
+        assert [each.phase for each in host.described[-1].members] == ["running"] * len(wanted)
+        assert host.group.is_up.is_set()
+        assert not host.group.problem
+        host.group.ask_to_stop()
+    assert host.events.count(f"start {DB}") == 1
+    for name in "abcd":
+        cycle = [f"start {name}", f"{name} has ended"]
+        events = [each for each in host.events if each in cycle]
+        assert events == cycle * (len(events) // 2), "it never runs twice"

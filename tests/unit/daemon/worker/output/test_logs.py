@@ -244,3 +244,18 @@ async def test_a_label_is_no_part_of_the_text_and_each_piece_has_it(logs: Logs, 
     tail.close()
     assert [line.text for line in lines] == texts
     assert [(line.key, line.trace_id) for line in lines] == [(key, id_), (key, id_), ("", "")]
+
+
+@pytest.mark.parametrize(("member", "last"), [("db", 2), ("app", 3), ("app", 5_000)])
+async def test_the_newest_lines_of_a_member_are_found_without_reading_all(
+    logs: Logs, member: str, last: int
+) -> None:
+    written = {"db": [b"x" * LINE_BYTES_MAX], "app": [b"%d" % n for n in range(20_000)]}
+    for name, texts in written.items():
+        copy_of(logs).of_member(name).write(b"\n".join(texts))
+    await logs.flushed()
+    tail = Tail(logs.directory, "web", last, f"{member}: ")
+    found = [line.text.split()[1] for lines in iter(tail.more, None) for line in lines]
+    tail.close()
+    assert last <= len(found) < last + 5_000
+    assert "".join(found).encode() == b"".join(written[member][-len(found) :])
