@@ -58,6 +58,7 @@ def test_the_leader_rolls_back_a_version_that_crashes_or_never_gets_healthy(
     for said in (crashed, late):
         assert f"web runs version 1 again on {host.name}" in said
     assert results(host) == (1, ["healthy", "rolled-back", "rolled-back"])
+    assert "agent.failed" not in muster(host, "events"), "the alert must not crash the scheduler"
 
 
 def test_a_schedule_runs_its_earlier_command_after_a_rollback(host: LocalNode) -> None:

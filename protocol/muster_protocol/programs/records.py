@@ -695,13 +695,17 @@ class Update(Record, frozen=True, kw_only=True):
 
     epoch: UInt
     version: UInt
+    ports: tuple[str, ...] = ()
+    """As in `Allocation`. A new route adds one."""
 
     def applied(self, allocation: Allocation, epoch: int) -> Allocation:
         """The allocation as if it had started with this version. Such a start is never gated."""
         if epoch != self.epoch:
             return allocation
         origin = allocation.origin and msgspec.structs.replace(allocation.origin, kept_on=())
-        return msgspec.structs.replace(allocation, version=self.version, failures=0, origin=origin)
+        return msgspec.structs.replace(
+            allocation, version=self.version, ports=self.ports, failures=0, origin=origin
+        )
 
 
 class NewestReplica(Record, frozen=True, kw_only=True):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import msgspec
 
 from muster_protocol.programs.exchange import Phase
+from muster_protocol.programs.host_ports import claimed_ports
 from muster_protocol.programs.members import outdated_members
 from muster_protocol.programs.records import Program, Update, record_bytes, update_key
 from muster_protocol.scheduler.changes import PlannedChange
@@ -35,7 +36,7 @@ def update_of(decision: Decision, instance: InstanceKey, program: Program) -> Me
     if members is None or stored.is_gated(instance):  # its data return to the snapshot
         return None
     entry = stored.allocations[instance]
-    update = Update(epoch=entry.revision, version=program.version)
+    update = Update(epoch=entry.revision, version=program.version, ports=claimed_ports(program))
     earlier = stored.updates.get(instance)
     put = Put(update_key(*instance), record_bytes(update), earlier.revision if earlier else 0)
     signal = decision.signal("cluster.group.updated", instance, entry.record, members=list(members))
