@@ -147,7 +147,7 @@ def generated(rng, n):
         "data-from": "h1",
     }, 0.6)  # fmt: skip
     btrfs = {"data-engine": "btrfs", "data-size": "1.5G"} | some(
-        {"data-keep": one("3h", "1h,7d"), "data-nocow": True, "data-treelog": True}
+        {"data-keep": one("3h", "1h,7d"), "data-nocow": True, "data-treelog": True}, 0.6
     )
     volume |= one({}, btrfs)
     schedule = {"cron": one("@daily", "1 2 * * *")} | some(
@@ -155,8 +155,9 @@ def generated(rng, n):
     )
     job = some({"retry": True, "time-limit": time(), "like-cron": True})
     agent = some({"keyed": True, "start-within": time(), "target": "99% in 100ms"})
-    first = some({"alias": "www", "restart": "alone", "await-health": False}, 0.6)
-    stack = [container(1) | first | {"name": "a", "health": "80"}, container(2) | {"name": "b"}]
+    first = some({"alias": "www", "await-health": False, "secret": {"own": "key"}}, 0.6)
+    first |= {"restart": one("group", "alone", "on-failure", "no"), "health": one("80", "image")}
+    stack = [container(1) | first | {"name": "a"}, container(2) | {"name": "b"}]
     address = {"address": f"192.0.2.{n + 1}/24"}
     return one(
         command() | one({}, address), command() | volume, command() | schedule | job,
