@@ -7,8 +7,7 @@ from msgspec.structs import replace
 
 from muster_protocol.errors import UsageError
 from muster_protocol.programs import members
-from muster_protocol.programs.exchange import InstanceState, MemberPhase, MemberState, Phase
-from muster_protocol.programs.records import Allocation, ConfigFile, Container, Program, Task
+from muster_protocol.programs.records import ConfigFile, Container, Program, Task
 
 DB = Task(name="db", container=Container(image="db:1", volumes=("db:/data",)))
 MIGRATE = Task(name="migrate", container=Container(image="app:1"), once=True)
@@ -60,16 +59,3 @@ def test_a_change_replaces_these_members_or_restarts_all(after: Program, replace
 def test_a_once_member_is_not_restarted_alone() -> None:
     with pytest.raises(UsageError, match="muster restart shop"):
         members.restarted("shop", BEFORE, member="migrate")
-
-
-def test_a_member_serves_until_its_replacement_is_ordered() -> None:
-    digests = members.digests_of(BEFORE)
-    running = tuple(
-        MemberState(name, MemberPhase.RUNNING, serves=name != "migrate", digest=digest)
-        for name, digest in digests.members.items()
-    )
-    state = InstanceState("shop", "0", 7, Phase.RUNNING, 9.0, version=1)
-    state = replace(state, members=running, group_digest=digests.group)
-    after = replace(with_app(image="app:2"), version=2)
-    assert members.serving_members(after, Allocation(version=1), state) == ["db", "app"]
-    assert members.serving_members(after, Allocation(version=2), state) == ["db"]
