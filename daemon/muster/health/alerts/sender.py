@@ -132,8 +132,9 @@ class AlertSender(Agent):
             event = moved(**fields, wall=self._clock.wall(), lost=data.get("lost", ""))
             self._events.append(Happened(event))
         elif signal.type == ROLLOUT_FAILED and data["returns_to"]:  # else it is a lasting problem
-            fields = {name: data[name] for name in ("name", "number", "why", "returns_to", "note")}
-            self._events.append(Happened(rolled_back(**fields, wall=self._clock.wall())))
+            fields = {name: data[name] for name in ("name", "number", "returns_to", "note")}
+            event = rolled_back(**fields, reason=data["why"], wall=self._clock.wall())
+            self._events.append(Happened(event))
         else:
             return
         self._wake.set()
