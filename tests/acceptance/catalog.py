@@ -58,6 +58,9 @@ TESTS: Final = {
     ),
     "remote": Acceptance("--only silent", True, ("iproute2", "nftables")),
     "group": Acceptance("--faults 3", True, ("iproute2", "debootstrap", "systemd-container")),
+    "stacks": Acceptance(
+        "--events 6", True, ("iproute2", "debootstrap", "systemd-container", "pebble", "openssl")
+    ),
     "health": Acceptance(
         "--fast --only clock,packets,cpu",
         True,

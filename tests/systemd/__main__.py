@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import Final
 
 from systemd.builds import ROOT, build_packages
-from systemd.containers import Container, Failed, prepare, remove_groups
-from systemd.parts import DEFAULT, PARTS, Part
+from systemd.parts import DEFAULT, PARTS
 from systemd.report import Report
+from systemd.runner import NAMESPACES, passes, run_inside
 from systemd.trees import cache_directory
 
 TOOLS: Final = {
@@ -36,7 +36,6 @@ TOOLS: Final = {
 }
 """The needed programs, with their Debian packages."""
 
-NAMESPACES: Final = ("--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
 REVISIONS: Final = ("1", "2")
 
 
@@ -46,7 +45,7 @@ def main() -> int:
     parser.add_argument("--inside", nargs=2, type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.inside:
-        return _inside(PARTS[args.only[0]], *args.inside)
+        return run_inside(PARTS[args.only[0]], *args.inside)
     if missing := _missing():
         print(f"make test-systemd: {missing}", file=sys.stderr)
         return 2
@@ -76,56 +75,8 @@ def _missing() -> str:
 
 
 def _passes(name: str, debs: Path) -> bool:
-    """Run a part in another process, inside new namespaces. When that process or this one ends,
-    everything inside ends too."""
     print(f"--- {name}", flush=True)
-    part = PARTS[name]
-    report = Report()
-    report.step(f"a tree of {part.suite}", part.tree)
-    if part.fill_cache:
-        report.step("fill the cache", part.fill_cache)
-    work = tempfile.mkdtemp(dir=debs)
-    group = f"muster-test-{os.getpid()}"
-    again = [sys.executable, "-m", "systemd", "--only", name, "--inside", debs, work]
-    environ = {**os.environ, "MUSTER_TEST_GROUP": group}
-    inside = subprocess.Popen(["unshare", *NAMESPACES, *again], env=environ)
-    try:
-        return inside.wait() == 0
-    finally:
-        inside.kill()
-        inside.wait()
-        remove_groups(group)
-        shutil.rmtree(work)
-
-
-def _inside(part: Part, debs: Path, work: Path) -> int:
-    report = Report()
-    hosts = []
-    try:
-        prepare()
-        hosts = part.hosts(work)
-        part.run(report, hosts, *sorted(debs.glob("*.deb"))[: part.revisions])
-    except (Failed, OSError, subprocess.SubprocessError) as error:
-        print(f"FAILED: {report.last}: {_describe(error)}", file=sys.stderr)
-        for host in hosts:
-            print(f"--- {host.name}: its last lines\n{_last_lines(host)}", file=sys.stderr)
-        return 1
-    finally:
-        for host in hosts:
-            host.close()
-    return 0
-
-
-def _describe(error: Exception) -> str:
-    stderr = getattr(error, "stderr", None)
-    return f"{error}: {stderr}" if stderr else str(error)
-
-
-def _last_lines(host: Container) -> str:
-    try:
-        return host.run("journalctl --no-pager --output=cat --lines=30 --unit='muster*'")
-    except (Failed, OSError, subprocess.SubprocessError):
-        return host.console()
+    return passes(PARTS[name], debs, "systemd", "--only", name)
 
 
 if __name__ == "__main__":

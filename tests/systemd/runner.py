@@ -1,0 +1,69 @@
+"""Runs a part on its hosts, in namespaces of its own."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Final
+
+from systemd.containers import Container, Failed, prepare, remove_groups
+from systemd.parts import Part
+from systemd.report import Report
+
+NAMESPACES: Final = ("--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
+
+
+def passes(part: Part, debs: Path, *module: str) -> bool:
+    """Run a part in another process, inside new namespaces. When that process or this one ends,
+    everything inside ends too. `module`, with its arguments, has to pass `--inside` to
+    `run_inside`."""
+    report = Report()
+    report.step(f"a tree of {part.suite}", part.tree)
+    if part.fill_cache:
+        report.step("fill the cache", part.fill_cache)
+    work = tempfile.mkdtemp(dir=debs)
+    group = f"muster-test-{os.getpid()}"
+    again = [sys.executable, "-m", *module, "--inside", debs, work]
+    environ = {**os.environ, "MUSTER_TEST_GROUP": group}
+    inside = subprocess.Popen(["unshare", *NAMESPACES, *again], env=environ)
+    try:
+        return inside.wait() == 0
+    finally:
+        inside.kill()
+        inside.wait()
+        remove_groups(group)
+        shutil.rmtree(work)
+
+
+def run_inside(part: Part, debs: Path, work: Path) -> int:
+    report = Report()
+    hosts = []
+    try:
+        prepare()
+        hosts = part.hosts(work)
+        part.run(report, hosts, *sorted(debs.glob("*.deb"))[: part.revisions])
+    except (Failed, OSError, subprocess.SubprocessError) as error:
+        print(f"FAILED: {report.last}: {_describe(error)}", file=sys.stderr)
+        for host in hosts:
+            print(f"--- {host.name}: its last lines\n{_last_lines(host)}", file=sys.stderr)
+        return 1
+    finally:
+        for host in hosts:
+            host.close()
+    return 0
+
+
+def _describe(error: Exception) -> str:
+    stderr = getattr(error, "stderr", None)
+    return f"{error}: {stderr}" if stderr else str(error)
+
+
+def _last_lines(host: Container) -> str:
+    try:
+        return host.run("journalctl --no-pager --output=cat --lines=30 --unit='muster*'")
+    except (Failed, OSError, subprocess.SubprocessError):
+        return host.console()
