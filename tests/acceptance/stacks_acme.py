@@ -37,8 +37,10 @@ class Pebble:
         }
         (work / "pebble.json").write_text(json.dumps({"pebble": settings}))
         commands = (
-            f"pebble-challtestsrv -dns01={DNS} -defaultIPv4={address} -defaultIPv6= -http01= "
-            "-https01= -tlsalpn01= -management=127.0.0.1:8055",
+            (
+                f"pebble-challtestsrv -dns01={DNS} -defaultIPv4={address} -defaultIPv6= -http01= "
+                "-https01= -tlsalpn01= -management=127.0.0.1:8055"
+            ),
             f"pebble -config=pebble.json -dnsserver={DNS}",
         )
         env = ENVIRONMENT | {"PEBBLE_VA_NOSLEEP": "1", "PEBBLE_WFE_NONCEREJECT": "0"}

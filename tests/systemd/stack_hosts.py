@@ -80,7 +80,10 @@ def boot(host: Container) -> None:
 
 def allow(host: Container, allowed: str) -> None:
     host.write("/etc/containers/containers.conf", CONTAINERS_CONF)
-    host.write(CONFIG, host.read(CONFIG) + allowed)
+    installed = host.read(CONFIG)
+    if "users = " in allowed:
+        installed = installed.replace("\nusers = ", "\n# users = ")
+    host.write(CONFIG, installed + allowed)
     host.run("systemctl enable --now muster-worker")
 
 

@@ -165,9 +165,9 @@ def _members(
 
 
 def _names(name: str, member: Task) -> list[str]:
-    """The host names of a member; none for a command."""
+    """The host names of a member; none for one that is not in the network."""
     container = member.container
-    if container is None:
+    if container is None or container.network:
         return []
     names = (name, *container.aliases, container.hostname)
     return list(dict.fromkeys(filter(None, names)))
