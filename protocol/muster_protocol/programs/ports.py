@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 PORT_MAX: Final = 65_535
+ANY_IPV4: Final = "0.0.0.0"  # noqa: S104 (nothing is bound here)
 
 PORTS: Final = r"[0-9]{1,5}(?:-[0-9]{1,5})?"
 """One port, or a range."""
@@ -32,7 +33,7 @@ class Published(msgspec.Struct, frozen=True):
     @property
     def is_wildcard(self) -> bool:
         """It is on all IPv4 addresses of the host."""
-        return self.address in ("", "0.0.0.0")  # noqa: S104 (nothing is bound here)
+        return self.address in ("", ANY_IPV4)
 
     @property
     def is_service(self) -> bool:
@@ -73,8 +74,8 @@ def _ports(text: str) -> range:
 
 
 def _addresses_meet(one: str, other: str) -> bool:
-    if not one or not other:
+    """Both are normalized, as `published` gives them."""
+    if not one or not other or one == other:
         return True
-    first, second = map(ipaddress.ip_address, (one, other))
-    has_wildcard = first.is_unspecified or second.is_unspecified
-    return first == second or (has_wildcard and first.version == second.version)
+    has_wildcard = not {one, other}.isdisjoint((ANY_IPV4, "::"))
+    return has_wildcard and (":" in one) == (":" in other)

@@ -18,7 +18,8 @@ from __future__ import annotations
 import collections
 import functools
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final
 
 import msgspec
 
@@ -29,6 +30,9 @@ from muster_protocol.programs.records import Allocation, Program
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.held import is_superseded
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
+
+BLOCK_PORTS: Final = 16
+"""The index has an entry for each block of so many ports, so that a wide range needs few."""
 
 
 class PortUse(msgspec.Struct, frozen=True):
@@ -67,6 +71,26 @@ def _uses(name: str, program: Program) -> list[PortUse]:
     ]
 
 
+class _Index:
+    """Finds the uses of a port. Comparing all pairs of 1,000 programs would stall the leader."""
+
+    def __init__(self) -> None:
+        self._blocks = collections.defaultdict[int, list[PortUse]](list)
+
+    def add(self, uses: Iterable[PortUse]) -> None:
+        for use in uses:
+            for block in _blocks(use.port):
+                self._blocks[block].append(use)
+
+    def uses_of(self, port: Published) -> list[PortUse]:
+        near = dict.fromkeys(use for block in _blocks(port) for use in self._blocks.get(block, ()))
+        return [use for use in near if port.common_ports(use.port)]
+
+
+def _blocks(port: Published) -> range:
+    return range(port.outside[0] // BLOCK_PORTS, port.outside[-1] // BLOCK_PORTS + 1)
+
+
 class StoredPorts:
     """The ports of all allocations. It caches, and is valid while these records stay the same."""
 
@@ -86,10 +110,9 @@ class StoredPorts:
 
     def _overlaps(self, name: str, node: str) -> list[tuple[PortUse, PortUse]]:
         """The wanted ports of a program, each with another program's use of it on this node."""
-        there = self._by_node[node]
         pairs = []
         for own in self.wanted(name):
-            same = [each for each in there if own.port.common_ports(each.port)]
+            same = self._by_node[node].uses_of(own.port)
             since = max((each.ended_wall for each in same if each.name == name), default=-math.inf)
             others = (each for each in same if each.name != name)
             # Two services that ended at the same time must not block each other.
@@ -97,10 +120,10 @@ class StoredPorts:
         return pairs
 
     @functools.cached_property
-    def _by_node(self) -> Mapping[str, list[PortUse]]:
-        uses = collections.defaultdict[str, list[PortUse]](list)
+    def _by_node(self) -> Mapping[str, _Index]:
+        uses = collections.defaultdict[str, _Index](_Index)
         for (name, _), entry in self._stored.allocations.items():
-            uses[entry.record.node] += self._of_allocation(name, entry.record)
+            uses[entry.record.node].add(self._of_allocation(name, entry.record))
         return uses
 
     def _of_allocation(self, name: str, allocation: Allocation) -> Iterator[PortUse]:
@@ -135,26 +158,29 @@ class PortUsage:
         self, stored: StoredPorts | None = None, targets: Mapping[InstanceKey, str] = {}
     ) -> None:
         self._stored = stored or StoredPorts(StoredPrograms())
-        self.targets = dict(targets)
+        self.targets: dict[InstanceKey, str] = {}
         """The nodes to which instances with ports are on their way."""
+        self._reserved = collections.defaultdict[str, _Index](_Index)
+        for instance, node in targets.items():
+            self.reserve(instance, node)
 
     def reserve(self, instance: InstanceKey, node: str) -> None:
-        """Keep the ports of this node for an instance."""
-        if self._stored.wanted(instance[0]):
+        """Keep the ports of this node for an instance. An earlier target of it is free again in the
+        next decision."""
+        if wanted := self._stored.wanted(instance[0]):
+            self._reserved[node].add(wanted)
             self.targets[instance] = node
 
     def conflict(self, name: str, node: str) -> PortConflict:
         """What the newest version of a program would meet on this node."""
-        wanted = self._stored.wanted
-        if not wanted(name):
+        wanted = self._stored.wanted(name)
+        if not wanted:
             return PortConflict()
-        coming = (other for (other, _), to in self.targets.items() if to == node and other != name)
         pairs = self._stored.overlaps(name, node) + [
             (own, use)
-            for other in coming
-            for use in wanted(other)
-            for own in wanted(name)
-            if own.port.common_ports(use.port)
+            for own in wanted
+            for use in self._reserved[node].uses_of(own.port)
+            if use.name != name
         ]
         certain = [(own, use) for own, use in pairs if own.excludes(use)]
         if not certain:

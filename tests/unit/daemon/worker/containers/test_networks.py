@@ -27,6 +27,11 @@ def test_each_container_has_a_fixed_address_and_a_command_has_none() -> None:
     ]
 
 
+def test_a_member_with_its_own_network_does_not_join() -> None:
+    member = Task(name="agent", container=Container(image="agent", network="host"))
+    assert member_options(Task(members=(member,)), "net", SUBNET) == [()]
+
+
 def test_a_subnet_may_be_too_small() -> None:
     with pytest.raises(CannotStart, match="too few addresses for 2 members"):
         member_options(Task(members=(DB, DB)), "net", IPv4Network("10.89.1.0/30"))
