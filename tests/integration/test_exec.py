@@ -86,7 +86,7 @@ def test_the_event_has_no_arguments(node):
     ("line", "code", "text"),
     [
         ("bank", 5, "no program"),
-        ("shop/db", 1, "has no members"),
+        ("shop/db", 5, "has no member"),
         ("shop --instance 3", 5, "no instance 3"),
         ("shop --user daemon", 1, "--user is for containers"),
         ("shop --json", 2, "no --json"),

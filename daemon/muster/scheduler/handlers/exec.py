@@ -22,6 +22,7 @@ from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.exec import ExecItem, ExecParams, ExecSendParams
 from muster_protocol.errors import OutcomeUnknown, Refused
 from muster_protocol.programs.exchange import Phase
+from muster_protocol.programs.members import find_member
 from muster_protocol.programs.releases import exceeding
 from muster_protocol.scheduler.overview import InstanceView, Overview
 from muster_protocol.scheduler.stored import no_program
@@ -161,6 +162,8 @@ def _candidates(overview: Overview, params: ExecParams) -> list[InstanceView]:
     name = params.name
     if name not in overview.programs:
         raise no_program(name)
+    if params.member:
+        find_member(name, overview.programs[name].task, params.member)
     named = [
         each for each in overview.instances if each.name == name and params.slot in ("", each.slot)
     ]

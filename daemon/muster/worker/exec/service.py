@@ -142,13 +142,11 @@ def _member_of(instance: OrderedInstance, name: str) -> OrderedInstance:
     """The member `name` of a group, or an instance that is no group. Errors: CannotStart."""
     program = instance.run.name
     names = instance.run.task.member_names
-    if not names:
-        if name:
-            raise CannotStart(f"{program} has no members: muster exec {program}")
+    if not (names or name):
         return instance
     if not name and len(names) == 1:
         name = names[0]
-    if name not in names:
+    if not name:
         choices = ", ".join(f"{program}/{each}" for each in names)
         raise CannotStart(f"name a member of {program}: {choices}")
     for member in instance.running.members if isinstance(instance.running, Group) else ():
