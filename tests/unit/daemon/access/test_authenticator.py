@@ -46,12 +46,13 @@ ROLES = ["view", "use", "deploy", "admin"]
 # result is filtered. "named": for the name in the request. "all": only without a pattern.
 NEEDS = {
     ("view", "any"): """whoami status members version partition raft topology upgrade events alerts
-        programs.balance programs.names""",
+        programs.balance programs.names routes.list""",
     ("view", "named"): """programs.list programs.explain programs.history programs.moves
         programs.data volumes.snapshots""",
     ("view", "all"): """info agents discovery keys votes debug.metrics hosts.fences health
         health.history health.performance""",
-    ("use", "any"): "leases.open leases.renew leases.end queues.vouch signals.tail",
+    ("use", "any"): """leases.open leases.renew leases.end queues.vouch signals.tail
+        ingress.backends ingress.report""",
     ("use", "named"): """kv.get kv.put kv.delete kv.list kv.watch kv.transact kv.delete-prefix
         leases.put locks.take locks.give locks.list shared shared.read shared.put shared.remove
         shared.count shared.rivals programs.call programs.agents programs.state programs.entries
@@ -59,7 +60,7 @@ NEEDS = {
     ("deploy", "named"): """programs.put programs.start programs.restart programs.rollback
         programs.logs programs.output programs.sync programs.trace programs.export""",
     ("deploy", "all"): """programs.stop programs.move programs.reset programs.verify programs.use
-        programs.remove programs.hold volumes.export volumes.hosts""",
+        programs.remove programs.hold volumes.export volumes.hosts exec.start exec.send""",
     ("admin", "all"): """join leave forget safe-to-stop upgrade.finish doctor agents.unpark
         agents.call bootstrap.reset config config.reload monitor debug.flight alerts.test
         alerts.silence backup.store backup.shared backup.origin volumes.import volumes.piece
@@ -196,6 +197,8 @@ async def cluster(tmp_path, nursery):
 
 
 SAMPLES = {
+    "argv": [b"sh"],
+    "message": [3],
     "call": "0" * 16,
     "lease": "0" * 32,
     "addresses": ["web2"],
@@ -203,7 +206,7 @@ SAMPLES = {
     "parts": {"a": "b"},
     "role": "view",
     "signs": ["cpu"],
-    **{field: {} for field in ("sealed", "secrets", "states", "entries")},
+    **{field: {} for field in ("sealed", "secrets", "states", "entries", "report")},
 }
 
 

@@ -62,6 +62,7 @@ class Talk:
             serve_volume=self.give_data,
             serve_archive=self.give_data,
             serve_code=self.give_data,
+            serve_exec=self.give_data,
         )
         nursery.start_soon(self.server.run, listener)
 
