@@ -114,7 +114,9 @@ def test_a_route_reaches_only_its_site_and_no_write_is_repeated(make_cluster, tm
     assert "--replace" in sites.enable("--internal", "*", code=8)
     sites.context.load_verify_locations(chain)
 
-    headers = sites.request("shop.test", **{"X-Forwarded-For": "192.0.2.9"})["headers"]
+    forged = "X-Forwarded-For", "X_Forwarded_For", "X-Real-IP", "Forwarded"
+    headers = sites.request("shop.test", **dict.fromkeys(forged, "192.0.2.9"))["headers"]
+    assert "192.0.2.9" not in str(headers)
     assert (headers["host"], headers["x-forwarded-proto"]) == ("shop.test", "https")
     assert headers["x-forwarded-for"].startswith("127.")
     assert sites.request("shop.test", Host="SHOP.test.:443", Cookie="x" * 30_000)["site"] == "shop"
@@ -128,8 +130,18 @@ def test_a_route_reaches_only_its_site_and_no_write_is_repeated(make_cluster, tm
         sites.request("shop.test")  # this leaves an idle connection, which invites a retry
         assert sites.request("shop.test", "POST", path, body, **more) == 502
     assert sites.ledger.read_text().split()[1::2] == list(drops)
+    with ThreadPoolExecutor(20) as pool:  # this leaves many idle connections
+        list(pool.map(sites.request, ["shop.test"] * 200))
+    assert sites.request("shop.test", path="/drop4") == 502
+    assert sites.ledger.read_text().count("/drop4") <= 2
+    assert "/drop" not in sites.muster("logs", "ingress")
 
     sites.trust_ingress()
+    before = sites.serial("wrong.test")
+    for name in ("wrong.test.crt", "intermediate.crt"):
+        next(sites.cluster.nodes[0].data_below.rglob(name)).write_text("")
+    sites.muster("restart", "ingress")
+    assert sites.serial("wrong.test") != before
     with pytest.raises(ssl.SSLError):
         sites.connect("unknown.test")
     assert sites.request("wrong.test") == 503

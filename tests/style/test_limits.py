@@ -182,6 +182,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "name of a lock": [leases.LOCK_BYTES_MAX],
     },
     "Programs": {
+        "commands of `muster exec` on one host": [daemon("worker.exec.service:SESSIONS_MAX")],
         "programs in a cluster": [protocol("programs.records:PROGRAMS_MAX")],
         "instances of a program": [protocol("programs.records:REPLICAS_MAX")],
         "declaration with its configuration files and secrets": [

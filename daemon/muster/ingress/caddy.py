@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from muster.ingress.haproxy import TRAFFIC_SOCKET
+from muster.ingress.haproxy import REQUEST_ID, TRAFFIC_SOCKET
 from muster_protocol.programs.ingress import Settings
 from muster_protocol.types import Address
 
@@ -23,6 +23,13 @@ WILDCARD_LABELS_MAX: Final = 8
 
 GRACE_PERIOD: Final = "1s"
 """The time for running requests when the ingress stops. New connections fail meanwhile."""
+
+LOG_ENCODER: Final = {
+    "format": "filter",
+    "wrap": {"format": "json"},
+    "fields": {f"request>{field}": {"filter": "delete"} for field in ("headers", "uri")},
+}
+"""Caddy logs each failed request, and these fields may hold a visitor's credentials."""
 
 REPLAYED_HEADERS: Final = ("Idempotency-Key", "X-Idempotency-Key")
 """Go repeats even a POST with one of these if a reused connection closes without a response."""
@@ -40,6 +47,7 @@ def configuration(
     files = [{"certificate": str(path), "key": str(path)} for path in certificates]
     return {
         "admin": {"disabled": True, "config": {"persist": False}},
+        "logging": {"logs": {"default": {"encoder": LOG_ENCODER}}},
         "storage": {"module": "file_system", "root": str(storage)},
         "apps": {
             "http": {
@@ -92,6 +100,7 @@ def _proxy(keep_alive: Json) -> Json:
     return {
         "handler": "reverse_proxy",
         "upstreams": [{"dial": f"unix/{TRAFFIC_SOCKET}"}],
+        "headers": {"request": {"set": {REQUEST_ID: ["{http.request.uuid}"]}}},
         "transport": {"protocol": "http", "keep_alive": keep_alive, "compression": False},
     }
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 import math
 import os
 import resource
-import shutil
 import signal
 import socket
 import subprocess
@@ -29,7 +28,7 @@ import trio
 
 from muster.base.world import BootClock
 from muster.client.aio import AsyncClient, connect
-from muster.ingress import caddy, haproxy
+from muster.ingress import caddy, haproxy, storage
 from muster.ingress.probes import Probes
 from muster_protocol.control.routes import BackendsResult
 from muster_protocol.errors import LocalError, MusterError, first_of
@@ -41,7 +40,7 @@ START_POLL_INTERVAL_S: Final = 0.02
 REPORT_INTERVAL_S: Final = 1.0
 
 IN_MEMORY: Final = "/dev/shm"  # noqa: S108 (for `tempfile`)
-"""The ingress has to start on a full disk, too."""
+"""In /tmp, a periodic clean-up could delete its sockets."""
 
 CONNECTIONS_MAX: Final = 60_000
 SPARE_FILES: Final = 400
@@ -111,8 +110,7 @@ class Controller:
         return process
 
     def _prepare_caddy(self, ask_port: int) -> None:
-        if (locks := self._storage / "locks").exists():  # a snapshot may have caught an order
-            shutil.rmtree(locks)
+        storage.repair_all(self._storage)
         secrets = os.environ.get("MUSTER_SECRETS")
         acme_root = self._files / ACME_ROOT_FILE
         config = caddy.configuration(

@@ -9,8 +9,9 @@ that a backend may have seen. All servers are declared as backups, because with 
 HAProxy would use up its retries without any delay.
 
 **Reads and writes** have a backend each. Reads share idle connections, and Caddy repeats one if its
-connection turns out to be dead. All other requests get a new connection, which shows that the
-backend is still there before the first byte is sent.
+connection closes without a response. It would do so once for each idle connection, so HAProxy
+counts the attempts, and allows two. The second one and all other requests get a new connection,
+which shows that the backend is still there before the first byte is sent.
 """
 
 from __future__ import annotations
@@ -32,6 +33,9 @@ from muster_protocol.types import Address
 TRAFFIC_SOCKET: Final = "traffic.sock"
 API_SOCKET: Final = "haproxy.sock"
 MAP_FILE: Final = "routes.map"
+
+REQUEST_ID: Final = "X-Muster-Request"
+"""Caddy sets this header, and backends do not get it."""
 
 SLOTS: Final = ROUTES_MAX + 24
 KINDS: Final = {"reads": "pool-max-conn 256 pool-purge-delay 5s", "writes": "pool-max-conn 0"}
@@ -76,13 +80,26 @@ frontend names from common
 
 frontend traffic from common
     bind unix@{traffic} mode 600
+    # Caddy has checked the request, but leaves UTF-8 in its query.
+    option accept-invalid-http-request
+    stick-table type string len 36 size 100k expire 10m store http_req_cnt
     http-request set-var(txn.slot) req.fhdr(host),field(1,:),rtrim(.),lower,map({map})
     acl is_routed var(txn.slot) -m found
     acl is_stopped var(txn.slot) -m str stopped
     acl is_read method GET HEAD OPTIONS
+    acl has_body req.hdr(content-length) -m found
+    acl has_body req.hdr(transfer-encoding) -m found
     http-request return status 404 {plain} "There is no such site.\\n" unless is_routed
     http-request return status 503 {plain} "This site is stopped.\\n" if is_stopped
-    use_backend reads%[var(txn.slot)] if is_read
+    http-request track-sc0 req.fhdr({request_id})
+    http-request return status 502 if {{ sc_http_req_cnt(0) gt 2 }}
+    http-request del-header {request_id}
+    # Applications believe these headers. In a tunnel for h2c, the client could write any.
+    http-request set-header x-real-ip %[req.hdr(x-forwarded-for)]
+    http-request del-header forwarded
+    http-request del-header ^x(_forwarded.|-forwarded_|_real.ip|-real_ip) -m reg
+    http-request del-header upgrade if {{ req.hdr(upgrade) -i h2c }}
+    use_backend reads%[var(txn.slot)] if is_read !has_body {{ sc_http_req_cnt(0) eq 1 }}
     use_backend writes%[var(txn.slot)]
 """
 
@@ -106,6 +123,7 @@ def configuration(*, wait_s: float, ask_descriptor: int, closed_port: int, conne
         api=API_SOCKET,
         traffic=TRAFFIC_SOCKET,
         map=MAP_FILE,
+        request_id=REQUEST_ID,
         ask=ask_descriptor,
         connect_s=CONNECT_TIMEOUT_S,
         retries=math.ceil(wait_s),

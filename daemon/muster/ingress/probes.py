@@ -20,6 +20,7 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from muster.base.world import Clock
+from muster.ingress.storage import AUTHORITY, repair_name
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.control.routes import BackendRow, RouteRow
 from muster_protocol.programs.ingress import IngressReport, NameReport, Settings
@@ -99,7 +100,7 @@ class Probes:
 
     def report(self) -> IngressReport:
         """Errors: OSError."""
-        root = self._storage / "pki/authorities/local/root.crt"
+        root = self._storage / AUTHORITY / "root.crt"
         names = {name: state.report for name, state in self._names.items()}
         return IngressReport(names=names, root=root.read_text(encoding="ascii"))
 
@@ -133,6 +134,8 @@ class Probes:
 
     async def _probe_certificate(self, name: str, state: _Name) -> None:
         async with self._handshakes:
+            if state.failures:
+                await trio.to_thread.run_sync(self._repair, name, state)
             certificate = await self._handshake(name)
         state.is_probed = True
         if certificate is None:
@@ -148,6 +151,12 @@ class Probes:
         state.failures = 0
         interval_s = min(HANDSHAKE_INTERVAL_S_MAX, (expires - issued) / HANDSHAKES_PER_VALIDITY)
         state.handshake_at = self._clock.now() + interval_s
+
+    def _repair(self, name: str, state: _Name) -> None:
+        try:
+            repair_name(self._storage, name)
+        except OSError as error:
+            state.report = replace(state.report, error=f"cannot check its files: {error.strerror}")
 
     async def _handshake(self, name: str) -> x509.Certificate | None:
         """None if it fails. Caddy's log then has the reason."""

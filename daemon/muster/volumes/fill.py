@@ -8,21 +8,17 @@ synced, and then renamed. So after a crash, the folder has all files or none.
 
 from __future__ import annotations
 
-import errno
 import os
 import subprocess
 import sys
 from pathlib import Path, PurePosixPath
-from typing import Final
 
 from muster.volumes import folders
 from muster.volumes.engines import stored
+from muster.volumes.image_paths import resolve
 from muster.volumes.messages import Begin, reason
 from muster.volumes.metadata import VolumeMetadata
 from muster_protocol.errors import LocalError
-
-LINKS_MAX: Final = 40
-"""Links in one path, as the kernel allows."""
 
 
 def fill(directory: Path, folder: str, root: Path, path: str, below: str = "") -> None:
@@ -45,29 +41,6 @@ def fill(directory: Path, folder: str, root: Path, path: str, below: str = "") -
         with folders.opened(target, PurePosixPath()) as top:
             os.rename(copy, folder, dst_dir_fd=top)  # this replaces only an empty directory
             os.fsync(top)
-
-
-def resolve(root: Path, path: str) -> Path:
-    """A path of the image, without links. No link leads out of `root`. Errors: OSError."""
-    done: list[str] = []
-    pending = path.split("/")
-    links = 0
-    while pending:
-        name = pending.pop(0)
-        here = root.joinpath(*done, name)
-        if name in ("", "."):
-            continue
-        if name == "..":
-            done = done[:-1]
-        elif not here.is_symlink():
-            done.append(name)
-        elif (links := links + 1) > LINKS_MAX:
-            raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), path)
-        else:
-            target = str(here.readlink())
-            done = [] if target.startswith("/") else done
-            pending = [*target.split("/"), *pending]
-    return root.joinpath(*done)
 
 
 def _run(*argv: str | Path) -> None:

@@ -16,6 +16,7 @@ from muster_protocol.errors import UsageError
 from muster_protocol.programs import ingress
 from muster_protocol.programs.options import ROWS
 from muster_protocol.programs.records import START_GRACE_S, DataRules, Program, Task, record_bytes
+from muster_protocol.programs.routes import routed_ports
 from muster_protocol.programs.rules.containers import normalized
 from muster_protocol.programs.rules.paths import CONTROL_CHARACTER, mounts_of, overlap
 from muster_protocol.programs.rules.programs import DECLARATION_BYTES_MAX, why_never
@@ -197,6 +198,7 @@ def changed(
             "under another name, or remove it first"
         )
     is_alike = before.is_wanted and not (restart or has_new_files)
+    is_alike &= routed_ports(wanted) == routed_ports(before)
     must_restart = wanted.task != before.task or not is_alike
     is_alike &= may_go_on and not wanted.task.once
     is_alike &= replace(wanted.task, health=before.task.health) == before.task

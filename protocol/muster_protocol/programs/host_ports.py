@@ -8,7 +8,7 @@ from typing import Final
 from muster_protocol.programs.ingress import is_ingress, settings_of
 from muster_protocol.programs.ports import Published, published
 from muster_protocol.programs.records import Program, Task
-from muster_protocol.programs.routes import assigned_port
+from muster_protocol.programs.routes import routed_ports
 from muster_protocol.types import Address, parse_interface
 
 PORTS_SINCE: Final = 6
@@ -17,8 +17,7 @@ PORTS_SINCE: Final = 6
 
 def claimed_ports(program: Program) -> tuple[str, ...]:
     """The ports that each instance certainly binds. No other program on its host can have them."""
-    routed = dict.fromkeys(assigned_port(program, each) or each.port for each in program.routes)
-    own = (*(f"{port}:{port}" for port in routed), *_ingress_ports(program.task))
+    own = (*(f"{port}:{port}" for port in routed_ports(program)), *_ingress_ports(program.task))
     return (*published_ports(program.task), *own)
 
 

@@ -16,6 +16,7 @@ import msgspec
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import (
+    INGRESS_COMMAND,
     ConfigFile,
     DataRules,
     Health,
@@ -30,9 +31,6 @@ from muster_protocol.programs.rules.routes import why_no_host_name
 from muster_protocol.types import MAIL_ADDRESS, Address
 
 NAME: Final = "ingress"
-COMMAND: Final = ("muster-ingress",)
-"""Each worker replaces this with the module of its own installation."""
-
 USER: Final = "muster-ingress"
 VOLUME: Final = "/var/lib/muster-ingress"
 SETTINGS_FILE: Final = "ingress.json"
@@ -92,7 +90,7 @@ REPORTS: Final[Decoder[IngressReport]] = Decoder(IngressReport)
 
 
 def is_ingress(task: Task) -> bool:
-    return task.command == COMMAND and task.container is None
+    return task.command == INGRESS_COMMAND and task.container is None
 
 
 def settings_of(task: Task) -> Settings:
@@ -155,7 +153,7 @@ def declaration(
     """The program of `muster ingress enable`."""
     files = {SETTINGS_FILE: msgspec.json.encode(settings), ACME_ROOT_FILE: acme_root}
     task = Task(
-        command=COMMAND,
+        command=INGRESS_COMMAND,
         user=user,
         directory="/",
         address=address,

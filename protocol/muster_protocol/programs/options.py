@@ -14,9 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from muster_protocol.programs import records
-from muster_protocol.programs.ingress import is_ingress
 from muster_protocol.programs.records import Program, Task
-from muster_protocol.programs.routes import ROUTES_SINCE
 
 DEFAULTS: Final[Mapping[str, records.Record]] = {
     "program": Program(task=Task()),
@@ -31,6 +29,8 @@ DEFAULTS: Final[Mapping[str, records.Record]] = {
 
 GROUPS_SINCE: Final = 3
 """The cluster version that added groups, keyed agents, held schedules and `alike_since`."""
+
+ROUTES_SINCE: Final = 6
 
 STACKS_SINCE: Final = 5
 """The cluster version that added the options for Compose stacks, and dependencies."""
@@ -369,7 +369,7 @@ def needed_versions(program: Program) -> dict[int, str]:
         needed.setdefault(MEMBERS_SINCE, "a member's `secret`")
     if _mixes_networks(task):
         needed.setdefault(MEMBERS_SINCE, "a member outside its group's `network`")
-    if is_ingress(task):
+    if task.command == records.INGRESS_COMMAND:
         needed.setdefault(ROUTES_SINCE, "the ingress")
     return needed
 
@@ -383,6 +383,8 @@ def is_too_new(program: Program, worker_version: int) -> bool:
     """Whether a worker would drop an option that was added after `STACKS_SINCE`."""
     task = program.task
     if worker_version < MEMBERS_SINCE and (task.has_member_secrets or _mixes_networks(task)):
+        return True
+    if program.task.command == records.INGRESS_COMMAND and worker_version < ROUTES_SINCE:
         return True
     return any(option.since > worker_version for option in _in_use(program, _AFTER_STACKS))
 

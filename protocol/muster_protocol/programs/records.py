@@ -99,6 +99,9 @@ PROGRAMS_MAX: Final = 1_000
 
 REPLICAS_MAX: Final = 100
 
+INGRESS_COMMAND: Final = ("muster-ingress",)
+"""Each worker replaces this with the module of its own installation."""
+
 GPU: Final = "gpu"
 GPUS_MAX: Final = 64
 """GPUs of one host. Each renewal lists them. Eight cards with seven MIG instances each are 56."""

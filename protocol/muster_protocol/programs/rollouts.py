@@ -36,6 +36,7 @@ from muster_protocol.programs.records import (
     Wall,
 )
 from muster_protocol.programs.released_reasons import OF_END, received
+from muster_protocol.programs.routes import routed_ports
 from muster_protocol.programs.rules.storage import with_storage_of
 from muster_protocol.types import UInt
 
@@ -138,8 +139,9 @@ def has_check(task: Task) -> bool:
 
 
 def has_same_code(one: Program, other: Program) -> bool:
-    """Whether the instances of two declarations run the same, with the same secrets."""
-    return one.task == other.task and one.secrets_id == other.secrets_id
+    """Whether the instances of two declarations run the same, with the same secrets and ports."""
+    has_same_ports = routed_ports(one) == routed_ports(other)
+    return one.task == other.task and one.secrets_id == other.secrets_id and has_same_ports
 
 
 def has_same_hosts(one: Program, other: Program) -> bool:

@@ -17,8 +17,6 @@ from muster_protocol.errors import UsageError
 from muster_protocol.programs.ports import published
 from muster_protocol.programs.records import Program, Route, Task
 
-ROUTES_SINCE: Final = 6
-
 ROUTES_MAX: Final = 1_000
 """Routes in one cluster. HAProxy cannot add a backend without a reload, so it starts with all."""
 
@@ -45,6 +43,11 @@ def assigned_port(program: Program, route: Route) -> int:
     return dict(container.routed).get(route.port, 0) if container is not None else 0
 
 
+def routed_ports(program: Program) -> list[int]:
+    """The host ports of its routes. They belong to the version, since placement reserves them."""
+    return sorted({assigned_port(program, route) or route.port for route in program.routes})
+
+
 def check_names(
     program: Program, before: Program | None, others: Iterable[tuple[str, Program]]
 ) -> None:
@@ -54,7 +57,8 @@ def check_names(
     new = [route.name for route in program.routes if route.name not in kept]
     for name in new:
         if name in owners:
-            raise UsageError(f"{name} is already routed to {owners[name]}: remove it there first")
+            advice = "remove it there, and wait until that version is healthy"
+            raise UsageError(f"{name} is already routed to {owners[name]}: {advice}")
     if new and len(owners) + len(program.routes) > ROUTES_MAX:
         raise UsageError(f"a cluster has at most {ROUTES_MAX} routes: remove some first")
 

@@ -17,7 +17,12 @@ from msgspec.structs import replace
 from muster_protocol.programs.exchange import MemberPhase, Phase
 from muster_protocol.programs.members import outdated_members
 from muster_protocol.programs.records import Program, Route
-from muster_protocol.programs.routes import TABLE_LEASE_S, assigned_port, declared_ports
+from muster_protocol.programs.routes import (
+    TABLE_LEASE_S,
+    assigned_port,
+    declared_ports,
+    routed_ports,
+)
 from muster_protocol.scheduler.overview import InstanceView, RouteView
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.types import NodeId
@@ -49,14 +54,16 @@ def route_views(
     for name, program in programs.items():
         for route in program.routes:
             is_contested = claims[route.name] > 1
-            candidates = held[name] if program.is_wanted and not is_contested else ()
+            port = assigned_port(program, route)
+            candidates = []
+            if program.is_wanted and not is_contested:
+                candidates = [each for each in held[name] if _has_port(each, port or route.port)]
             serving = (
                 each
                 for each in candidates
                 if _serves(program, each, route, replaced.get(each.epoch, ()))
                 or (each.state is None and each.allocation.session in unheard)
             )
-            port = assigned_port(program, route)
             views.append(
                 RouteView(
                     route=route,
@@ -69,6 +76,11 @@ def route_views(
                 )
             )
     return tuple(sorted(views, key=lambda view: view.route.name))
+
+
+def _has_port(instance: InstanceView, port: int) -> bool:
+    """On the host of an earlier version's instance, another program may have this port."""
+    return f"{port}:{port}" in instance.allocation.ports
 
 
 def _serves(
@@ -98,5 +110,5 @@ def start_delay_s(stored: StoredPrograms, instance: InstanceKey) -> float:
         return TABLE_LEASE_S
     ports = frozenset(declared_ports(program))
     others = (entry.record for other, entry in stored.programs.items() if other != name)
-    routed = (assigned_port(other, each) or each.port for other in others for each in other.routes)
+    routed = (port for other in others for port in routed_ports(other))
     return TABLE_LEASE_S if ports and not ports.isdisjoint(routed) else 0.0

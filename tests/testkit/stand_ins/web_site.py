@@ -20,6 +20,9 @@ class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def do_GET(self):
+        if self.path.startswith("/drop"):
+            self.do_POST()
+            return
         if self.path != "/echo":
             self.reply(headers=dict(self.headers))
             return
@@ -29,7 +32,7 @@ class Handler(BaseHTTPRequestHandler):
             self.wfile.write(line)
 
     def do_POST(self):
-        body = self.rfile.read(int(self.headers["Content-Length"]))
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         with busy:
             with open(LEDGER, "a") as ledger:
                 ledger.write(f"{NAME} {self.path}\n")

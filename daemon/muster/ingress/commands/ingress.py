@@ -8,10 +8,11 @@ from muster.control.cli.context import Command, Context, Exit
 from muster.control.cli.parser import Misused, Parser, Verbs, seconds
 from muster.scheduler.commands.option_values import names, port_number
 from muster_protocol.errors import UsageError
-from muster_protocol.programs import ingress
 
 if TYPE_CHECKING:
     import argparse
+
+    from muster_protocol.programs.ingress import Settings
 
 EXAMPLES = """
 muster ingress enable --address 192.0.2.80/24 --email ops@example.org   # Let's Encrypt
@@ -50,8 +51,8 @@ def _arguments(parser: Parser) -> None:
         "wait": ("T", "how long a request waits for a backend (default: 2m)", {"type": seconds}),
         "http-port": ("PORT", "port for HTTP (default: 80)", {"type": port_number}),
         "https-port": ("PORT", "port for HTTPS (default: 443)", {"type": port_number}),
-        "user": ("U", f"run as this user (default: {ingress.USER})", {}),
-        "data": ("DIR", f"volume for the certificates (default: {ingress.VOLUME})", {}),
+        "user": ("U", "run as this user (default: muster-ingress)", {}),
+        "data": ("DIR", "volume for the certificates (default: /var/lib/muster-ingress)", {}),
     }
     for key, (metavar, text, more) in options.items():
         enable.add_argument(f"--{key}", metavar=metavar, help=text, **more)
@@ -68,6 +69,7 @@ def _enable(args: argparse.Namespace, context: Context) -> int:
     from muster.client.errors import Conflict
     from muster.scheduler.commands import retries
     from muster.scheduler.commands.run import await_start
+    from muster_protocol.programs import ingress
 
     fields = _declared(args)
     context.require("programs.put")
@@ -87,6 +89,7 @@ def _enable(args: argparse.Namespace, context: Context) -> int:
 def _declared(args: argparse.Namespace) -> dict[str, Any]:
     """The parameters of `programs.put`. Errors: UsageError."""
     from muster.ingress.commands import pem_files
+    from muster_protocol.programs import ingress
 
     settings = _settings(args)
     chains = map(pem_files.chain_with_key, args.certificate or ())
@@ -102,7 +105,9 @@ def _declared(args: argparse.Namespace) -> dict[str, Any]:
     return {"name": ingress.NAME, "program": program, "secrets": secrets}
 
 
-def _settings(args: argparse.Namespace) -> ingress.Settings:
+def _settings(args: argparse.Namespace) -> Settings:
+    from muster_protocol.programs import ingress
+
     if bool(args.address) == bool(args.listen):
         hint = "muster ingress enable --address 192.0.2.80/24"
         raise Misused("name a floating IP with --address, or a fixed one with --listen", hint)

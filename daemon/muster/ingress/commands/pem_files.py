@@ -8,6 +8,7 @@ from typing import Final
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
     NoEncryption,
@@ -19,6 +20,7 @@ from muster.base.config.text_files import read_text
 from muster_protocol.errors import UsageError
 
 FILE_BYTES_MAX: Final = 64 * 1024
+CURVES: Final = ("secp256r1", "secp384r1", "secp521r1")
 
 
 def roots(file: str) -> bytes:
@@ -36,6 +38,9 @@ def chain_with_key(text: str) -> bytes:
         raise UsageError(f"{text}: the key has a passphrase: remove it with openssl pkey") from None
     except (ValueError, UnsupportedAlgorithm):
         raise UsageError(f"{text}: there is no private key: name both, as in CHAIN,KEY") from None
+    is_known_curve = isinstance(key, ec.EllipticCurvePrivateKey) and key.curve.name in CURVES
+    if not (is_known_curve or isinstance(key, rsa.RSAPrivateKey | ed25519.Ed25519PrivateKey)):
+        raise UsageError(f"{text}: Caddy needs a key for RSA, P-256, P-384, P-521 or Ed25519")
     if key.public_key() != chain[0].public_key():
         raise UsageError(f"{text}: the key does not belong to the first certificate")
     if chain[0].not_valid_after_utc < datetime.datetime.now(datetime.UTC):

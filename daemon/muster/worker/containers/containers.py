@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from muster.base.config.schema import WorkerSection
 from muster.base.linux import memfd_create
-from muster.volumes.fill import resolve
+from muster.volumes.image_paths import resolve
 from muster.worker.containers.image_checks import check_of_image
 from muster.worker.containers.image_lookups import ImageLookups
 from muster.worker.containers.mounts import (

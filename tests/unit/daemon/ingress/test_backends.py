@@ -75,6 +75,19 @@ def test_programs_with_one_port_part_and_wait_for_the_ingress(model):
     assert len({view.nodes for view in overview(model).routes}) == 2
 
 
+@pytest.mark.parametrize("command", ["serve", "serve new"])
+def test_a_route_with_a_new_port_never_leads_to_its_other_user(model, command):
+    put(model, "blog", {"command": "serve", "route": "blog.test:8001", "on": "h1"})
+    put(model, "shop", SHOP | {"prefer": "h1"})
+    model.run(15)
+    put(model, "shop", {"command": command, "route": "shop.test:8001", "prefer": "h1"})
+    for _ in range(100):
+        blog, shop = overview(model).routes
+        assert shop.nodes != blog.nodes
+        model.run(0.1)
+    assert shop.nodes
+
+
 def test_a_further_name_restarts_no_container(model):
     box = {"image": "localhost/box", "route": ["a.test:80"]}
     put(model, "shop", box)

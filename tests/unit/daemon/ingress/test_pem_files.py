@@ -29,7 +29,11 @@ def test_files_with_which_caddy_would_not_start_are_refused(tmp_path):
     locked = tmp_path / "locked.key"
     argv = ["openssl", "pkey", "-in", key, "-out", locked, "-aes128", "-passout", "pass:word"]
     subprocess.run(argv, check=True)
+    curve = tmp_path / "curve.key"
+    argv = ["openssl", "ecparam", "-genkey", "-noout", "-name", "brainpoolP256r1", "-out", curve]
+    subprocess.run(argv, check=True)
     for text, reason in {
+        f"{chain},{curve}": "Caddy needs a key",
         f"{chain}": "no private key",
         f"{key},{chain}": "no certificate",
         f"{chain},{other}": "does not belong",

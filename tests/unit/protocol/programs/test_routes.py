@@ -38,7 +38,7 @@ def test_a_malformed_name_is_refused_in_one_line(name):
         (routed(GROUP, member="c"), "no member"),
         (routed(Task(container=Container(image="box", network="none"))), "cannot reach"),
         (replace(routed(), routes=routed().routes * 2), "two routes"),
-        (Program(task=Task(command=ingress.COMMAND)), "muster ingress enable"),
+        (Program(task=Task(command=("muster-ingress",))), "muster ingress enable"),
     ],
 )
 def test_a_route_that_cannot_work_is_refused(program, reason):

@@ -1,0 +1,66 @@
+"""Repairs Caddy's storage.
+
+Caddy 2.6 overwrites its files in place, so a full disk, a power cut or a snapshot may leave half of
+one. It replaces a missing file, but never a damaged one. So such files are renamed to `*.damaged`.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+AUTHORITY: Final = "pki/authorities/local"
+
+
+def repair_all(storage: Path) -> None:
+    """Call this before Caddy starts. Errors: OSError."""
+    if (locks := storage / "locks").exists():
+        shutil.rmtree(locks)
+    if _repair(storage.glob(f"{AUTHORITY}/root.*"), count=2):  # all that it has signed is useless
+        _set_aside([*storage.glob(f"{AUTHORITY}/*"), *storage.glob("certificates/local/*/*")])
+    _repair(storage.glob(f"{AUTHORITY}/intermediate.*"), count=2)
+    repair_name(storage, "*")
+
+
+def repair_name(storage: Path, name: str) -> None:
+    """Repair the certificate of this name, and the ACME accounts. Errors: OSError."""
+    for folder in (*storage.glob(f"certificates/*/{name}"), *storage.glob("acme/*/users/*")):
+        _repair(folder.glob("*"))
+
+
+def _repair(paths: Iterable[Path], *, count: int = 0) -> bool:
+    """Set files aside that belong together, if one is damaged, or if there are fewer than `count`.
+    Returns whether it did."""
+    files = {path.suffix: path for path in paths if path.suffix != ".damaged"}
+    is_damaged = 0 < len(files) < count or not _fit_together(files)
+    if is_damaged:
+        _set_aside(files.values())
+    return is_damaged
+
+
+def _fit_together(files: dict[str, Path]) -> bool:
+    keys = []
+    try:
+        if ".json" in files:
+            json.loads(files[".json"].read_bytes())
+        if ".crt" in files:
+            keys.append(x509.load_pem_x509_certificates(files[".crt"].read_bytes())[0].public_key())
+        if ".key" in files:
+            keys.append(load_pem_private_key(files[".key"].read_bytes(), None).public_key())
+    except ValueError:
+        return False
+    return keys[:1] == keys[-1:]
+
+
+def _set_aside(files: Iterable[Path]) -> None:
+    for path in files:
+        if path.suffix != ".damaged":
+            path.rename(f"{path}.damaged")
+            sys.stderr.write(f"muster-ingress: {path} cannot be used, and will be replaced\n")
