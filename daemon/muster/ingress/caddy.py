@@ -42,8 +42,13 @@ def configuration(
     ask_port: int,
     certificates: Sequence[Path],
     acme_root: Path | None,
+    modules: Sequence[str],
 ) -> Json:
-    """`certificates`: files with a chain and its key."""
+    """`certificates`: files with a chain and its key. `modules`: those of the installed Caddy."""
+    endpoint = f"http://127.0.0.1:{ask_port}/"
+    on_demand: Json = {"ask": endpoint}
+    if "tls.permission.http" in modules:  # newer releases need this instead
+        on_demand = {"permission": {"module": "http", "endpoint": endpoint}}
     files = [{"certificate": str(path), "key": str(path)} for path in certificates]
     return {
         "admin": {"disabled": True, "config": {"persist": False}},
@@ -60,7 +65,7 @@ def configuration(
             "tls": {
                 "certificates": {"load_files": files},
                 "automation": {
-                    "on_demand": {"ask": f"http://127.0.0.1:{ask_port}/"},
+                    "on_demand": on_demand,
                     "policies": list(_policies(settings, acme_root)),
                 },
             },

@@ -100,7 +100,8 @@ class Controller:
             return int(ask.getsockname()[1])
 
     async def _start_caddy(self, ask_port: int) -> trio.Process:
-        await trio.to_thread.run_sync(self._prepare_caddy, ask_port)
+        listed = await trio.run_process(["caddy", "list-modules"], capture_stdout=True, check=False)
+        await trio.to_thread.run_sync(self._prepare_caddy, ask_port, listed.stdout.decode().split())
         homes = dict.fromkeys(("HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"), str(Path.cwd()))
         process = await self._start(
             "caddy", "run", "--config", "caddy.json", env=os.environ | homes, stderr=subprocess.PIPE
@@ -109,7 +110,7 @@ class Controller:
         self._nursery.start_soon(self._copy_log, process.stderr)
         return process
 
-    def _prepare_caddy(self, ask_port: int) -> None:
+    def _prepare_caddy(self, ask_port: int, modules: list[str]) -> None:
         storage.repair_all(self._storage)
         secrets = os.environ.get("MUSTER_SECRETS")
         acme_root = self._files / ACME_ROOT_FILE
@@ -117,6 +118,7 @@ class Controller:
             self._settings,
             storage=self._storage,
             ask_port=ask_port,
+            modules=modules,
             certificates=sorted(Path(secrets).iterdir()) if secrets else (),
             acme_root=acme_root if acme_root.exists() else None,
         )

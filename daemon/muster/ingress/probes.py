@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import shutil
 import ssl
 from collections.abc import Iterable
 from pathlib import Path
@@ -155,6 +156,8 @@ class Probes:
     def _repair(self, name: str, state: _Name) -> None:
         try:
             repair_name(self._storage, name)
+            if not shutil.disk_usage(self._storage).free:  # Caddy logs no error for this
+                state.report = replace(state.report, error="the disk of the ingress is full")
         except OSError as error:
             state.report = replace(state.report, error=f"cannot check its files: {error.strerror}")
 

@@ -46,7 +46,7 @@ def _repair(paths: Iterable[Path], *, count: int = 0) -> bool:
 
 
 def _fit_together(files: dict[str, Path]) -> bool:
-    keys = []
+    keys: list[object] = []
     try:
         if ".json" in files:
             json.loads(files[".json"].read_bytes())
