@@ -1,4 +1,4 @@
-"""200 routes: how fast a change takes effect, and the throughput beside a handwritten Caddyfile.
+"""Changes and throughput with 200 routes, beside a Caddyfile.
 
 Three nodes on loopback run the ingress, and 50 programs with four routes each. All lead to one
 nginx, which answers at once. The other side is a Caddy with the same 200 sites, each with a

@@ -152,6 +152,8 @@ def test_a_route_reaches_only_its_site_and_no_write_is_repeated(make_cluster, tm
     (tmp_path / "site.toml").write_text(sites.muster("export"))
     plan = json.loads(sites.muster("apply", tmp_path / "site.toml", "--json"))
     assert {step["outcome"] for step in plan["programs"]} == {"unchanged"}
+    (tmp_path / "shop.toml").write_text(sites.muster("export", "shop"))
+    assert "ingress" not in sites.muster("apply", tmp_path / "shop.toml", "--prune", "--yes")
     sites.muster("rm", "shop")
     wait_for(lambda: sites.request("shop.test") == 404, TIMEOUT_S, "the route stays")
 

@@ -182,7 +182,6 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "name of a lock": [leases.LOCK_BYTES_MAX],
     },
     "Programs": {
-        "commands of `muster exec` on one host": [daemon("worker.exec.service:SESSIONS_MAX")],
         "programs in a cluster": [protocol("programs.records:PROGRAMS_MAX")],
         "instances of a program": [protocol("programs.records:REPLICAS_MAX")],
         "declaration with its configuration files and secrets": [
@@ -241,6 +240,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             protocol("scheduler.rebalancing:PLAN_GAP_S"),
             protocol("scheduler.rebalancing:COOLDOWN_S"),
             protocol("scheduler.rebalancing:PLAN_INTERVAL_S")],
+        "commands of `muster exec` on one host": [daemon("worker.exec.service:SESSIONS_MAX")],
     },
     "Routes": {
         "routes in a cluster": [protocol("programs.routes:ROUTES_MAX")],

@@ -61,6 +61,7 @@ class Controller:
         self._probes = Probes(self._settings, self._storage, self._clock)
         self._has_routes = trio.Event()
         self._is_stopping = False
+        self._logged: dict[str, str] = {}
 
     async def run(self) -> None:
         """Run until SIGTERM. Errors, in groups: LocalError, OSError."""
@@ -161,13 +162,22 @@ class Controller:
             if lease.cancelled_caught:
                 await haproxy.send(list(self._slots.hold(now)))
                 _note("no leader lists the backends, so new requests wait")
+                self._logged = {}
                 valid_until = math.inf
             elif now < asked_at + TABLE_LEASE_S:
                 await haproxy.send(list(self._slots.follow(table, now)))
                 self._probes.follow(table.routes)
+                self._log_changes(table)
                 self._has_routes.set()
                 valid_until = asked_at + TABLE_LEASE_S
                 await self._clock.sleep_until(asked_at + POLL_INTERVAL_S)
+
+    def _log_changes(self, table: BackendsResult) -> None:
+        before = self._logged
+        self._logged = {row.name: ", ".join(b.node for b in row.backends) for row in table.routes}
+        for name, nodes in self._logged.items():
+            if nodes != before.get(name):
+                _note(f"{name} leads to {nodes}" if nodes else f"{name} has no backend")
 
     async def _ask_backends(self) -> tuple[BackendsResult, float]:
         """Retry until the leader answers. Also returns when that request was sent."""

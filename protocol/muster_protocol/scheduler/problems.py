@@ -404,9 +404,11 @@ def _of_lost_changes(
         text = f"{host} keeps changes of {name} that no other host has, "
         severity = Severity.WARNING
         if len(stranded) == 1 and (number := _rolled_back_on(overview, name, node, until)):
-            text = f"{host} keeps what the failed version {number} of {name} has written, "
+            text = f"{host} keeps what the failed version {number} of {name} wrote "
             severity = Severity.INFO  # the alert about the rollback has said so
         if node == origin.node and origin.base < origin.before:
+            if until < origin.wall:  # after a power cut, that host knows only when its run began
+                until = origin.until
             text += f"from {_local(origin.wall)} "
         text += f"until {_local(until)}: {path}"
         text += f" (the newest of {len(stranded)}: muster data {name})" if len(stranded) > 1 else ""

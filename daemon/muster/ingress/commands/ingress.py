@@ -83,7 +83,10 @@ def _enable(args: argparse.Namespace, context: Context) -> int:
         hint = "muster export ingress shows them; repeat those that you want, and add --replace"
         raise Conflict("the ingress has other options", hint)
     result = retries.put(context, replace=True, **fields)
-    return await_start(context, ingress.NAME, fields["program"].task, number=result.number)
+    code = await_start(context, ingress.NAME, fields["program"].task, number=result.number)
+    if before is None:
+        context.terminal.note("publish a program with --route NAME:PORT, or `route` in a file")
+    return code
 
 
 def _declared(args: argparse.Namespace) -> dict[str, Any]:

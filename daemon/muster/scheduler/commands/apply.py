@@ -262,12 +262,15 @@ def _plan(
     from muster_protocol.control.programs import ApplyResult
     from muster_protocol.programs.addresses import address_conflicts, check_address
     from muster_protocol.programs.declare import check_no_overlap
+    from muster_protocol.programs.ingress import is_ingress
     from muster_protocol.programs.routes import check_names
 
     listed = context.client.programs.list().programs
     running = {row.name: row.program for row in listed if row.program is not None}
     _check_count(args.file, len(running.keys() | wanted.keys()))
     others = [name for name in running if name not in wanted]
+    if _route_names(fields["program"] for fields in wanted.values()):  # these need the ingress
+        others = [name for name in others if not is_ingress(running[name].task)]
     removed = others if args.prune else []
     retained = [] if args.prune else others
     if removed:
@@ -287,7 +290,7 @@ def _plan(
             step = retries.put(context, replace=True, dry_run=True, **fields)
             is_new = step.outcome == "created"
             programs.append(replace(step, after=fields["program"]) if is_new else step)
-    after = {name: running[name] for name in retained}
+    after = {name: running[name] for name in running if name not in wanted and name not in removed}
     after |= {name: fields["program"] for name, fields in wanted.items()}
     for name in wanted:
         with faults.of(name):

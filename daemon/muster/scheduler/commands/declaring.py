@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from muster.agents.commands import packing
+from muster.control.cli.parser import Misused
 from muster.scheduler.commands.local_files import LocalFiles
 from muster.scheduler.commands.option_tables import from_table
 from muster.scheduler.commands.run_options import add_options, fields_of, given
@@ -275,7 +276,8 @@ def _read(file: str) -> bytes:
         with open(file, "rb") as handle:
             return handle.read(SECRET_BYTES_MAX + 1)
     except OSError as error:
-        raise UsageError(f"{file}: {error.strerror}") from error
+        hint = "if the cluster has this secret already: muster apply --keep-secrets"
+        raise Misused(f"{file}: {error.strerror}", hint) from error
 
 
 def _typed(name: str, context: Context) -> bytes:

@@ -210,7 +210,7 @@ class ProgramHandlers(LeaderHandlers):
                 raise Refused("conflict", reason)
             return after
 
-        await self._change("restart", params, caller, restart)
+        await self._change("restart", params, caller, restart, member=params.member)
         return DoneResult(message=f"{name}/{params.member} restarts")
 
     async def _allocations(self, name: str) -> list[Allocation]:
@@ -230,12 +230,13 @@ class ProgramHandlers(LeaderHandlers):
         params: p.ProgramParams,
         caller: Caller,
         change: Callable[[Program], Program],
+        **details: str,
     ) -> DoneResult:
         """Change a program's record, again if somebody else was faster. `command`: for the audit
         and the reply. Errors: Refused("not-found")."""
         name = params.name
         records = StoredRecords(self._node)
-        self._audit.command(caller, command, {"program": name})
+        self._audit.command(caller, command, {"program": name, **details})
         while True:
             revision, before = await _read(records, name)
             if before is None:

@@ -115,6 +115,7 @@ async def carrying(site: Site) -> AsyncIterator[None]:
         metrics=SimpleNamespace(complete=lambda renew: replace(renew, load=HostLoad(nearness=0.8))),
         renew_locally=lambda renew, send: site.taken.append(renew),
         data=site,
+        host_address="",
     )
     carrier = RenewalRelay(worker, link)
     async with trio.open_nursery() as nursery:

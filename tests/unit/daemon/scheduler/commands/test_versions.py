@@ -242,7 +242,7 @@ def test_differences_name_secrets_whose_contents_have_changed() -> None:
 
 def test_each_field_of_a_container_is_a_difference() -> None:
     others = {str: "x", bool: True, int: 7, tuple: ("x",), type(None): ("x",)}
-    for field in (each for each in fields(Container) if each.name != "resolve"):
+    for field in (each for each in fields(Container) if each.name not in ("resolve", "routed")):
         value = others[type(getattr(SEVEN.task.container, field.name))]
         changed = replace(SEVEN.task.container, **{field.name: value})
         after = replace(SEVEN, task=replace(SEVEN.task, container=changed))
