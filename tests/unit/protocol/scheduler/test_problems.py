@@ -348,6 +348,9 @@ def test_a_host_that_returns_with_lost_changes_is_reported_before_they_are_set_a
     times = [f"{datetime.fromtimestamp(each):%Y-%m-%d %H:%M:%S}" for each in (since, NOON)]
     assert text.endswith(f"other host has, from {times[0]} until {times[1]}: /srv/wiki")
     assert of_data(here, DataView(hosts={n2: HostData("wiki", VolumeVersion(7, 5), NOON)})) == []
+    after_power_cut = DataView(hosts={n2: HostData("wiki", VolumeVersion(7, LIVE), since - 60)})
+    ((_, text, _),) = of_data(runs(node=HOST, origin=replace(origin, until=NOON)), after_power_cut)
+    assert f"from {times[0]} until {times[1]}" in text
 
 
 @pytest.mark.parametrize(
