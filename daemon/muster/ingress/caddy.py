@@ -21,6 +21,9 @@ PRIVATE_DOMAINS: Final = ("localhost", "*.localhost", "*.local", "*.internal", "
 
 WILDCARD_LABELS_MAX: Final = 8
 
+ENVIRONMENT: Final = {"GOGC": "400"}
+"""Caddy allocates a buffer for each request. With its small heap, Go would collect constantly."""
+
 GRACE_PERIOD: Final = "1s"
 """The time for running requests when the ingress stops. New connections fail meanwhile."""
 

@@ -104,8 +104,9 @@ class Controller:
         listed = await trio.run_process(["caddy", "list-modules"], capture_stdout=True, check=False)
         await trio.to_thread.run_sync(self._prepare_caddy, ask_port, listed.stdout.decode().split())
         homes = dict.fromkeys(("HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"), str(Path.cwd()))
+        environment = {**caddy.ENVIRONMENT, **os.environ, **homes}
         process = await self._start(
-            "caddy", "run", "--config", "caddy.json", env=os.environ | homes, stderr=subprocess.PIPE
+            "caddy", "run", "--config", "caddy.json", env=environment, stderr=subprocess.PIPE
         )
         assert process.stderr is not None
         self._nursery.start_soon(self._copy_log, process.stderr)
