@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from muster_protocol.health.cluster_health import most_severe_first
 from muster_protocol.health.problems import Problem
 from muster_protocol.programs.exchange import HostData, MemberPhase, Phase
+from muster_protocol.programs.ingress import is_ingress
 from muster_protocol.programs.reasons import FAILED_LOADS, LOADS, Code, code_of
 from muster_protocol.programs.records import DataRules, Fence, Origin, Program
 from muster_protocol.programs.schedule import next_run, run_due
@@ -398,7 +399,7 @@ def _of_lost_changes(
         )
         if is_lost(data.mark, origin.lost) or has_edits:
             stranded.append((data.wall, node, program.task.data))
-    if stranded:
+    if stranded and not is_ingress(program.task):  # it orders a lost certificate again
         until, node, path = max(stranded)
         host = names.get(node, node[:8])
         text = f"{host} keeps changes of {name} that no other host has, "

@@ -13,6 +13,7 @@ import msgspec
 from muster.health.page.collect import LOSS_SHOWN_S, PageView
 from muster_protocol.control.methods import EventItem
 from muster_protocol.control.programs import InstanceRow, ProgramRow
+from muster_protocol.programs.ingress import is_ingress
 from muster_protocol.programs.reasons import LOADS, Code, code_of
 from muster_protocol.programs.records import Task
 from muster_protocol.scheduler.progress_notes import reworded
@@ -96,9 +97,12 @@ def lost_period(event: EventItem) -> tuple[float, float] | None:
 
 
 def recent_losses(view: PageView) -> dict[tuple[str, float, float], EventItem]:
-    """The events that report lost writes, by program and period, the newest first."""
+    """The events that report lost writes, by program and period, the newest first. The ingress
+    is left out, because it orders a lost certificate again."""
+    harmless = [row.name for row in view.rows if row.program and is_ingress(row.program.task)]
     return {
         (event.subject, *period): event
         for event in view.events
+        if event.subject not in harmless
         if (period := lost_period(event)) and view.wall - event.wall <= LOSS_SHOWN_S
     }

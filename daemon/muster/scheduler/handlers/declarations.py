@@ -517,9 +517,14 @@ def _why_unprotected(versions: Versions, after: Program) -> str:
 
 def _why_unchecked(name: str, after: Program) -> str:
     """A note if a version with `on_failure` could hardly fail its trial."""
-    if after.on_failure != "rollback" or rollouts.has_check(after.task):
+    if after.on_failure != "rollback":
         return ""
-    return f"{name} has no health check, {rollouts.UNCHECKED}"
+    targets = routes.targets_of(after.task)
+    routed = {f"{name}/{route.member}": targets[route.member] for route in after.routes}
+    for target, task in {name: after.task, **routed}.items():
+        if not rollouts.has_check(task):
+            return f"{target} has no health check, {rollouts.UNCHECKED}"
+    return ""
 
 
 def _put_result(

@@ -95,6 +95,12 @@ def test_a_further_name_restarts_no_container(model):
     assert (result.changes, result.restarts) == (["routes"], False)
 
 
+def test_a_rollback_warns_if_only_the_database_has_a_check(model):
+    members = [{"name": "db", "command": "serve", "health": "5432"}, {"name": "app"} | SHOP]
+    note = put(model, "shop", {"members": members, "on-failure": "rollback"}).note
+    assert "shop/app has no health check" in note
+
+
 def test_a_limited_deploy_changes_the_tag_but_no_route(model):
     ci = replace(ME, rights=rights_of(["deploy:shop"]))
     box = {"image": "localhost/box:1", "route": "a.test:80"}

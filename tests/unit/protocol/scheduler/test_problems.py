@@ -269,10 +269,10 @@ WIKI: Final = replace(SERVICE, task=Task(command=("wiki",), data="/srv/wiki"), d
 NAMES: Final = {NodeId(HOST): "n1", NodeId("2" * 32): "n2"}
 
 
-def of_data(instance: InstanceView, view: DataView) -> list[tuple[str, str, str]]:
+def of_data(instance: InstanceView, view: DataView, program=WIKI) -> list[tuple[str, str, str]]:
     """The severity, the text and the advice of each problem."""
     overview = Overview(
-        is_leader=True, programs={"wiki": WIKI}, instances=(instance,), data={"wiki": view}
+        is_leader=True, programs={"wiki": program}, instances=(instance,), data={"wiki": view}
     )
     troubles = problems_of_programs(overview, wall=NOON, names=NAMES)
     return [(each.severity.value, each.text, each.next) for each in troubles]
@@ -333,6 +333,13 @@ def test_the_newest_lost_changes_are_reported_and_not_the_files_of_a_package() -
     assert severity == "warning"
     assert text.startswith("n2 keeps changes of wiki that no other host has, until 2027-01-15 ")
     assert text.endswith(": /srv/.wiki.muster/aside-2 (the newest of 2: muster data wiki)")
+
+
+def test_changes_that_the_ingress_has_lost_need_no_operator() -> None:
+    ingress = replace(WIKI, task=replace(WIKI.task, command=("muster-ingress",)))
+    view = DataView(hosts={HOST: HostData("wiki", aside=(SetAside("/aside", NOON),))})
+    assert of_data(runs(node=HOST), view) != []
+    assert of_data(runs(node=HOST), view, ingress) == []
 
 
 def test_a_host_that_returns_with_lost_changes_is_reported_before_they_are_set_aside() -> None:
