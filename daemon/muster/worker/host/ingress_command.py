@@ -1,4 +1,4 @@
-"""What the ingress needs of its host: Caddy, HAProxy, and the right to listen on low ports."""
+"""The ingress needs Caddy, HAProxy, and the right to listen on low ports of its host."""
 
 from __future__ import annotations
 
