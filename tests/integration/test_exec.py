@@ -35,6 +35,7 @@ def node(request):
 @contextlib.contextmanager
 def started(node, *argv, environ=None, **options):
     command = [sys.executable, "-m", "muster.control.cli.main", "exec", *argv]
+    command = ["env", "--default-signal=INT", *command]  # a background job would ignore it
     environ = {**os.environ, **(environ or {"MUSTER_SOCKET": str(node.socket)})}
     with subprocess.Popen(command, env=environ, **PIPES | options) as process:
         try:
