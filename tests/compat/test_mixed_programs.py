@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+import psutil
 import pytest
 
 from compat.test_mixed_releases import assert_nothing_was_skipped
@@ -49,6 +50,18 @@ class Counter(muster.Agent):
 """
 
 
+def may_be_importing(node: LocalNode) -> bool:
+    """A child of the worker that is just starting would load modules of two releases, and fail."""
+    if node.worker is None or node.worker.poll() is not None:
+        return False
+    busy = psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP
+    try:
+        children = psutil.Process(node.worker.pid).children(recursive=True)
+        return any(child.status() in busy for child in children)
+    except psutil.NoSuchProcess:
+        return True
+
+
 class Upgrade:
     """Installs releases, and counts the daemons that were away for long: their programs may have
     moved."""
@@ -59,10 +72,11 @@ class Upgrade:
 
     def install(self, node: LocalNode, packages: Path) -> dict[str, str]:
         """Replace the host's files. Returns the environment of what starts from now on."""
-        self._began = time.monotonic()
         installed = node.directory / "installed"
         new = node.directory / "new"
         new.symlink_to(packages)
+        wait_for(lambda: not may_be_importing(node), IN_TIME_S, "the worker's children stay busy")
+        self._began = time.monotonic()
         os.replace(new, installed)
         # An earlier release could not come back after today's has raised the version.
         raises = str(packages.name != "today").lower()
