@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from muster.node.commands.local_cluster import LocalCluster, wait_for
+from testkit.recording import Record, add_record_option, recording
 from testkit.routed_sites import HTTPS_PORT, TIMEOUT_S, Sites
 
 PROGRAMS: Final = 50
@@ -112,7 +113,7 @@ def change_s(sites: Sites, file: Path, text: str, name: str, expected: object) -
         return time.monotonic() - began
 
 
-def measure_changes(sites: Sites, file: Path, rounds: int) -> None:
+def measure_changes(sites: Sites, file: Path, rounds: int, record: Record) -> None:
     times: dict[str, list[float]] = {"add": [], "move to another program": [], "remove": []}
     for number in range(rounds):
         name = f"new{number}.test"
@@ -124,6 +125,8 @@ def measure_changes(sites: Sites, file: Path, rounds: int) -> None:
         for samples, (text, expected) in zip(times.values(), steps, strict=True):
             samples.append(change_s(sites, file, text, name, expected))
     for change, samples in times.items():
+        for seconds in samples:
+            record.add("changes", change, seconds=seconds)
         print(f"{change}: median {statistics.median(samples):.2f} s, at most {max(samples):.2f} s")
 
 
@@ -140,21 +143,32 @@ def rate(script: Path, host: int, load: str, seconds: int) -> float:
     return float(found[1])
 
 
-def measure_throughput(script: Path, rounds: int, seconds: int) -> None:
+def measure_throughput(script: Path, rounds: int, seconds: int, record: Record) -> None:
     for load in LOADS:
         pairs = [[rate(script, host, load, seconds) for host in (80, 81)] for _ in range(rounds)]
+        for pair in pairs:
+            record.add(load, "muster", rate=pair[0])
+            record.add(load, "Caddyfile", rate=pair[1])
         ours, theirs = map(statistics.median, zip(*pairs, strict=True))
         ratios = sorted(first / second for first, second in pairs)
         spread = f"{statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})"
         print(f"{load}: ingress {ours:,.0f}/s, Caddyfile {theirs:,.0f}/s, ratio {spread}")
 
 
+def version_of(*argv: str) -> str:
+    return str(re.findall(r"\d+\.\d+\.\d+", subprocess.check_output(argv, text=True))[0])
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=4, help="the length of each turn")
+    add_record_option(parser)
     args = parser.parse_args()
     with contextlib.ExitStack() as stack:
+        record = stack.enter_context(recording("routes", args, round_s=args.seconds))
+        record.versions["Caddy"] = version_of("caddy", "version")
+        record.versions["HAProxy"] = version_of("haproxy", "-v")
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         write_servers(directory)
         stack.enter_context(running(directory, "nginx", "-p", ".", "-c", "nginx.conf"))
@@ -166,8 +180,8 @@ def main() -> None:
         file.write_text("".join(map(table, range(PROGRAMS))))
         sites.muster("apply", file, "--yes")
         sites.ask(lambda client: not any(row.problem for row in client.admin.routes().routes))
-        measure_changes(sites, file, args.rounds)
-        measure_throughput(directory / "script.lua", args.rounds, args.seconds)
+        measure_changes(sites, file, args.rounds, record)
+        measure_throughput(directory / "script.lua", args.rounds, args.seconds, record)
 
 
 if __name__ == "__main__":

@@ -47,6 +47,11 @@ TITLES: Final = {
         "put_all": "jobs, `put_all` and one consumer",
     },
     "arrays": {"echo/1": "round trips of a 1 MB array", "echo/50": "round trips of a 50 MB array"},
+    "routes": {
+        "GET, 20 bytes": "GET requests for 20 bytes",
+        "GET, 30 kB": "GET requests for 30 kB",
+        "POST, 1 kB": "POST requests with 1 kB",
+    },
 }
 """The cases of each benchmark. Any other recorded case is shown under its own name."""
 
@@ -237,6 +242,12 @@ def rates(records: Records, *names: str, only: Sequence[str] = ()) -> str:
     return table("per second | muster | other system | muster ÷ other (range) | rounds", rows)
 
 
+def route_changes(records: Records) -> str:
+    changes = records["routes"].samples["changes"]
+    rows = ([change, *spread(got["seconds"])] for change, got in changes.items())
+    return table("change of a route | runs | median | worst", rows)
+
+
 def medians(first: str, rows: Mapping[str, Mapping[str, list[float]]], **columns: str) -> str:
     """A table of medians. `columns`: the heading of each figure."""
     lines = []
@@ -317,6 +328,7 @@ BLOCKS: Final[Mapping[str, Callable[[Records], str]]] = {
             large_volume,
             pgbench,
             increments,
+            route_changes,
             latencies,
             thirty,
             idle,
@@ -324,6 +336,7 @@ BLOCKS: Final[Mapping[str, Callable[[Records], str]]] = {
             conditions,
         )
     },
+    "routes": lambda records: rates(records, "routes", only=list(TITLES["routes"])),
     "writes": lambda records: rates(records, "etcd"),
     "calls": lambda records: rates(records, "calls", "arrays"),
     "jobs": lambda records: rates(records, "jobs"),
