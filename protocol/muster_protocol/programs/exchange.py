@@ -113,7 +113,7 @@ class MemberState(msgspec.Struct, frozen=True, array_like=True):
     is_outdated: bool = False
     """The worker has the order to replace or remove it, and it has not ended yet."""
     digest: bytes = b""
-    """Of what it runs, as in `GroupDigests`."""
+    """The digest of the declaration that it runs, as in `GroupDigests`."""
     image: str = ""
     problem: str = ""
     restarts: UInt = 0
@@ -409,7 +409,7 @@ class RunInstance(msgspec.Struct, frozen=True, array_like=True, tag="run"):
     delay_s: Seconds = 0.0
     """It starts so much later, because the ingress may still send requests to its ports."""
     digests: GroupDigests | None = None
-    """Of a group. If it runs an earlier version, it replaces the members that differ."""
+    """A group that runs an earlier version replaces the members whose digests differ."""
 
     def updates(self, version: int) -> bool:
         """Whether this replaces members of its instance, which runs this version."""
@@ -587,7 +587,7 @@ class HealthChecked(msgspec.Struct, frozen=True):
 
 
 class Described(msgspec.Struct, frozen=True):
-    """What an instance consists of now. `version`: of the order that its members follow.
+    """The current parts of an instance. `version`: of the order that its members follow.
     `has_check`: False if it turns out to have no health check at all."""
 
     epoch: int

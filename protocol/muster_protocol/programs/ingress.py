@@ -68,7 +68,7 @@ class Settings(Record, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 
 class NameReport(Record, frozen=True, kw_only=True):
-    """What the ingress has found out about one name."""
+    """The ingress's report on one host name."""
 
     issued: Wall = 0.0
     expires: Wall = 0.0

@@ -40,7 +40,7 @@ def digests_of(program: Program) -> GroupDigests:
 
 
 def _prepared_for(group: Task, member: Task) -> Iterator[tuple[str, ...]]:
-    """What a host sets up for a member before the group starts, and cannot change afterwards."""
+    """A member's resources that are set up before the group starts, and cannot change later."""
     container = member.container
     if container is None:
         if group.data:

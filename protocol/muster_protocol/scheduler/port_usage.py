@@ -172,7 +172,7 @@ class PortUsage:
             self.targets[instance] = node
 
     def conflict(self, name: str, node: str) -> PortConflict:
-        """What the newest version of a program would meet on this node."""
+        """The port conflict that the newest version of a program would have on this node."""
         wanted = self._stored.wanted(name)
         if not wanted:
             return PortConflict()

@@ -24,7 +24,7 @@ EXEC_SINCE: Final = 6
 """The cluster version from which all daemons pass these messages on."""
 
 CHUNK_BYTES: Final = 64 * 1024
-"""What a pipe holds."""
+"""The capacity of a pipe."""
 
 WINDOW: Final = 32
 """2 MiB, which is enough for 40 MB/s at a round-trip time of 50 ms."""

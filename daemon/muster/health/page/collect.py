@@ -56,7 +56,7 @@ class Source(Protocol):
 
 
 class PageView(LiveView, frozen=True, kw_only=True):
-    """What all pages are made from. `events`: the newest first."""
+    """The input of all pages. `events`: the newest first."""
 
     routes: RoutesResult | None = None
 
@@ -75,7 +75,7 @@ class PageView(LiveView, frozen=True, kw_only=True):
 
 
 class ProgramDetails(msgspec.Struct, frozen=True, kw_only=True):
-    """What only the page of one program shows. `output`: as in `Source`. None: not known."""
+    """The further input of a program's page. `output`: as in `Source`. None: not known."""
 
     history: HistoryResult | None = None
     output: Sequence[ProgramLogItem] | str | None = None

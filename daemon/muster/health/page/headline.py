@@ -21,7 +21,7 @@ RECOVERY: Final = "\u2192 once its former host is back, see what that has kept: 
 
 
 def headline(view: PageView) -> str:
-    """What is down, or else the verdict."""
+    """A summary of the outages, or the verdict if there are none."""
     down = outages(view)
     if not down:
         return view.status.word

@@ -135,7 +135,7 @@ def _route_state(route: RouteRow) -> Html:
 
 
 def _members(row: ProgramRow) -> Html:
-    """What the hosts report of each member, or only its declaration if none does."""
+    """The reported state of each member, or only its declaration if no host reports one."""
     if row.program is None or not row.program.task.members:
         return join()
     group = row.program.task

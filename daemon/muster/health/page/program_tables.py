@@ -15,7 +15,7 @@ from muster_protocol.control.programs import InstanceRow, ProgramRow
 from muster_protocol.units import format_duration
 
 ROUTES_SHOWN: Final = 3
-"""Of one program in the overview. Its own page has all."""
+"""The overview shows this many routes of a program. Its own page shows all."""
 
 TONES: Final = {
     **dict.fromkeys(("running", "done", "scheduled", "healthy"), "good"),

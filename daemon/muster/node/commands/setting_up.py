@@ -145,7 +145,7 @@ class NewNode:
                 self._text = with_worker_entry(self._text, key, entry)
 
     def worker_lines(self) -> list[str]:
-        """What the user has to know about the worker, after `start`."""
+        """The messages about the worker that the user gets after `start`."""
         if self._worker is None:
             return [PROGRAMS] if self._is_service else []
         lines = [f"start its worker: {WORKER} --config {quote(str(self.config))}"]

@@ -24,7 +24,7 @@ from muster_protocol.programs.records import Task
 
 
 class Shared(msgspec.Struct, frozen=True, kw_only=True):
-    """What the members of a group share on this host."""
+    """The resources that the members of a group share on this host."""
 
     parent: Parent | None = None
     """For a group with a volume."""
