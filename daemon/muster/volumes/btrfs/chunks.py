@@ -14,12 +14,14 @@ import math
 import shutil
 import struct
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from muster.volumes.btrfs import subvolumes, tools
+from muster.volumes.progress import with_progress
 
 CHUNK_BYTES_MAX: Final = 2**30
 """A chunk has this size, or a tenth of the image if that is less."""
@@ -92,7 +94,12 @@ class Balancer:
         self._children.close()
         self._balance = None
 
-    def step(self) -> None:
+    @property
+    def has_started(self) -> bool:
+        """Whether a balance may be running. It holds the data of one chunk twice."""
+        return self._balance is not None
+
+    def step(self, on_progress: Callable[[], None] = lambda: None) -> None:
         """Start a balance if one is needed. It is killed when the calling thread ends."""
         if self._balance is not None and self._balance.process.poll() is None:
             return
@@ -100,13 +107,21 @@ class Balancer:
         if self._balance is not None and now.data_bytes >= self._data_bytes_before:
             self._retry_at = time.monotonic() + RETRY_INTERVAL_S
         self.close()
-        is_needed = now.unallocated_bytes < now.chunk_bytes
-        has_gaps = now.data_bytes - now.used_data_bytes > 2 * now.chunk_bytes
-        has_shrunk = self._used_bytes_before - now.used_data_bytes > now.chunk_bytes
-        if is_needed and has_gaps and (has_shrunk or time.monotonic() >= self._retry_at):
+        if not self._is_due(now):
+            return
+        # Buffered writes look like gaps. A balance would take the space that further writes need.
+        with_progress(lambda: subvolumes.sync(self._top), on_progress)
+        now = allocation(self._top)
+        if self._is_due(now):
             percent = 100 * now.used_data_bytes // now.data_bytes + 1  # some chunk is below this
             argv = "btrfs", "balance", "start", f"-dusage={percent},limit=1", self._top
             self._balance = self._children.enter_context(tools.started(*argv))
             self._data_bytes_before = now.data_bytes
             self._used_bytes_before = now.used_data_bytes
             self._retry_at = -math.inf
+
+    def _is_due(self, now: Allocation) -> bool:
+        is_needed = now.unallocated_bytes < now.chunk_bytes
+        has_gaps = now.data_bytes - now.used_data_bytes > 2 * now.chunk_bytes
+        has_shrunk = self._used_bytes_before - now.used_data_bytes > now.chunk_bytes
+        return is_needed and has_gaps and (has_shrunk or time.monotonic() >= self._retry_at)

@@ -137,6 +137,9 @@ class Receiver:
                 subvolumes.snapshot_as_received(store.path_of(parent), store.snapshots / new_id())
             if failure := self._apply(stream):
                 is_full = self._upkeep.used_fraction() > PRUNING_FRACTION
+                # Otherwise the image would grow to hold the full copy beside these remains.
+                self._discard_unrecorded()
+                with_progress(self._upkeep.await_free_space, self._heartbeat)
                 if is_full and not (parent and self._fits_full_copy(stream)):
                     raise LocalError(self._why_full())
                 return failure
@@ -166,7 +169,7 @@ class Receiver:
                 if time.monotonic() >= tend_at:
                     if child.process.poll() is None:
                         with_progress(self._upkeep.make_space, self._heartbeat)
-                        self._upkeep.balancer.step()
+                        self._upkeep.balancer.step(self._heartbeat)
                     self._heartbeat()
                     tend_at = time.monotonic() + HEARTBEAT_INTERVAL_S
                 with contextlib.suppress(BrokenPipeError):  # its exit code says why
@@ -190,8 +193,6 @@ class Receiver:
 
     def _fits_full_copy(self, stream: wire.Stream) -> bool:
         """A full copy can be smaller than an increment, which sends each new hole as zeros."""
-        self._discard_unrecorded()
-        with_progress(self._upkeep.await_free_space, self._heartbeat)
         return stream.size_bytes <= PRUNING_FRACTION * shutil.disk_usage(self._store.top).free
 
     def _why_full(self) -> str:

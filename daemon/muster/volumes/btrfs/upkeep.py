@@ -39,6 +39,13 @@ PRUNING_GAIN_FRACTION: Final = 0.01
 MEASURING_TIME_FRACTION: Final = 0.1
 """While pruning is useless, finding that out again may take so much of the time."""
 
+CLEANER_TIMEOUT_S: Final = 10.0
+"""How long to wait for the kernel's cleaner, which frees the space of deleted subvolumes. It never
+ends while somebody has one of their files open."""
+
+CLEANER_WAKE_INTERVAL_S: Final = 2.0
+"""A cleaner that could not begin sleeps until it is woken again."""
+
 CHECK_INTERVAL_S: Final = 10.0
 """How often to run the programs that find checksum errors and nested subvolumes."""
 
@@ -150,10 +157,11 @@ class Upkeep:
         """Delete the oldest snapshots, until the image is no fuller than this."""
         store = self._store
         count = 0
-        if self.used_fraction() > fraction:
-            self.await_free_space()  # snapshots that have expired may be enough
+        if self.used_fraction() <= fraction:
+            return
+        is_clean = self.await_free_space()  # snapshots that have expired may be enough
         while self.used_fraction() > fraction:
-            is_useful = self._would_free_space()
+            is_useful = self._would_free_space(is_clean=is_clean)
             with store.edited() as catalog:
                 if not self._spare(catalog, with_retained=is_useful):
                     for host in catalog.outdated(OUTDATED_AFTER_S):
@@ -167,21 +175,32 @@ class Upkeep:
                 count += len(retained)
                 until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(retained[-1].wall))
                 self.pruned = Pruning(time.time(), f"{count} up to {until}; to keep more, {GROW}")
-            self.await_free_space()
+            is_clean = self.await_free_space()
 
-    def _would_free_space(self) -> bool:
-        """Whether the snapshots that may be pruned hold much that nothing else holds."""
+    def _would_free_space(self, *, is_clean: bool) -> bool:
+        """Whether the snapshots that may be pruned hold much that nothing else holds.
+
+        If the image `is_clean`, they hold all that the other subvolumes do not. Otherwise deleted
+        subvolumes hold a part, and only reading the snapshots too shows how much.
+        """
         store = self._store
         with store.edited() as catalog:
             spare = {store.path_of(each) for each in self._spare(catalog, with_retained=True)}
         now = allocation(store.top)
         gain_bytes_min = PRUNING_GAIN_FRACTION * shutil.disk_usage(store.top).total
-        useful_below = now.used_data_bytes + now.used_metadata_bytes - gain_bytes_min
+        if self.balancer.has_started:
+            gain_bytes_min += now.chunk_bytes
+        used_bytes = now.used_data_bytes + now.used_metadata_bytes
+        useful_below = used_bytes - gain_bytes_min
         began = time.monotonic()
         if spare and (self._held_bytes < useful_below or began >= self._measure_at):
             others = {*store.top.iterdir(), *store.snapshots.iterdir()} - spare
             paths = sorted(each for each in others if each.is_dir() and not each.is_symlink())
-            self._held_bytes = held_bytes(paths, within_s=PRUNING_LEAD_S)
+            deleted_bytes = 0
+            if not is_clean:
+                existing_bytes = held_bytes([*paths, *sorted(spare)], within_s=PRUNING_LEAD_S)
+                deleted_bytes = used_bytes - existing_bytes
+            self._held_bytes = deleted_bytes + held_bytes(paths, within_s=PRUNING_LEAD_S)
             self._measure_at = began + (time.monotonic() - began) / MEASURING_TIME_FRACTION
         return bool(spare) and self._held_bytes < useful_below
 
@@ -193,13 +212,17 @@ class Upkeep:
         spare.sort(key=lambda each: each.is_retained)
         return [each for each in spare if not self._store.is_being_read(each)]
 
-    def await_free_space(self) -> None:
-        """Wait until the kernel has freed the space of deleted subvolumes."""
+    def await_free_space(self) -> bool:
+        """Wait for the kernel to free the space of deleted subvolumes. Returns whether it has."""
         top = self._store.top
-        tools.run("btrfs", "filesystem", "sync", top)  # unlike `syncfs`, this wakes the cleaner
-        # This never ends while somebody has a file of a deleted snapshot open.
-        tools.exit_code("timeout", str(CHECK_INTERVAL_S), "btrfs", "subvolume", "sync", top)
-        subvolumes.sync(top)
+        deadline = time.monotonic() + CLEANER_TIMEOUT_S
+        wait = "timeout", str(CLEANER_WAKE_INTERVAL_S), "btrfs", "subvolume", "sync", top
+        while True:
+            tools.run("btrfs", "filesystem", "sync", top)  # unlike `syncfs`, this wakes the cleaner
+            is_clean = not tools.exit_code(*wait)
+            if is_clean or time.monotonic() >= deadline:
+                subvolumes.sync(top)
+                return is_clean
 
     # --- checksums ----------------------------------------------------------------------------
 

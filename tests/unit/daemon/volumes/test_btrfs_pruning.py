@@ -6,16 +6,18 @@ import contextlib
 import os
 import shutil
 import subprocess
+import threading
 
 import pytest
 from msgspec.structs import replace
 
 from muster.node.commands.local_cluster import wait_for
-from muster.volumes.btrfs import subvolumes
+from muster.volumes.btrfs import changes, subvolumes
 from muster.volumes.btrfs.catalog import HOUR_S
+from muster.volumes.btrfs.chunks import Balancer
 from muster.volumes.btrfs.upkeep import Upkeep
 from muster.volumes.btrfs.usage import held_bytes
-from testkit.engines import three_hosts
+from testkit.engines import IMAGE_BYTES, three_hosts
 
 pytestmark = pytest.mark.slow
 
@@ -113,6 +115,52 @@ def test_snapshots_stay_if_data_that_are_kept_aside_fill_the_image(hosts, tend):
         subvolumes.snapshot(engine.store.live, engine.store.new_aside(), read_only=False)
     (a.data / "fill").unlink()
     assert tend().pruned is None
+
+
+@pytest.mark.parametrize("snapshots_hold_mib", [0, 6])
+def test_space_that_the_kernel_has_yet_to_free_is_no_reason_to_prune(
+    hosts, tend, monkeypatch, snapshots_hold_mib
+):
+    """An open file delays the cleaner here. On a busy host, the cleaner is just as late."""
+    monkeypatch.setattr("muster.volumes.btrfs.upkeep.CLEANER_TIMEOUT_S", 0.0)
+    a = hosts[0]
+    write(a.data / "deleted", snapshots_hold_mib * MIB)
+    tend(hours=1)
+    (a.data / "deleted").unlink()
+    tend(hours=3)
+    with a.stored() as engine:
+        discarded = engine.store.stage
+    subvolumes.create(discarded)
+    write(discarded / "file", 50 * MIB)
+    fill(a)
+    with (discarded / "file").open("rb"):
+        subvolumes.delete(discarded)
+        assert bool(tend().pruned) == bool(snapshots_hold_mib)
+    assert retained(a) >= 3
+
+
+def test_the_image_does_not_grow_for_the_remains_of_a_failed_increment(hosts, monkeypatch):
+    def differ_and_delay_the_cleaner(snapshot, _):
+        threading.Timer(3, (snapshot / "data/large").open("rb").close).start()
+        return b"data/large"
+
+    monkeypatch.setattr("muster.volumes.btrfs.upkeep.CLEANER_TIMEOUT_S", 50.0)
+    a, b, _ = hosts
+    with a.to(b, 1) as connection:
+        assert not connection.snapshot().why_not
+        write(a.data / "large", 130 * MIB)
+        monkeypatch.setattr(changes, "first_difference", differ_and_delay_the_cleaner)
+        report = connection.finish()
+    assert (report.why_not, report.repairs) == ("", 1)
+    assert b.look().image_bytes == IMAGE_BYTES
+
+
+def test_buffered_writes_start_no_balance(hosts):
+    a = hosts[0]
+    with a.stored() as engine, contextlib.closing(Balancer(engine.store.top)) as balancer:
+        (a.data / "fill").write_bytes(bytes(shutil.disk_usage(a.data).free - 15 * MIB))
+        balancer.step()
+        assert not balancer.has_started
 
 
 def test_shared_blocks_count_once_and_holes_do_not_count(hosts):
