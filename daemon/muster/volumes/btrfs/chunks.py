@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import math
+import os
 import shutil
 import struct
 import time
@@ -31,6 +32,10 @@ UNUSABLE_METADATA_BYTES: Final = 4 * 2**20
 
 RETRY_INTERVAL_S: Final = 600.0
 """The wait after a balance that has released nothing, unless much is deleted meanwhile."""
+
+RELEASE_ATTEMPTS: Final = 5
+RELEASE_INTERVAL_S: Final = 0.25
+"""The kernel's cleaner releases empty chunks within moments, but does not report when it has."""
 
 _SPACE_INFO: Final = 0xC0109414
 _HEADER: Final = struct.Struct("=QQ")
@@ -80,7 +85,7 @@ def allocation(top: Path) -> Allocation:
 
 
 class Balancer:
-    """Balances one chunk at a time, in the background. Errors of all methods: OSError."""
+    """Balances one chunk at a time, in the background. Errors of all: LocalError, OSError."""
 
     def __init__(self, top: Path) -> None:
         self._top = top
@@ -107,11 +112,9 @@ class Balancer:
         if self._balance is not None and now.data_bytes >= self._data_bytes_before:
             self._retry_at = time.monotonic() + RETRY_INTERVAL_S
         self.close()
-        if not self._is_due(now):
+        if not self._is_due(now) or os.statvfs(self._top).f_flag & os.ST_RDONLY:
             return
-        # Buffered writes look like gaps. A balance would take the space that further writes need.
-        with_progress(lambda: subvolumes.sync(self._top), on_progress)
-        now = allocation(self._top)
+        now = with_progress(self._without_false_gaps, on_progress)
         if self._is_due(now):
             percent = 100 * now.used_data_bytes // now.data_bytes + 1  # some chunk is below this
             argv = "btrfs", "balance", "start", f"-dusage={percent},limit=1", self._top
@@ -119,6 +122,17 @@ class Balancer:
             self._data_bytes_before = now.data_bytes
             self._used_bytes_before = now.used_data_bytes
             self._retry_at = -math.inf
+
+    def _without_false_gaps(self) -> Allocation:
+        """Buffered writes look like gaps, and so do empty chunks until the kernel releases them.
+        Moving data because of them would take the space that further writes need."""
+        for _ in range(RELEASE_ATTEMPTS):
+            # This also wakes the cleaner. `balance -dusage=0` fails if metadata space is short.
+            tools.run("btrfs", "filesystem", "sync", self._top)
+            if not self._is_due(now := allocation(self._top)):
+                break
+            time.sleep(RELEASE_INTERVAL_S)
+        return now
 
     def _is_due(self, now: Allocation) -> bool:
         is_needed = now.unallocated_bytes < now.chunk_bytes

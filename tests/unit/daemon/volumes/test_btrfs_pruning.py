@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from muster.node.commands.local_cluster import wait_for
 from muster.volumes.btrfs import changes, subvolumes
 from muster.volumes.btrfs.catalog import HOUR_S
-from muster.volumes.btrfs.chunks import Balancer
+from muster.volumes.btrfs.chunks import Balancer, allocation
 from muster.volumes.btrfs.upkeep import Upkeep
 from muster.volumes.btrfs.usage import held_bytes
 from testkit.engines import IMAGE_BYTES, three_hosts
@@ -161,6 +161,18 @@ def test_buffered_writes_start_no_balance(hosts):
         (a.data / "fill").write_bytes(bytes(shutil.disk_usage(a.data).free - 15 * MIB))
         balancer.step()
         assert not balancer.has_started
+
+
+def test_empty_chunks_are_released_without_a_balance_in_the_background(hosts, monkeypatch):
+    monkeypatch.setattr("muster.volumes.btrfs.chunks.RELEASE_ATTEMPTS", 60)
+    a = hosts[0]
+    with a.stored() as engine, contextlib.closing(Balancer(engine.store.top)) as balancer:
+        fill(a)
+        (a.data / "fill").unlink()
+        subvolumes.sync(a.data)
+        balancer.step()
+        assert not balancer.has_started
+        assert allocation(engine.store.top).unallocated_bytes > 20 * MIB
 
 
 def test_shared_blocks_count_once_and_holes_do_not_count(hosts):
