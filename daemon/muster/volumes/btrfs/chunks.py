@@ -35,7 +35,7 @@ RETRY_INTERVAL_S: Final = 600.0
 
 RELEASE_ATTEMPTS: Final = 5
 RELEASE_INTERVAL_S: Final = 0.25
-"""The kernel's cleaner releases empty chunks within moments, but does not report when it has."""
+"""The kernel's cleaner releases empty chunks within moments. Gaps that last longer are real."""
 
 _SPACE_INFO: Final = 0xC0109414
 _HEADER: Final = struct.Struct("=QQ")
@@ -113,7 +113,7 @@ class Balancer:
             self._retry_at = time.monotonic() + RETRY_INTERVAL_S
         self.close()
         if not self._is_due(now) or os.statvfs(self._top).f_flag & os.ST_RDONLY:
-            return
+            return  # a read-only image may fail the sync, which would hide its warning
         now = with_progress(self._without_false_gaps, on_progress)
         if self._is_due(now):
             percent = 100 * now.used_data_bytes // now.data_bytes + 1  # some chunk is below this
@@ -129,10 +129,10 @@ class Balancer:
         for _ in range(RELEASE_ATTEMPTS):
             # This also wakes the cleaner. `balance -dusage=0` fails if metadata space is short.
             tools.run("btrfs", "filesystem", "sync", self._top)
-            if not self._is_due(now := allocation(self._top)):
+            if not self._is_due(allocation(self._top)):
                 break
-            time.sleep(RELEASE_INTERVAL_S)
-        return now
+            time.sleep(RELEASE_INTERVAL_S)  # the kernel has no call that waits for the release
+        return allocation(self._top)
 
     def _is_due(self, now: Allocation) -> bool:
         is_needed = now.unallocated_bytes < now.chunk_bytes

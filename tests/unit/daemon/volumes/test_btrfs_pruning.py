@@ -155,6 +155,18 @@ def test_the_image_does_not_grow_for_the_remains_of_a_failed_increment(hosts, mo
     assert b.look().image_bytes == IMAGE_BYTES
 
 
+def test_space_that_a_balance_may_hold_is_no_reason_to_prune(hosts, tend, monkeypatch):
+    a = hosts[0]
+    write(a.data / "deleted", 6 * MIB)  # less than a chunk
+    tend(hours=2)
+    (a.data / "deleted").unlink()
+    fill(a)
+    with monkeypatch.context() as patch:
+        patch.setattr(Balancer, "has_started", True)
+        assert not tend().pruned
+    assert tend().pruned
+
+
 def test_buffered_writes_start_no_balance(hosts):
     a = hosts[0]
     with a.stored() as engine, contextlib.closing(Balancer(engine.store.top)) as balancer:
