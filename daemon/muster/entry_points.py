@@ -33,6 +33,9 @@ ENVIRONMENT_BUILD: Final = "muster.worker.environment_build"
 INGRESS: Final = "muster.ingress"
 """Runs Caddy and HAProxy for the routes."""
 
+BLOB_SERVER: Final = "muster.blobs"
+"""Stores and moves large values for musterd."""
+
 UNMOVED: Final = (
     "muster.agents.pool",
     "muster.api",

@@ -40,6 +40,12 @@ memory, and the agent's process does nothing else while it decodes one."""
 CHUNK_BYTES: Final = CALL_BYTES_MAX - 1024
 """One of these chunks. The rest of its call is for its id and offset."""
 
+BLOB_BYTES_MAX: Final = 2 * 1024**3 + 1024**2
+"""A transient blob: an array of 2 GiB, with what describes it. Both ends have it in memory."""
+
+BLOB_RESERVE_BYTES: Final = 512 * 1024**2
+"""Blobs leave so much disk space free: enough for the journal and two Raft snapshots."""
+
 DEPTH_MAX: Final = 200
 """Lists and maps inside each other, in any value of a user. That is twice MongoDB's limit. Readers
 take up to three calls for a level, and Python allows 1,000."""

@@ -31,6 +31,8 @@ from muster_protocol.access.expiry import expiring
 from muster_protocol.access.rights import NO_RIGHTS, Grant, Rights, rights_of
 from muster_protocol.access.table import ACCESS, TABLES, AccessTable, Entry
 from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE, Token, parse_token
+from muster_protocol.agents.process_rights import ProcessRights
+from muster_protocol.control.blobs import OPEN
 from muster_protocol.errors import Refused
 from muster_protocol.programs.records import (
     ALLOCATIONS,
@@ -62,6 +64,8 @@ class AuthenticatorContext(StoreAccess, Protocol):
     """The authenticator sets `expiring_tokens`, and the node reports them as problems."""
 
     expiring_tokens: Sequence[Entry]
+    process_tokens: dict[str, Callable[[], ProcessRights]]
+    """As in `agents.ports`."""
 
 
 class Authenticator:
@@ -107,6 +111,8 @@ class Authenticator:
             if credentials.door == "tokens":
                 raise unauthenticated("this needs a token: muster token create makes one")
             return await self._of_user(caller, credentials)
+        if credentials.token in self._node.process_tokens and not credentials.peer:
+            return functools.partial(self._process_now, caller, credentials.token)
         token = parse_token(credentials.token)
         if token is None:
             raise unauthenticated("this is not a token of muster, or only a part of one")
@@ -114,6 +120,16 @@ class Authenticator:
             return await self._of_program(caller, token)
         await self._table.confirm()
         return functools.partial(self._token_now, caller, token.digest)
+
+    def _process_now(self, caller: Caller, token: str) -> Caller:
+        """A process of agents may use the blobs of all agents that it may call."""
+        if token not in self._node.process_tokens:
+            raise unauthenticated(INVALID)
+        process = self._node.process_tokens[token]()
+        rights = process.rights.at_most("use")
+        return replace(
+            caller, kind="program", name=process.program, rights=rights, only_method=OPEN
+        )
 
     # --- users' tokens ------------------------------------------------------------------------
 

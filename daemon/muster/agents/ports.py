@@ -55,6 +55,12 @@ class LeaderView(Protocol):
 class CallerContext(NodeContext, Protocol):
     """For `AgentCaller` and its parts."""
 
+    process_tokens: dict[str, Callable[[], ProcessRights]]
+    """The tokens with which the connected processes of agents reach the blob server."""
+
+    def blob_socket(self) -> str:
+        """The path at which they present them; "" if this node has no blobs."""
+
     def store(self) -> StateStore | None:
         """The component `consistency`."""
 

@@ -134,6 +134,7 @@ class AgentProcessLink:
         self._recent_calls = services.recent
         self.rights = ProcessRights()
         """Replaced with each scope that the worker sends."""
+        self._blob_token = node.entropy.token_bytes(32).hex()
         self._sender = sender
         self._nursery = nursery
         self._clock = self._node.clock
@@ -231,6 +232,7 @@ class AgentProcessLink:
             attachment.close()
         for name in [name for name, line in self._agents.items() if line is self._line]:
             del self._agents[name]
+        self._node.process_tokens.pop(self._blob_token, None)
         self._line.end()
 
     # --- agents -------------------------------------------------------------------------------
@@ -409,7 +411,8 @@ class AgentProcessLink:
     def _begin(self, message: link.Begin) -> None:
         self._line.supports_cancel = message.supports_cancel
         if message.supports_cancel:
-            self._sender.add(message)
+            self._node.process_tokens[self._blob_token] = lambda: self.rights
+            self._sender.add(link.Begin(True, self._node.blob_socket(), self._blob_token))
 
     def _cancel_call(self, message: link.CancelCall) -> None:
         """An agent has cancelled its call of another one."""

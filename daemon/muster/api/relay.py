@@ -1,7 +1,8 @@
 """The control protocol inside TLS: pass frames between a remote client and the daemon.
 
 The relay adds the client's address to the hello. Of later frames it reads only the kind and the id,
-to count the open requests.
+to count the open requests. Once the blob server has taken the connection over, it passes all bytes
+as they come: they cost the daemon nothing.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from muster.api.logins import CONNECTION_COST, REQUEST_BYTES, Greeting, Login, L
 from muster.base.net.tcp import SocketStream, dial_unix
 from muster.base.world import Clock
 from muster_protocol.base.wire.framing import Decoder, FrameDecoder, frame
+from muster_protocol.control.blobs import OPEN
 from muster_protocol.control.connection import (
     PROTOCOL_MAJOR,
     PROTOCOL_MINOR,
@@ -26,6 +28,7 @@ from muster_protocol.control.connection import (
     Code,
     End,
     Failure,
+    Item,
     Reply,
     Request,
     ServerHello,
@@ -53,10 +56,16 @@ class _Head(msgspec.Struct, frozen=True, array_like=True):
     id: int
 
 
+class _RequestHead(_Head, frozen=True, array_like=True):
+    method: str
+
+
+_REQUEST_HEAD: Final[Decoder[_RequestHead]] = Decoder(_RequestHead)
 _HEAD: Final[Decoder[_Head]] = Decoder(_Head)
 _HELLO: Final[Decoder[ClientHello]] = Decoder(ClientHello)
 _FAILURE: Final[Decoder[Failure]] = Decoder(Failure)
 _REQUEST_TAG: Final = Request.__struct_config__.tag
+_ITEM_TAG: Final = Item.__struct_config__.tag
 _FAILURE_TAG: Final = Failure.__struct_config__.tag
 _LAST_TAGS: Final = (Reply.__struct_config__.tag, End.__struct_config__.tag, _FAILURE_TAG)
 
@@ -92,6 +101,10 @@ class Relay:
         self._frames = FrameDecoder(bytes_max=HELLO_FRAME_BYTES_MAX)
         self._open: set[int] = set()
         self._sending = trio.Lock()
+        self._is_new = True
+        self._may_be_taken_over = False
+        """The only request so far is `blobs.open`."""
+        self._is_taken_over = False
 
     async def run(self, path: str) -> Failure | None:
         """Relay to the daemon at `path` until one side closes. Returns why the client was refused,
@@ -143,6 +156,9 @@ class Relay:
             frames: list[bytes] = []
             while (payload := self._frames.next_frame()) is not None:
                 head = _HEAD.decode(payload)
+                is_first = self._is_new and head.tag == _REQUEST_TAG
+                self._may_be_taken_over = is_first and _REQUEST_HEAD.decode(payload).method == OPEN
+                self._is_new = False
                 if head.tag != _REQUEST_TAG or self._begin(head.id, login):
                     frames.append(frame(payload, bytes_max=CONTROL_FRAME_BYTES_MAX))
                 else:
@@ -159,15 +175,22 @@ class Relay:
             if not (data := await self._client.receive_some(RECEIVE_BYTES)):
                 both.cancel()
                 return
-            self._frames.receive(bytes(data))
+            if self._is_taken_over:
+                await daemon.send_all(bytes(data))
+            else:
+                self._frames.receive(bytes(data))
 
     async def _pass_replies(self, daemon: SocketStream, login: Login, token: str) -> None:
         decoder = FrameDecoder(bytes_max=CONTROL_FRAME_BYTES_MAX)
         while data := await daemon.receive_some(RECEIVE_BYTES):
+            if self._is_taken_over:
+                await self._send(data)
+                continue
             decoder.receive(data)
             frames: list[bytes] = []
             while (payload := decoder.next_frame()) is not None:
                 head = _HEAD.decode(payload)
+                self._is_taken_over = self._may_be_taken_over and head.tag == _ITEM_TAG
                 if head.tag in _LAST_TAGS:
                     self._end(head.id, login)
                 if head.tag == _FAILURE_TAG and UNAUTHENTICATED in _FAILURE.decode(payload).details:

@@ -27,6 +27,7 @@ import anyio.lowlevel
 
 from muster.client import calls
 from muster.client._backends.base import Backend
+from muster.client._blobs import Blobs
 from muster.client._lease_clock import lease_lost
 from muster.client._renewal import Renewal
 from muster.client.agents import MARGIN_S, AsyncAgentOf
@@ -122,6 +123,7 @@ async def connect(
         yield client
     finally:
         state.pool.release()
+        client._blobs.close()
 
 
 class _LoopState:
@@ -164,6 +166,7 @@ class AsyncClient(AsyncCluster):
         self.server: ServerHello | None = None
         """The handshake of the daemon that answered last, with its versions."""
         self._seen = Seen()
+        self._blobs = Blobs(self._target)
         self.kv = AsyncKv(self)
         """The linearizable key-value store: `get`, `put`, `list`, `watch`, `transact` and more."""
         self.shared = AsyncShared(self)

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, cast
 import msgspec
 
 from muster.client import calls
+from muster.client._blobs import Blobs
 from muster.client.agents import AgentOf
 from muster.client.calls import TIDY_S, TIMEOUT_S, Call, Identity, Lanes, Lost, Seen
 from muster.client.errors import RequestError, Unreachable, error_of
@@ -68,6 +69,7 @@ class BaseClient:
         self.path = self._target.path
         """The path of the daemon's socket, or the addresses of remote hosts."""
         self._seen = Seen()
+        self._blobs = Blobs(self._target)
         self._timeout_s = timeout_s
         self._name = name
         self._idle: list[_Channel] = []
@@ -91,6 +93,7 @@ class BaseClient:
         """Close the idle connections. The client stays usable: the next request reconnects."""
         for channel in self._idle:
             channel.close()
+        self._blobs.close()
 
     def call(
         self,

@@ -157,6 +157,8 @@ class Connection:
         self._has_read = trio.lowlevel.ParkingLot()
         """Tasks that wait for the client to read."""
         self._is_draining = False
+        self._is_taken_over = False
+        """Another process uses the socket (`requests.Takeover`)."""
         service.connections[self] = None
         # Nobody waits any more for what the client has asked before it closed. If this daemon was
         # stopped for a while, those requests are old, and others may have made newer changes.
@@ -229,7 +231,7 @@ class Connection:
     def _wants_more(self) -> bool:
         """Whether the server should read more requests of this client."""
         is_full = max(self._session.open_bytes, len(self._unread)) >= requests.CLIENT_BYTES_MAX
-        return not (is_full or self._is_draining or self._login_scope)
+        return not (is_full or self._is_draining or self._login_scope or self._is_taken_over)
 
     def _update_polling(self) -> None:
         """Update the number of bytes that the client holds, and the events to wait for. Runs after
@@ -253,6 +255,9 @@ class Connection:
         del service.connections[self]
         service.poller.remove(self._socket.fileno())
         service.scheduler.forget(self)
+        if self._is_taken_over:
+            with contextlib.suppress(OSError):  # the client was faster
+                self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
         for file in self._caller.files:
             file.close()
@@ -295,8 +300,9 @@ class Connection:
         self._close_with(Failure(0, code, str(error)))
 
     def _close_with(self, failure: Failure) -> None:
-        self._unread += to_bytes(failure)
-        self.write()
+        if not self._is_taken_over:
+            self._unread += to_bytes(failure)
+            self.write()
         self.close()
 
     # --- the login ----------------------------------------------------------------------------
@@ -350,8 +356,8 @@ class Connection:
             except Refused as error:
                 request.refusal = error
                 request.scope.cancel()
-        if before.files and self._caller.rights != before.rights:
-            self.close()  # `queues.vouch` has the old rights, and its client connects again
+        if (before.files or self._is_taken_over) and self._caller.rights != before.rights:
+            self.close()  # `queues.vouch` and the blob server have the old rights
 
     def _reject(self, error: Exception) -> None:
         """Refuse a client that has not logged in, or whose login has ended."""
@@ -457,17 +463,31 @@ class Connection:
         return result if self._login is None else visible(result, self._caller.usable)
 
     async def _stream_items(
-        self, request_id: int, items: AsyncGenerator[Result | requests.Live]
+        self, request_id: int, items: AsyncGenerator[Result | requests.Live | requests.Takeover]
     ) -> FromServer:
         async with aclosing(items) as stream:
             async for item in stream:
-                if not isinstance(item, Result):
+                if isinstance(item, requests.Takeover):
+                    await self._hand_over(request_id, item)
+                elif not isinstance(item, Result):
                     await item(functools.partial(self._push, request_id))
                 elif (shown := self._visible(item)) is not None:
                     self._send(Item(request_id, shown))
                 while self._unread:
                     await self._has_read.park()
         return End(request_id)
+
+    async def _hand_over(self, request_id: int, takeover: requests.Takeover) -> None:
+        if len(self._requests) > 1:
+            raise UsageError("this request needs a connection of its own")
+        self._send(Item(request_id, takeover.item))
+        self._is_taken_over = True
+        try:
+            self.write()
+            if self.is_open:
+                await takeover.serve(self._socket, self._caller)
+        finally:
+            self.close()
 
     def _push(self, request_id: int, item: msgspec.Raw) -> bool:
         """See `Push`. Nothing else would go with the item, so it does not wait for the end of the

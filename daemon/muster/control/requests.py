@@ -185,6 +185,8 @@ class Caller(msgspec.Struct, frozen=True):
     """The wall time at which its token ends."""
     is_unconfirmed: bool = False
     """This node has no quorum, and would not know if the token was revoked."""
+    only_method: str = ""
+    """If set, its rights count for no other request."""
 
     @property
     def usable(self) -> Rights:
@@ -229,7 +231,17 @@ Push = Callable[[msgspec.Raw], bool]
 until it has."""
 
 Live = Callable[[Push], Awaitable[None]]
-StreamHandler = Callable[[Any, Caller], AsyncGenerator[Result | Live]]
+
+
+class Takeover(msgspec.Struct, frozen=True):
+    """The last item of a connection. After it, the daemon neither reads nor writes, and `serve`
+    gets the socket. The connection ends when that returns, or when the client's rights change."""
+
+    item: Result
+    serve: Callable[[socket.socket, Caller], Awaitable[None]]
+
+
+StreamHandler = Callable[[Any, Caller], AsyncGenerator[Result | Live | Takeover]]
 """Yields items. It may also yield a function that sends items itself, and is awaited."""
 
 TurnHandler = Callable[[Sequence[PendingRequest]], None]
@@ -337,6 +349,8 @@ def params_of(request: RawRequest, caller: Caller) -> Params:
 
 def check_right(method: str, params: Params, caller: Caller) -> None:
     """Errors: Refused if the caller may not make this request, or not without a quorum."""
+    if caller.only_method not in ("", method):
+        raise Refused("permission", f"this token is only for {caller.only_method}")
     permissions.check(method, params, caller.rights, who=caller.who)
     if caller.is_unconfirmed and METHODS[method].right.role not in (None, "view"):
         raise Refused("not-quorate", "not quorate: a token can only view on this host for now")

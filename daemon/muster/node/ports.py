@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from muster.base.config.paths import tokens_socket
+
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from muster.agents.caller import AgentCaller
     from muster.agents.ports import CallerContext
@@ -93,6 +95,9 @@ class Ports:
         self.speakers = node.speakers
         self.joined = node.joined
         self.version_is = node.version_is
+
+        # For agents
+        self.process_tokens: dict[str, Callable[[], ProcessRights]] = {}
 
         # For health
         self.started_at = node.started_at
@@ -217,6 +222,9 @@ class Ports:
 
     async def dial_worker(self) -> ByteStream:
         return await self.world.network.dial_here(self.config.worker.socket)
+
+    def blob_socket(self) -> str:
+        return tokens_socket(self.config.control.socket)
 
     async def ask_shared(self, call: AgentCall, process: ProcessRights) -> Any:
         return await self._node.ask_shared(call, process)

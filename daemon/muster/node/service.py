@@ -21,6 +21,8 @@ from muster.backups.handlers.one_program import RestoreHandlers
 from muster.backups.handlers.snapshots import SnapshotHandlers
 from muster.backups.handlers.volumes import VolumeHandlers
 from muster.base.logs import LEVELS
+from muster.blobs.handlers.sessions import BlobSessionHandlers
+from muster.blobs.service import BlobService
 from muster.control.http import HttpServer
 from muster.control.requests import (
     CONNECTIONS_MAX,
@@ -136,7 +138,9 @@ def _control_server(
     reload: Reload | None,
     connections_max: int,
 ) -> ControlServer:
-    table = handlers(*answering_objects(node, audit, nursery, feed, reload))
+    blobs = BlobService(node.ports, nursery)
+    nursery.start_soon(blobs.run)
+    table = handlers(*answering_objects(node, audit, nursery, feed, reload, blobs))
     node.ask_shared = functools.partial(answer_agent, table)
     authenticator = Authenticator(node.ports)
     nursery.start_soon(authenticator.run)
@@ -168,15 +172,18 @@ def answering_objects(
     nursery: trio.Nursery,
     feed: LogFeed | None = None,
     reload: Reload | None = None,
+    blobs: BlobService | None = None,
 ) -> tuple[object, ...]:
     """The objects whose functions answer the requests (`control.requests.handler_of`)."""
     programs = ProgramHandlers(node.ports, audit, nursery)
+    blobs = blobs or BlobService(node.ports, nursery)
     return (
         AccessHandlers(node.ports, audit),
         AdminHandlers(node, audit, reload),
         AgentHandlers(node.ports, audit),
         AlertHandlers(node.ports, audit),
         BackupHandlers(node.ports, audit),
+        BlobSessionHandlers(node.ports, audit, blobs),
         ClusterHandlers(node, audit),
         DeclarationHandlers(node.ports, audit),
         DiscoveryHandlers(node.ports, audit),

@@ -117,6 +117,7 @@ class LoneNode:
         self.streams = cast("PeerStreams", _Streams())  # without members, nobody dials
         self.config = Config()
         self._store = store
+        self.process_tokens: dict[str, Callable[[], ProcessRights]] = {}
         self._dial_worker = dial_worker
 
     def members(self) -> tuple[MemberView, ...]:
@@ -145,6 +146,9 @@ class LoneNode:
 
     async def dial_worker(self) -> ByteStream:
         return await self._dial_worker()
+
+    def blob_socket(self) -> str:
+        return ""
 
     async def ask_shared(self, call: AgentCall, process: ProcessRights) -> Any:
         return await no_shared_data(call, process)

@@ -210,9 +210,11 @@ class Fetched(msgspec.Struct, frozen=True, array_like=True, tag=5):
 class Begin(msgspec.Struct, frozen=True, array_like=True, tag=13):
     """The process's first message on a connection. The daemon then opens another one to the worker,
     for the next process. `supports_cancel`: the process knows `CancelCall`. A daemon that knows it,
-    too, sends the same message back."""
+    too, sends the same message back, with the socket and the token for its blob server."""
 
     supports_cancel: bool = False
+    blob_socket: str = ""
+    blob_token: str = ""
 
 
 class ProcessScope(msgspec.Struct, frozen=True, array_like=True, tag=19):

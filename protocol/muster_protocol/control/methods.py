@@ -21,6 +21,7 @@ from muster_protocol.control.bases import DoneResult as DoneResult
 from muster_protocol.control.bases import NoParams as NoParams
 from muster_protocol.control.bases import Params as Params
 from muster_protocol.control.bases import Result as Result
+from muster_protocol.control.blobs import BLOB_METHODS
 from muster_protocol.control.declarations import DECLARATION_METHODS
 from muster_protocol.control.exec import EXEC_METHODS
 from muster_protocol.control.health import HEALTH_METHODS
@@ -653,6 +654,7 @@ METHODS: Final[Mapping[str, Method]] = {
     **ALERT_METHODS,
     **BACKUP_METHODS,
     **EXEC_METHODS,
+    **BLOB_METHODS,
     **HEALTH_METHODS,
     **LOCK_METHODS,
     **PROGRAM_METHODS,

@@ -31,6 +31,7 @@ from msgspec.structs import replace
 from muster.base.world import Clock
 from muster.client import calls
 from muster.client._backends.for_trio import TrioBackend
+from muster.client._blobs import Blobs
 from muster.client.bursts import Bursts
 from muster.client.errors import TimedOut
 from muster.client.large_calls import ChunkedCall, Outcome, Step, arguments
@@ -82,11 +83,14 @@ SendCall = Callable[[AgentCall], Awaitable[Ending]]
 class AgentClient(OtherAgents):
     """The other agents, as one action of an agent sees them."""
 
-    def __init__(self, ask: SendCall, call_id: str, above: tuple[bytes, ...] = ()) -> None:
+    def __init__(
+        self, ask: SendCall, call_id: str, above: tuple[bytes, ...] = (), blobs: Blobs | None = None
+    ) -> None:
         """`call_id`: of the call that has started the action; "" if none has. `above`: as in
         `AgentCall`."""
         self._ask = ask
         self._above = above
+        self._blobs = blobs
         self._trace_id = TRACE.get()
         self._id = call_id or os.urandom(16).hex()
         self._call_counts: Counter[bytes] = Counter()

@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from muster.base.world import Clock, TrioClock
+from muster.client._blobs import Blobs
 from muster.runtime.actions import Action
 from muster.runtime.agent import Agent
 from muster.runtime.timer import DeadlineTimer
@@ -30,6 +31,7 @@ class LargeValues:
 
     def __init__(self, clock: Clock | None = None) -> None:
         self._clock = clock or TrioClock()
+        self.blobs = Blobs()
         self.store = ChunkStore()
         self.expiry = DeadlineTimer(self._clock, self._expire)
         self._awaited: dict[tuple[str, str], Callable[[], bool]] = {}

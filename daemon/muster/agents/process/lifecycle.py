@@ -200,7 +200,11 @@ class DurableAgentHost(AgentHost):
         entries = self.agent.own_entries.read_only(READ_ONLY)
         if NAME.get() in self.agent.exclusive_actions:
             above = (*above, self._mailbox.turn.mark)
-        return replace(context, cluster=AgentClient(self.ports.ask, id_, above), entries=entries)
+        return replace(
+            context,
+            cluster=AgentClient(self.ports.ask, id_, above, self.ports.large.blobs),
+            entries=entries,
+        )
 
 
 class AgentRun:
@@ -213,6 +217,7 @@ class AgentRun:
         agent.key = key_of(start.agent)
         if isinstance(agent, ServiceAgent):
             agent.send_call = ports.ask
+            agent.blobs = ports.large.blobs
         self.start = start
         self._agent = agent
         self._ports = ports

@@ -16,6 +16,7 @@ from muster.agents.process.open_streams import OpenStreams
 from muster.agents.process.shard import ShardRun
 from muster.base.net.frames import FrameStream
 from muster.base.world import Clock
+from muster.client.target import Target
 from muster.runtime._frame_batcher import InlineBatcher
 from muster.runtime.actions import Action
 from muster.runtime.agent import Agent
@@ -227,6 +228,8 @@ class RunningAgents:
                 self._abandon(message)
         elif isinstance(message, link.Begin):
             connection.supports_cancel = message.supports_cancel
+            path = message.blob_socket
+            self.ports.large.blobs.target = Target(path, message.blob_token) if path else None
         elif isinstance(message, link.Fetched):
             self._answered(message.digest, message)
         elif isinstance(message, link.AgentOpened) and not message.epoch:

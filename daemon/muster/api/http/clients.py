@@ -66,6 +66,7 @@ class DaemonClient(AsyncClient):
     def release(self) -> None:
         """Close each connection once it is idle. Requests in flight go on."""
         self._state.pool.release()
+        self._blobs.close()
 
 
 class Clients:

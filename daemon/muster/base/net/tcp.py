@@ -108,6 +108,10 @@ class SocketStream:
             except OSError as error:
                 raise trio.BrokenResourceError(f"socket connection broken: {error}") from error
 
+    def fileno(self) -> int:
+        """The descriptor of the socket."""
+        return self._fd
+
     async def send_socket(self, other: SocketStream) -> None:
         """Send the socket of `other` to the process at the end of this Unix socket, with one byte.
         This process may then close it. Errors: OSError."""

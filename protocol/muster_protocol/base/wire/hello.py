@@ -94,6 +94,8 @@ class Purpose(enum.StrEnum):
     """The archive of a volume, or the store, for a backup or a restore (`volumes.archives`)."""
     EXEC = "exec"
     """`muster exec`, to the node that runs the instance (`worker.exec`)."""
+    BLOBS = "blobs"
+    """A connection that both daemons hand to their blob servers (`blobs.messages`)."""
     DETOUR = "detour"
     """A relayed route to a member that the dialler does not reach directly (`Onward`)."""
 

@@ -1,0 +1,5 @@
+"""Runs the blob server."""
+
+from muster.blobs.server import main
+
+main()

@@ -1,0 +1,192 @@
+"""The transient blobs of one host: unlinked files, without a hash, a sync or a Raft entry.
+
+Only this process writes them. So no client can change a blob that another one reads, or take more
+space than it has reserved.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import os
+import tempfile
+import threading
+from collections.abc import Iterable, Iterator
+
+from muster.blobs.peers import Peers
+from muster.blobs.session import Requests, Session
+from muster.blobs.space import Space, write_all
+from muster.client._blob_channel import BlobMissing, error_of, failure_of
+from muster_protocol.blobs import messages as m
+from muster_protocol.blobs.layout import Buffer
+from muster_protocol.errors import MusterError
+
+
+class _Blob:
+    def __init__(self, ref: m.BlobRef) -> None:
+        self.ref = ref
+        self.users = 0
+        """Holds, and requests in progress. The blob ends with the last one."""
+        self.descriptor = -1
+        """Read-only."""
+        self.written = 0
+        self.is_settled = threading.Event()
+        self.failure: m.Failed | None = m.Failed("failed", "see the log of musterd")
+        """Once it is settled: None if it is complete."""
+
+
+class TransientBlobs:
+    """Answers the requests about them. Threads share it."""
+
+    def __init__(self, start: m.Start, space: Space, peers: Peers) -> None:
+        self._node = start.node
+        self._host = start.name
+        self._space = space
+        self._peers = peers
+        self._lock = threading.RLock()
+        self._blobs: dict[m.BlobRef, _Blob] = {}
+        """The key includes the owner, so a known id with another owner finds nothing."""
+        self._bytes_of = collections.Counter[str]()
+        """The reserved space of each program."""
+        self.of_clients: Requests = {
+            m.Put: self._put,
+            m.Keep: self._keep,
+            m.Get: self._get,
+            m.Release: lambda session, request: session.release(request.hold),
+        }
+        self.of_peers: Requests = {m.Pull: self._serve_pull}
+
+    # --- requests -----------------------------------------------------------------------------
+
+    def _put(self, session: Session, request: m.Put) -> None:
+        session.check("use", request.owner)
+        blob = _Blob(m.BlobRef(os.urandom(16).hex(), request.size, self._node, request.owner))
+        with contextlib.ExitStack() as stack:
+            self._use(blob, stack)
+            with self._create(blob) as descriptor:
+                session.channel.send(m.Ready())
+                pieces = session.channel.receive_bytes(request.size)
+                try:
+                    _fill(blob, descriptor, pieces)
+                except OSError:
+                    for _ in pieces:  # the client reads the error after it has sent all
+                        pass
+                    raise
+            blob.is_settled.set()
+            session.channel.send(m.Held(blob.ref, session.hold(stack)))
+
+    def _keep(self, session: Session, request: m.Keep) -> None:
+        with contextlib.ExitStack() as stack:
+            self._fetch(session, request.ref, stack)
+            session.channel.send(m.Held(request.ref, session.hold(stack)))
+
+    def _get(self, session: Session, request: m.Get) -> None:
+        with contextlib.ExitStack() as stack:
+            blob = self._fetch(session, request.ref, stack)
+            session.channel.send(m.Ready(), blob.descriptor if request.as_file else None)
+            if not request.as_file:
+                session.channel.send_file(blob.descriptor, blob.ref.size)
+
+    def _serve_pull(self, session: Session, request: m.Pull) -> None:
+        with contextlib.ExitStack() as stack:
+            with self._lock:
+                blob = self._blobs.get(request.ref)
+                if blob is None or blob.failure is not None:
+                    raise self._missing()
+                self._use(blob, stack)
+            session.channel.send(m.Ready())
+            session.channel.send_file(blob.descriptor, blob.ref.size)
+
+    # --- blobs of other hosts -----------------------------------------------------------------
+
+    def _fetch(self, session: Session, ref: m.BlobRef, stack: contextlib.ExitStack) -> _Blob:
+        """Wait until the blob is here. All who ask meanwhile share one transfer."""
+        session.check("use", ref.owner)
+        with self._lock:
+            known = self._blobs.get(ref)
+            if known is None and ref.node == self._node:
+                raise self._missing()
+            blob = known or _Blob(ref)
+            self._use(blob, stack)
+            if known is None:
+                pulling = contextlib.ExitStack()
+                self._use(blob, pulling)
+                threading.Thread(target=self._pull, args=(blob, pulling), daemon=True).start()
+        while not blob.is_settled.wait(m.PROGRESS_INTERVAL_S):
+            session.channel.send(m.Progress(blob.written))
+        if blob.failure is not None:
+            raise error_of(blob.failure)
+        return blob
+
+    def _pull(self, blob: _Blob, use: contextlib.ExitStack) -> None:
+        try:
+            with self._create(blob) as descriptor, self._peers.connect(blob.ref.node) as peer:
+                peer.send(m.Pull(blob.ref))
+                peer.expect(m.Ready)
+                _fill(blob, descriptor, _while_wanted(blob, peer.receive_bytes(blob.ref.size)))
+        except MusterError as error:
+            blob.failure = failure_of(error)
+        except OSError as error:
+            blob.failure = m.Failed("failed", f"{self._host}: {error}")
+        finally:
+            if blob.failure is not None:
+                self._forget(blob)  # the next request tries again
+            blob.is_settled.set()
+            use.close()
+
+    def _missing(self) -> BlobMissing:
+        return BlobMissing(f"{self._host} does not have the value any more")
+
+    # --- files --------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _create(self, blob: _Blob) -> Iterator[int]:
+        """Reserve the blob's file, and yield a descriptor for writing. A program must leave as much
+        space as it has already, so its many values take half of the disk at most."""
+        program = _program(blob)
+        with tempfile.TemporaryFile(dir=self._space.directory, buffering=0) as file:
+            with self._lock:
+                self._space.reserve(file.fileno(), blob.ref.size, leave=self._bytes_of[program])
+                blob.descriptor = os.open(f"/proc/self/fd/{file.fileno()}", os.O_RDONLY)
+                self._bytes_of[program] += blob.ref.size
+            yield file.fileno()
+
+    def _use(self, blob: _Blob, stack: contextlib.ExitStack) -> None:
+        with self._lock:
+            self._blobs[blob.ref] = blob
+            blob.users += 1
+        stack.callback(self._end_use, blob)
+
+    def _end_use(self, blob: _Blob) -> None:
+        with self._lock:
+            blob.users -= 1
+            if blob.users:
+                return
+            self._forget(blob)
+            if blob.descriptor < 0:
+                return
+            self._bytes_of -= collections.Counter({_program(blob): blob.ref.size})
+        os.close(blob.descriptor)  # this frees the pages, which takes a while
+
+    def _forget(self, blob: _Blob) -> None:
+        with self._lock:
+            if self._blobs.get(blob.ref) is blob:
+                del self._blobs[blob.ref]
+
+
+def _program(blob: _Blob) -> str:
+    return blob.ref.owner.partition("/")[0]
+
+
+def _fill(blob: _Blob, descriptor: int, pieces: Iterable[Buffer]) -> None:
+    for piece in pieces:
+        write_all(descriptor, piece)
+        blob.written += len(piece)
+    blob.failure = None
+
+
+def _while_wanted(blob: _Blob, pieces: Iterable[Buffer]) -> Iterator[Buffer]:
+    for piece in pieces:
+        if blob.users == 1:
+            raise BlobMissing("the transfer was given up, because nobody waited for it")
+        yield piece

@@ -1,0 +1,1 @@
+"""Blobs: immutable files for values that are too large for a message or for the store."""

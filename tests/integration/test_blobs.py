@@ -1,0 +1,127 @@
+"""Transient blobs on real nodes: their content, their lifetime and their rights."""
+
+from __future__ import annotations
+
+import random
+import subprocess
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from integration.conftest import fresh_network
+from muster import Client, Forbidden
+from muster.client._blob_channel import PIECE_BYTES, BlobMissing
+from muster.client._blobs import MAPPED_BYTES_MIN
+from muster.node.commands.local_cluster import LocalCluster, wait_for
+from testkit.api_shop import new_token
+from testkit.blobs import server_of, transient_bytes
+from testkit.daemons import IN_TIME_S, muster
+
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("blobs")]
+
+DATA = random.Random(1).randbytes(MAPPED_BYTES_MIN + 1)
+
+
+@pytest.fixture(scope="module")
+def nodes():
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        LocalCluster(Path(directory), 3, has_api=True, network=fresh_network()) as cluster,
+    ):
+        cluster.start()
+        cluster.wait_for_leader()
+        cluster.nodes[0].start_api()
+        cluster.nodes[0].wait_for_api()
+        assert not any(map(server_of, cluster.nodes))
+        yield cluster.nodes
+
+
+def wait_until_empty(nodes):
+    wait_for(lambda: not transient_bytes(*nodes), IN_TIME_S, "a blob is left")
+
+
+def test_each_reader_gets_the_content_and_changes_only_its_own(nodes):
+    remote = Client(nodes[0].api_url, token=new_token(nodes[0], "reader", "use", "shop"))
+    clients = [remote._blobs, *(node.client()._blobs for node in nodes)]
+
+    def check(size):
+        hold = clients[size % 4].put("shop", [DATA[: size // 3], b"", DATA[size // 3 : size]])
+        for reader in clients * 2:
+            content = reader.get(hold.ref)
+            assert content.tobytes() == DATA[:size]
+            content[0] ^= 1
+
+    sizes = [edge + step for edge in (3, PIECE_BYTES, MAPPED_BYTES_MIN) for step in range(-2, 2)]
+    with ThreadPoolExecutor(len(sizes)) as pool:
+        list(pool.map(check, sizes))
+    wait_until_empty(nodes)
+
+
+def test_a_host_keeps_one_copy_while_anybody_holds_it(nodes):
+    source, other = (node.client()._blobs for node in nodes[:2])
+    original = source.put("shop", [DATA])
+    with ThreadPoolExecutor(12) as pool:
+        holds = list(pool.map(other.hold, [original.ref] * 12))
+    assert transient_bytes(nodes[1]) == len(DATA)
+    for hold in (original, *holds[1:]):
+        hold.release()
+    wait_until_empty(nodes[:1])
+    assert other.get(original.ref).tobytes() == DATA
+    holds[0].release()
+    wait_until_empty(nodes)
+    with pytest.raises(BlobMissing, match="n1 does not have"):
+        other.get(original.ref)
+
+
+def test_an_id_gives_no_right_and_a_revoked_token_loses_its_blobs(nodes):
+    secret = nodes[1].client()._blobs.put("bank", [b"secret"])
+    blobs = Client(nodes[0].api_url, token=new_token(nodes[0], "web", "use", "shop"))._blobs
+    with pytest.raises(Forbidden):
+        blobs.get(secret.ref)
+    with pytest.raises(BlobMissing):
+        blobs.get(replace(secret.ref, owner="shop"))
+    with pytest.raises(Forbidden):
+        blobs.put("bank", [b"x"])
+    own = blobs.put("shop", [b"tea"])
+    muster(nodes[0], "token", "revoke", "web")
+    wait_until_empty(nodes[:1])
+    with pytest.raises((Forbidden, BlobMissing)):
+        blobs.get(own.ref)
+    secret.release()
+
+
+HALF_A_PUT = """
+import sys, muster
+from muster.client._blobs import open_channel
+from muster_protocol.blobs.messages import Put, Ready
+blobs = muster.Client(sys.argv[1])._blobs
+hold = blobs.put("shop", [bytes(1000)])
+channel = open_channel(blobs.target)
+channel.send(Put("shop", 5000))
+channel.expect(Ready)
+input()
+"""
+
+
+def test_a_killed_client_leaves_no_file(nodes):
+    command = [sys.executable, "-c", HALF_A_PUT, str(nodes[2].socket)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE) as client:
+        wait_for(lambda: transient_bytes(nodes[2]) == 6000, IN_TIME_S, "nothing is reserved")
+        client.kill()
+    wait_until_empty(nodes[2:])
+
+
+def test_a_killed_server_is_replaced(nodes):
+    source, other = (node.client()._blobs for node in nodes[:2])
+    lost = source.put("shop", [b"tea"])
+    assert other.get(lost.ref) == b"tea"
+    server_of(nodes[0]).kill()
+    wait_for(lambda: "blobs.server.ended" in nodes[0].log(), IN_TIME_S, "not noticed")
+    with pytest.raises(BlobMissing):
+        other.get(lost.ref)
+    new = source.put("shop", [b"rum"])
+    assert other.get(new.ref) == b"rum"
