@@ -1,11 +1,11 @@
 """Arrays of 1 MB and 50 MB beside Ray, and puts meanwhile.
 
-Run by `make bench NAME=arrays`, as root, with the setup of the benchmark `calls`. muster's array
-passes through two daemons and their encrypted connection, as between two hosts. Ray has one node,
-and uses shared memory.
+Run by `make bench NAME=arrays`, as root, with the setup of the benchmark `calls`. On both sides,
+the actor is on another node than the caller. muster encrypts the array, and Ray does not.
 
 There is one blocking caller. In the cell send/50, it sends 50 MB, and gets their sum. In echo/50,
-it gets the array back. In put/50, it puts a small key, while another process runs echo/50.
+it gets the array back. local/50 is send/50 with the actor on the caller's node. In put/50, it puts
+a small key, while another process runs echo/50.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from msgspec.structs import replace
 
 from calls import PEERS
 from muster.agents.commands.packing import packed
-from muster_protocol.limits import LARGE_CALL_BYTES_MAX
 from muster_protocol.programs.records import Program, Task
 from support import array_agent
 from support.comparison.report import Headline
@@ -31,11 +30,13 @@ from support.comparison.servers import Programs
 TITLES: Final = {
     "send": "an array of {} MB as the argument",
     "echo": "an array of {} MB as the argument and the reply",
+    "local": "an array of {} MB as the argument, on the same host",
     "put": "a put, while arrays of {} MB are echoed",
 }
-CALL_CELLS: Final = ("send/1", "echo/1", "send/50", "echo/50")
+CALL_CELLS: Final = ("send/1", "echo/1", "send/50", "echo/50", "local/50")
 PUT_CELLS: Final = ("put/1", "put/50")
-MEGABYTES_MAX: Final = LARGE_CALL_BYTES_MAX // 10**6
+MEGABYTES_MAX: Final = 200
+"""Ray's object store has space for two such arrays."""
 
 HEADLINES: Final = (
     *(Headline(f"time of {cell} ÷ Ray", cell, "ray", "latency_ms") for cell in CALL_CELLS),
@@ -71,9 +72,9 @@ ARRAYS: Final = Comparison(
 
 
 def read_cell(text: str) -> str:
-    found = re.fullmatch(r"put|(?:send|echo|put)/([1-9]\d*)", text)
+    found = re.fullmatch(r"put|(?:send|echo|local|put)/([1-9]\d*)", text)
     if not found or int(found[1] or 0) > MEGABYTES_MAX:
-        cells = f"put, or send/MB, echo/MB or put/MB with 1 to {MEGABYTES_MAX} MB"
+        cells = f"put, or send/MB, echo/MB, local/MB or put/MB with 1 to {MEGABYTES_MAX} MB"
         raise argparse.ArgumentTypeError(f"{text}: use {cells}")
     return text
 

@@ -69,6 +69,8 @@ INSTALLED: Final = {
     "packaging/needrestart.conf": "etc/needrestart/conf.d/muster-worker.conf",
     "packaging/debian/copyright": "usr/share/doc/muster/copyright",
     "systemd/musterd.service": "usr/lib/systemd/system/musterd.service",
+    "systemd/muster-blobs.socket": "usr/lib/systemd/system/muster-blobs.socket",
+    "systemd/muster-blobs@.service": "usr/lib/systemd/system/muster-blobs@.service",
     "systemd/muster-command.socket": "usr/lib/systemd/system/muster-command.socket",
     "systemd/muster-command@.service": "usr/lib/systemd/system/muster-command@.service",
     "systemd/muster-worker.service": "usr/lib/systemd/system/muster-worker.service",

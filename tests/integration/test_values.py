@@ -69,7 +69,7 @@ def test_arrays_reach_instances_from_each_client_and_survive_a_host(make_cluster
     check_earlier_release(first, tmp_path)
     with first.client(IN_TIME_S) as client, ThreadPoolExecutor() as pool:
         model = client.agent("model", timeout_s=200.0)
-        assert [each.reason for each in model.call_all("zeros").values()] == ["too-large"] * 2
+        assert [each["data"] for each in model.call_all("zeros").values()] == [bytes(1_200_000)] * 2
         largest = np.arange(2**24, dtype="float32")
         assert np.array_equal(model.call(kind.double, largest), 2 * largest)
         files = [each for each in first.directory.rglob("*") if each.is_file()]
@@ -96,6 +96,8 @@ async def check_remote(node, token, kind):
     async with connect(node.api_url, token=token) as cluster:
         model = cluster.agent("model")
         replies = await asyncio.gather(*(model.call(kind.relay, ARRAY + n) for n in range(6)))
+        doubled = await model.call_all(kind.double, ARRAY)
+    assert [each["data"] for each in doubled.values()] == [(2 * ARRAY).tobytes()] * 2
     assert all(np.array_equal(reply, 2 * (ARRAY + n)) for n, reply in enumerate(replies))
     with Client(node.api_url, token=token) as client:
         assert np.array_equal(client.agent("model", "1").call(kind.double, ARRAY), 2 * ARRAY)

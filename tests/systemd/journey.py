@@ -36,6 +36,7 @@ def journey(report: Report, host: Container, first: Path, second: Path) -> None:
     step("start without a secret: refused in one line", lambda: without_secret(host))
     step("configure, and systemctl enable --now", lambda: configured(host))
     step("commands of the settings run outside the sandbox", lambda: commands(host))
+    step("the blob server has a unit of its own", lambda: blob_server(host))
     step("group members may ask, others may not", lambda: permissions(host))
     step("SIGSTOP: killed by the watchdog, and back", lambda: watchdog(host))
     step("systemctl reload", lambda: reload(host))
@@ -140,6 +141,20 @@ def commands(host: Container) -> str:
     host.write(CONFIG, config)
     host.run("systemctl reload musterd")
     return output.strip().splitlines()[-1]
+
+
+BLOB: Final = """import muster
+blobs = muster.Client()._blobs
+hold = blobs.put("test", [bytes(50_000_000)])
+assert blobs.get(hold.ref).tobytes() == bytes(50_000_000)
+"""
+
+
+def blob_server(host: Container) -> None:
+    host.write("/root/blob.py", BLOB)
+    host.run("/usr/lib/muster/bin/python3 /root/blob.py")
+    units = host.run("systemctl list-units --no-legend --state=running 'muster-blobs@*'")
+    expect(len(units.splitlines()) == 1, f"the running blob servers are: {units}")
 
 
 def permissions(host: Container) -> str:

@@ -54,16 +54,19 @@ class PutsUnderLoad:
 
 
 class MusterArrays:
-    """Arrays and puts both go through the leader's daemon."""
+    """Arrays and puts go through the leader's daemon, except in the cell `local`."""
 
     version = muster.__version__
 
-    def __init__(self, leader: str, *_followers: str) -> None:
+    def __init__(self, leader: str, of_agent: str, *_others: str) -> None:
+        self._of_agent = of_agent
         self._leader = leader
         self._puts = MusterCalls(leader).workload("put")
 
     def workload(self, cell: str) -> Workload:
         kind, _, megabytes = cell.partition("/")
+        if kind == "local":
+            return array_calls(self._of_agent, "send", int(megabytes))
         if kind != "put":
             return array_calls(self._leader, kind, int(megabytes))
         return PutsUnderLoad(self._puts, self._leader, int(megabytes)) if megabytes else self._puts

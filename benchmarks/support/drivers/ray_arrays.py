@@ -1,4 +1,4 @@
-"""Arrays to and from an actor of Ray, on one node."""
+"""Arrays to and from an actor of Ray, on the caller's node or on a second one."""
 
 from __future__ import annotations
 
@@ -26,14 +26,15 @@ class RayArrays:
     version = ray.__version__
 
     def __init__(self) -> None:
-        start_ray()
-        self._actor = ray.remote(num_cpus=0)(Arrays).remote()
+        start_ray(nodes=("here", "there"))
+        self._local = ray.remote(num_cpus=0, resources={"here": 1})(Arrays).remote()
+        self._actor = ray.remote(num_cpus=0, resources={"there": 1})(Arrays).remote()
 
     def workload(self, cell: str) -> ArrayCalls | None:
         kind, _, megabytes = cell.partition("/")
         if kind == "put":
             return None
-        method = getattr(self._actor, kind)
+        method = self._local.send if kind == "local" else getattr(self._actor, kind)
         return ArrayCalls(lambda array: ray.get(method.remote(array)), int(megabytes))
 
 

@@ -11,6 +11,7 @@ from typing import Final
 import numpy as np
 import ray
 from ray._private.node import Node
+from ray.cluster_utils import Cluster
 
 from support.comparison.isolation import require_only_loopback
 from support.drivers.callers import (
@@ -41,8 +42,9 @@ class Counter:
         return self.total
 
 
-def start_ray(cpus: int = 2) -> None:
-    """Errors: LocalError outside of a network namespace."""
+def start_ray(cpus: int = 2, nodes: tuple[str, ...] = ()) -> None:
+    """`nodes`: a resource that names each of several. Errors: LocalError outside of a network
+    namespace."""
     require_only_loopback()
     os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
     os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # it then stays on the loopback
@@ -50,17 +52,18 @@ def start_ray(cpus: int = 2) -> None:
     if not hasattr(Node, "start_api_server"):
         raise RuntimeError("the API server of this version of Ray cannot be switched off")
     Node.start_api_server = lambda *_, **__: None
-    ray.init(
-        address="local",
-        num_cpus=cpus,
-        num_gpus=0,
-        resources={"TPU": 0},
-        include_dashboard=False,
-        log_to_driver=False,
-        object_store_memory=500 * 2**20,
-        _node_ip_address="127.0.0.1",
-        _temp_dir=str(Path.cwd()),
-    )
+    node = {"num_cpus": cpus, "num_gpus": 0, "object_store_memory": 500 * 2**20}
+    driver = {"log_to_driver": False, "_node_ip_address": "127.0.0.1", "_temp_dir": str(Path.cwd())}
+    if not nodes:
+        ray.init(address="local", resources={"TPU": 0}, include_dashboard=False, **node, **driver)
+        return
+    cluster = Cluster()
+    node |= {"node_ip_address": "127.0.0.1", "temp_dir": str(Path.cwd())}
+    for name in nodes:
+        cluster.add_node(resources={"TPU": 0, name: 1}, include_dashboard=False, **node)
+    ray.init(address=cluster.address, **driver)
+    if ray.get_runtime_context().get_node_id() != cluster.head_node.node_id:
+        raise RuntimeError("the caller is not on Ray's first node")
 
 
 class RayCalls:

@@ -32,6 +32,7 @@ from muster_protocol.agents.state import (
     due_times,
 )
 from muster_protocol.base.wire.framing import encode
+from muster_protocol.blobs.messages import BLOBS_SINCE
 from muster_protocol.control.shared import SHARED_METHODS
 from muster_protocol.effects import Emit, Notify
 from muster_protocol.errors import MusterError, OutcomeUnknown, Refused, RemoteError, UsageError
@@ -422,6 +423,8 @@ class AgentProcessLink:
 
     async def _call_agent(self, call: link.AgentCall) -> None:
         """Call another agent for an agent of this process."""
+        if self._node.cluster_version() < BLOBS_SINCE:
+            call = msgspec.structs.replace(call, takes_blobs=False)
         key = call.session, call.request
         # The agent may just have cancelled an earlier attempt.
         while (former := self._outgoing_calls.get(key)) is not None:

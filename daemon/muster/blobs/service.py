@@ -153,6 +153,7 @@ class BlobService:
     async def _launched(self) -> AsyncIterator[trio.socket.SocketType]:
         """A socket to a new server. Errors: OSError."""
         if _has_unit(self.directory):
+            await trio.Path(self.directory).mkdir(mode=0o700, exist_ok=True)
             with trio.socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as unit:
                 await unit.connect(UNIT_SOCKET)
                 yield unit

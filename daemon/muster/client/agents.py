@@ -11,22 +11,21 @@ from __future__ import annotations
 
 import time
 from collections.abc import AsyncGenerator, Callable, Generator
-from typing import TYPE_CHECKING, Any, overload
+from typing import Any, overload
 
 import msgspec
 
 from muster.client import calls
+from muster.client._call_all import CallAll
+from muster.client._steps import Outcome, Step
 from muster.client.errors import BadRequest, Failed, RequestError, Unknown
-from muster.client.large_calls import ChunkedCall, Outcome, Step, arguments
+from muster.client.large_calls import LargeCall, arguments
 from muster.client.streamed_calls import LEAVE_TIMEOUT_S, StreamedCall
 from muster_protocol import errors
 from muster_protocol.agents import traces
 from muster_protocol.agents.link import CALL_S, CALL_S_MAX
 from muster_protocol.agents.method_calls import Async, AsyncCalls, Called, P, Plain, R, Yields
 from muster_protocol.limits import CALL_BYTES_MAX
-
-if TYPE_CHECKING:
-    from muster_protocol.control.programs import CallResult
 
 MARGIN_S = 2.0
 """How much longer the client waits than the daemon. The daemon's reply gives the reason, which the
@@ -53,11 +52,6 @@ class _OneAgent:
         self._client = client
         self._name = name
         self._timeout_s = timeout_s
-
-    def _request(
-        self, action: str, params: dict[str, Any], timeout_s: float | None
-    ) -> dict[str, Any]:
-        return request(self._name, action, params, self._wait_s(timeout_s))
 
     def _wait_s(self, timeout_s: float | None) -> float:
         return self._timeout_s if timeout_s is None else timeout_s
@@ -126,9 +120,10 @@ class AgentOf(_OneAgent):
         If an instance fails, its value is the exception that `call` would raise. Structs arrive as
         dicts.
         """
-        called = Called(action, args, params)
-        fields = self._request(called.name, called.params, timeout_s)
-        return answers(self._client.call("programs.call", to_all=True, **fields))
+        call = CallAll(self._name, Called(action, args, params), self._client._blobs, answer)
+        wait_s = self._wait_s(timeout_s)
+        result = _blocking_sender(self._client, wait_s, {"to_all": True})(call.step)
+        return call.finish(result, _blocking_sender(self._client, wait_s, {}))
 
 
 class AsyncAgentOf(_OneAgent, AsyncCalls):
@@ -140,7 +135,9 @@ class AsyncAgentOf(_OneAgent, AsyncCalls):
     ) -> Any:
         send = self._sender(timeout_s)
         payload = arguments(self._name, action, params)
-        return answer(await ChunkedCall(self._name, action, payload).run_async(send))
+        return answer(
+            await LargeCall(self._name, action, payload, "", self._client._blobs).run_async(send)
+        )
 
     def _stream(self, called: Called, timeout_s: float | None) -> AsyncGenerator[Any]:
         import anyio  # the blocking client does without it
@@ -149,13 +146,17 @@ class AsyncAgentOf(_OneAgent, AsyncCalls):
             with anyio.move_on_after(LEAVE_TIMEOUT_S, shield=True):
                 await self._sender(LEAVE_TIMEOUT_S)(step)
 
-        call = StreamedCall(self._name, called, answer=answer, now=anyio.current_time)
+        call = StreamedCall(
+            self._name, called, answer=answer, now=anyio.current_time, blobs=self._client._blobs
+        )
         return call.async_items(self._sender(timeout_s), leave)
 
-    def _sender(self, timeout_s: float | None) -> Callable[[Step], Any]:
+    def _sender(self, timeout_s: float | None, **options: bool) -> Callable[[Step], Any]:
         def send(step: Step) -> Any:
-            fields = _fields(step, self._wait_s(timeout_s))
-            return self._client._change("programs.call", takes_chunks=True, **fields)
+            fields = _fields(step, self._wait_s(timeout_s)) | options
+            return self._client._change(
+                "programs.call", takes_chunks=True, takes_blobs=True, **fields
+            )
 
         return send
 
@@ -168,18 +169,19 @@ class AsyncAgentOf(_OneAgent, AsyncCalls):
         If an instance fails, its value is the exception that `call` would raise. Structs arrive as
         dicts.
         """
-        called = Called(action, args, params)
-        fields = self._request(called.name, called.params, timeout_s)
-        return answers(await self._client._change("programs.call", to_all=True, **fields))
+        call = CallAll(self._name, Called(action, args, params), self._client._blobs, answer)
+        result = await self._sender(timeout_s, to_all=True)(call.step)
+        return await call.finish_async(result, self._sender(timeout_s))
 
 
 def call_blocking(
     client: Any, name: str, action: str, params: dict[str, Any], timeout_s: float, **options: bool
 ) -> Outcome:
     """Call one agent with a `Client`. `options`: more parameters of each request. Errors: those of
-    `ChunkedCall.run`."""
+    `LargeCall.run`."""
     send = _blocking_sender(client, timeout_s, options)
-    return ChunkedCall(name, action, arguments(name, action, params)).run(send)
+    payload = arguments(name, action, params, copy=False)
+    return LargeCall(name, action, payload, "", client._blobs).run(send)
 
 
 def stream_blocking(
@@ -188,14 +190,15 @@ def stream_blocking(
     """As `call_blocking`, for an action that yields. Errors: those of `AgentOf.stream`."""
     send = _blocking_sender(client, timeout_s, options)
     leave = _blocking_sender(client, LEAVE_TIMEOUT_S, options)
-    return StreamedCall(name, called, answer=answer, now=time.monotonic).items(send, leave)
+    call = StreamedCall(name, called, answer=answer, now=time.monotonic, blobs=client._blobs)
+    return call.items(send, leave)
 
 
 def _blocking_sender(
     client: Any, timeout_s: float, options: dict[str, bool]
 ) -> Callable[[Step], Any]:
     def send(step: Step) -> Any:
-        fields = _fields(step, timeout_s) | options | {"takes_chunks": True}
+        fields = _fields(step, timeout_s) | options | {"takes_chunks": True, "takes_blobs": True}
         if not step.session:
             return client.call("programs.call", **fields)
         wait_s = fields.pop("timeout_s")  # `call` would not repeat it while it is deferred
@@ -206,7 +209,9 @@ def _blocking_sender(
 
 def request(name: str, action: str, params: dict[str, Any], timeout_s: float) -> dict[str, Any]:
     """The parameters of `Client.call` for a call without chunks. Errors: UsageError."""
-    return _fields(Step(name, action, arguments(name, action, params, CALL_BYTES_MAX)), timeout_s)
+    payload = arguments(name, action, params, CALL_BYTES_MAX, copy=False)
+    assert isinstance(payload, bytes)
+    return _fields(Step(name, action, payload), timeout_s)
 
 
 def _fields(step: Step, timeout_s: float) -> dict[str, Any]:
@@ -231,11 +236,6 @@ def answer(result: Outcome) -> Any:
     if (error := _error(result)) is not None:
         raise error
     return result.value
-
-
-def answers(result: CallResult) -> dict[str, Any]:
-    """The value of each instance, or its error."""
-    return {reply.copy: _error(reply) or reply.value for reply in result.answers}
 
 
 def _error(result: Outcome) -> RequestError | None:

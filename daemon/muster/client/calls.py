@@ -106,7 +106,15 @@ WRITES: Final = frozenset({"shared.put", "shared.remove", "volumes.piece"})
 INSTANCES_MAX: Final = 64
 """The instances of an agent whose progress a caller can follow: two on each of 32 hosts."""
 
-ADDED: Final = {"seen": 1, "vote": 1, "may_defer": 2, "prefer": 4, "takes_chunks": 4, "is_json": 5}
+ADDED: Final = {
+    "seen": 1,
+    "vote": 1,
+    "may_defer": 2,
+    "prefer": 4,
+    "takes_chunks": 4,
+    "is_json": 5,
+    "takes_blobs": 6,
+}
 """Parameters that a daemon can do without, each with the first minor version that knows it. An
 older daemon would refuse them."""
 

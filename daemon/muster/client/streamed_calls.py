@@ -8,8 +8,10 @@ import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator
 from typing import Any, Final
 
+from muster.client._blobs import Blobs
+from muster.client._steps import Outcome, Step
 from muster.client.errors import AnswerLost, BadRequest, Unknown
-from muster.client.large_calls import ChunkedCall, Outcome, Step, arguments
+from muster.client.large_calls import LargeCall, arguments
 from muster_protocol.agents import streams, traces
 from muster_protocol.agents.method_calls import Called
 from muster_protocol.base.wire.framing import encode
@@ -34,13 +36,14 @@ class StreamedCall:
         now: Callable[[], float],
         session: str = "",
         trace_id: str = "",
+        blobs: Blobs | None = None,
     ) -> None:
         """`answer` returns the value of an outcome, or raises its error. `trace_id`: of the calling
         agent. Errors: UsageError."""
         payload = arguments(agent, called.name, called.params)
         # The call stays open after its first batch, so later calls cannot share its session.
         session = session or os.urandom(16).hex()
-        self._opening = ChunkedCall(agent, streams.OPEN + called.name, payload, session)
+        self._opening = LargeCall(agent, streams.OPEN + called.name, payload, session, blobs)
         self._reader = streams.StreamReader(agent)
         self._trace_id = traces.trace_id(trace_id, f"{session}-1")
         """That of the opening call (`link.trace_of`). Each pull has another one."""
@@ -53,7 +56,7 @@ class StreamedCall:
     def items(
         self, send: Callable[[Step], Outcome], leave: Callable[[Step], object]
     ) -> Generator[Any]:
-        """`send`: as for `ChunkedCall.run`. `leave`: the same, within `LEAVE_TIMEOUT_S`."""
+        """`send`: as for `LargeCall.run`. `leave`: the same, within `LEAVE_TIMEOUT_S`."""
         try:
             while not self._reader.is_saved:
                 step = self._pull()

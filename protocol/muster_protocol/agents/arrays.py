@@ -47,7 +47,7 @@ class _Packed(msgspec.Struct, frozen=True, tag=TAG, forbid_unknown_fields=True):
     shape: Annotated[
         list[Annotated[int, msgspec.Meta(ge=0)]], msgspec.Meta(max_length=DIMENSIONS_MAX)
     ]
-    data: bytes
+    data: memoryview
 
     def __post_init__(self) -> None:
         if self.dtype not in FORMATS:
@@ -94,6 +94,11 @@ def pack(array: Any) -> dict[str, Any]:
     return {"type": TAG, "dtype": array.dtype.name, "shape": array.shape, "data": data}
 
 
+def copied(data: memoryview) -> memoryview:
+    """A copy of an array's bytes. numpy asks for huge pages, so it is faster than `bytes`."""
+    return memoryview(sys.modules["numpy"].frombuffer(data, "uint8").copy())
+
+
 def pack_scalar(scalar: Any) -> Any:
     """The Python value of a scalar. Errors: Unsendable."""
     value = scalar.item()
@@ -112,7 +117,7 @@ def unpack(kind: Any, value: Any) -> Any:
         except msgspec.ValidationError as error:
             raise ValueError(f"Malformed array: {str(error).replace(' - at ', ' at ')}") from None
         flat = numpy.frombuffer(packed.data, numpy.dtype(packed.dtype).newbyteorder("<"))
-        value = flat.reshape(packed.shape).astype(packed.dtype)
+        value = flat.reshape(packed.shape).astype(packed.dtype, copy=packed.data.readonly)
     elif not isinstance(value, numpy.ndarray):
         return _from_numbers(kind, value)
     if value.dtype.name not in _dtypes(kind):

@@ -21,6 +21,7 @@ import msgspec
 from muster_protocol.agents import chunks
 from muster_protocol.agents.chunks import Chunk, Missing, Ticket
 from muster_protocol.agents.link import AgentCall, CallOutcome, failure
+from muster_protocol.agents.payloads import Payload
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.errors import RemoteError, UsageError
 from muster_protocol.limits import CHUNK_BYTES, LARGE_CALL_BYTES_MAX
@@ -39,6 +40,9 @@ So does the reply of a `read_only` action, which its caller can get again."""
 _TICKETS: Final[Decoder[Ticket]] = Decoder(Ticket)
 _CHUNKS: Final[Decoder[Chunk]] = Decoder(Chunk)
 
+Key = tuple[str, str]
+"""The agent's full name, and the id of the ticket."""
+
 
 class _Held:
     def __init__(self, size: int, now: float) -> None:
@@ -54,13 +58,15 @@ class _Upload(_Held):
         super().__init__(size, now)
         self.data = bytearray()
         self.hash = hashlib.sha256()
+        self.blob: Payload | None = None
 
     def is_evictable(self, now: float, /) -> bool:
-        return now >= self.used_at + (STALLED_S if len(self.data) < self.size else RETENTION_S)
+        is_complete = self.blob is not None or len(self.data) == self.size
+        return now >= self.used_at + (RETENTION_S if is_complete else STALLED_S)
 
 
 class _Reply(_Held):
-    def __init__(self, data: memoryview, action: str, now: float, *, read_only: bool) -> None:
+    def __init__(self, data: Payload, action: str, now: float, *, read_only: bool) -> None:
         super().__init__(len(data), now)
         self.data = data
         self.action = action
@@ -77,33 +83,67 @@ class ChunkStore:
 
     def __init__(self, bytes_max: int = HELD_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
-        self._held: dict[tuple[str, str], _Held] = {}
+        self._held: dict[Key, _Held] = {}
         self._progress = 0
         """As `CallOutcome.progress`."""
         self.size = 0
         """The bytes that are held or reserved. A value counts as one chunk at least."""
 
+    def __contains__(self, key: Key) -> bool:
+        return key in self._held
+
     def serve(self, call: AgentCall, *, now: float) -> CallOutcome:
-        """Answer a call of one of `chunks.ACTIONS`."""
+        """Answer a call of RESERVE, UPLOAD or DOWNLOAD."""
         try:
             if call.action == chunks.RESERVE:
-                return self._reserve(call.agent, _TICKETS.decode(call.params), now)
+                ticket = _TICKETS.decode(call.params)
+                return self.reserve((call.agent, ticket.id), ticket.size, now=now)
             return self._transfer(call, _CHUNKS.decode(call.params), now)
         except (RemoteError, UsageError) as error:
             return failure(UsageError(f"{call.action}: {error}"))
 
-    def _reserve(self, agent: str, ticket: Ticket, now: float) -> CallOutcome:
-        if (agent, ticket.id) not in self._held:
-            if not self._make_space(max(ticket.size, CHUNK_BYTES), now):
-                return self._deferred()
-            self._add((agent, ticket.id), _Upload(ticket.size, now))
-        return CallOutcome(agent)
+    def reserve(self, key: Key, size: int, *, now: float) -> CallOutcome:
+        """Make space for an argument, or keep it. Returns the agent's name, or a deferral."""
+        if key in self._held:
+            self._touch(self._held[key], now)
+        elif self._make_space(min(max(size, CHUNK_BYTES), self._bytes_max), now):
+            self._add(key, _Upload(size, now))
+        else:
+            return self._deferred()
+        return CallOutcome(key[0])
+
+    def complete(self, key: Key, blob: Payload) -> None:
+        """An argument has come as a blob. It is dropped if its reservation has expired."""
+        if isinstance(held := self._held.get(key), _Upload):
+            held.blob = blob
+
+    def cancel_upload(self, key: Key) -> None:
+        """End the reservation for an argument, if there is one."""
+        if isinstance(self._held.get(key), _Upload):
+            self._remove(key)
+
+    def reply(self, key: Key, *, now: float) -> Payload | None:
+        """The reply that its caller asks for; None if it is gone."""
+        if not isinstance(held := self._held.get(key), _Reply):
+            return None
+        self._touch(held, now)
+        return held.data
+
+    def release(self, key: Key, *, now: float) -> None:
+        """The caller has its reply. That stays for a retry, as far as there is space."""
+        if isinstance(held := self._held.get(key), _Reply):
+            held.is_fetched = True
+            self._make_space(0, now)
+
+    def _touch(self, held: _Held, now: float) -> None:
+        held.used_at = now
+        self._progress += 1
 
     def _transfer(self, call: AgentCall, chunk: Chunk, now: float) -> CallOutcome:
         held = self._held.get((call.agent, chunk.id))
         data = None
         if call.action == chunks.DOWNLOAD and isinstance(held, _Reply):
-            data = held.data[chunk.offset : chunk.offset + CHUNK_BYTES]
+            data = held.data.plain()[chunk.offset : chunk.offset + CHUNK_BYTES]
             held.is_fetched = chunk.offset + CHUNK_BYTES >= held.size
         elif call.action == chunks.UPLOAD and isinstance(held, _Upload):
             if chunk.offset > len(held.data) or chunk.offset + len(chunk.data) > held.size:
@@ -113,11 +153,10 @@ class ChunkStore:
                 held.hash.update(chunk.data)
         else:
             return missing(Missing(call.agent))
-        held.used_at = now
-        self._progress += 1
+        self._touch(held, now)
         return CallOutcome(data)
 
-    def take(self, agent: str, ticket: object) -> memoryview | None:
+    def take(self, agent: str, ticket: object) -> Payload | None:
         """Remove uploaded arguments, and return them; None if they are not all here. Errors:
         UsageError."""
         try:
@@ -125,27 +164,31 @@ class ChunkStore:
         except msgspec.ValidationError as error:
             raise UsageError(f"{chunks.ARGUMENT}: {error}") from None
         held = self._held.get((agent, wanted.id))
+        if isinstance(held, _Upload) and held.blob is not None:
+            self._remove((agent, wanted.id))
+            return held.blob
         if not isinstance(held, _Upload) or len(held.data) < held.size:
             return None
         self._remove((agent, wanted.id))
         if held.hash.digest() != wanted.digest:
             raise UsageError("the uploaded arguments do not match their digest")
-        return memoryview(held.data)
+        return Payload(held.data)
 
     def keep(
         self,
         agent: str,
         action: str,
         id_: str,
-        data: memoryview,
+        data: Payload,
         *,
         now: float,
         read_only: bool = False,
+        as_blob: bool = False,
     ) -> Ticket:
         """Hold an encoded reply for its download."""
         self._make_space(len(data), now)
         self._add((agent, id_), _Reply(data, action, now, read_only=read_only))
-        return chunks.ticket_for(id_, data)
+        return Ticket(id_, len(data), b"") if as_blob else chunks.ticket_for(id_, data.plain())
 
     def deferral(self, action: str, *, now: float) -> CallOutcome | None:
         """The reply to a new call of this action, if it has to wait."""

@@ -112,7 +112,8 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     the agent defers the call if it has waited there for longer; 0 for never. `prefer`: the full
     name of the instance that has the call's chunks (`agents.chunks`). `takes_chunks`: the caller
     can fetch a reply that exceeds a frame. `trace_id`: of the calling agent (`agents.traces`).
-    `is_json`: the values come from JSON, which has bytes as base64."""
+    `is_json`: the values come from JSON, which has bytes as base64. `takes_blobs`: the caller can
+    fetch the reply as a blob."""
 
     number: UInt
     agent: CalledName
@@ -131,6 +132,7 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     takes_chunks: bool = False
     trace_id: str = ""
     is_json: bool = False
+    takes_blobs: bool = False
 
 
 def trace_of(call: AgentCall) -> str:

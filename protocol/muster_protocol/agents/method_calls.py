@@ -11,7 +11,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, overload
 
 import msgspec
 
-from muster_protocol.agents import values
+from muster_protocol.agents import payloads, values
 from muster_protocol.agents.link import CALL_S
 from muster_protocol.errors import UsageError
 
@@ -63,7 +63,7 @@ class Called:
 
     def _converted(self, value: Any, what: str) -> Any:
         try:
-            return values.convert(value, self._reply_type)
+            return values.convert(payloads.decoded(value, self._reply_type), self._reply_type)
         except msgspec.ValidationError as error:
             reason = f"{self.name} {what} another type than its annotation"
             raise UsageError(f"{reason}: {error}") from error

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import functools
 import re
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import msgspec
@@ -34,7 +35,8 @@ class _UnknownType(TypeError):
     """No value of this class can be sent."""
 
 
-def _pack(value: Any) -> Any:
+def pack(value: Any) -> Any:
+    """The plain form of a value that msgspec does not know. Errors: TypeError."""
     kind = type(value)
     if arrays.is_array(kind):
         return arrays.pack(value)
@@ -60,13 +62,15 @@ def _unpack(kind: Any, value: Any, *, is_text: bool, is_json: bool) -> Any:
     return value  # msgspec checks its class
 
 
-_encode: Final = msgspec.msgpack.Encoder(enc_hook=_pack).encode
+_encode: Final = msgspec.msgpack.Encoder(enc_hook=pack).encode
 
 
-def encoded(value: Any, name: str, *, around: int = 0) -> bytes:
+def encoded(
+    value: Any, name: str, *, around: int = 0, encoder: Callable[[Any], bytes] = _encode
+) -> bytes:
     """As `framing.encoded`, also for arrays and models. Errors: CannotEncode."""
     try:
-        return framing.encoded(value, name, around=around, encoder=_encode)
+        return framing.encoded(value, name, around=around, encoder=encoder)
     except framing.CannotEncode as error:
         if not isinstance(error.__cause__, _UnknownType):
             raise
@@ -123,15 +127,21 @@ def check_annotations(*kinds: Any) -> None:
             raise
         reason = "a union with a class such as an array or a model can have only None beside it"
         raise TypeError(f"{reason}: use one parameter or field for each type") from None
+    for node in walk(pending):
+        if isinstance(node, msgspec.inspect.CustomType):
+            _check_class(node.cls)
+
+
+def walk(pending: list[Any]) -> Iterator[Any]:
+    """These descriptions of types by `msgspec.inspect`, and all that they contain."""
     seen = set()
     while pending:
         node = pending.pop()
         if id(node) in seen:
             continue
         seen.add(id(node))
-        if isinstance(node, msgspec.inspect.CustomType):
-            _check_class(node.cls)
-        elif isinstance(node, msgspec.inspect.Type | msgspec.inspect.Field):
+        yield node
+        if isinstance(node, msgspec.inspect.Type | msgspec.inspect.Field):
             pending += msgspec.structs.astuple(node)
         elif isinstance(node, tuple):
             pending += node

@@ -230,7 +230,8 @@ class AgentCallParams(ChangeParams, frozen=True, kw_only=True):
     long the call waits while the agent does not run. `to_all`: all instances do it. `may_defer`:
     the caller sends the call again if the agent defers it, so it may do that behind slow
     actions. `prefer`: the instance that has the chunks of a large call. `takes_chunks`: the caller
-    can fetch a large reply. `is_json`: the values come from JSON, which has bytes as base64."""
+    can fetch a large reply. `is_json`: the values come from JSON, which has bytes as base64.
+    `takes_blobs`: the caller can fetch a large reply as a blob."""
 
     name: CalledName
     action: str
@@ -242,6 +243,7 @@ class AgentCallParams(ChangeParams, frozen=True, kw_only=True):
     prefer: Annotated[str, msgspec.Meta(max_length=512)] = ""
     takes_chunks: bool = False
     is_json: bool = False
+    takes_blobs: bool = False
 
 
 class AgentsParams(Params, frozen=True, kw_only=True):

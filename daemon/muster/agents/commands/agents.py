@@ -67,6 +67,7 @@ def _call_agent(
     from muster.client.errors import Unknown
     from muster_protocol.agents import traces
     from muster_protocol.agents.link import CALL_S
+    from muster_protocol.agents.payloads import decoded
     from muster_protocol.agents.streams import YIELDS
     from muster_protocol.control.programs import CallResult, InstanceAnswer
 
@@ -80,7 +81,7 @@ def _call_agent(
             if outcome.refusal and outcome.value == YIELDS:
                 return _stream(args, context, params, wait_s)
             result = CallResult(
-                value=outcome.value,
+                value=decoded(outcome.value),
                 refusal=outcome.refusal,
                 why=outcome.why,
                 trace_id=outcome.trace_id,

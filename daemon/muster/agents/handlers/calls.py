@@ -14,9 +14,10 @@ from msgspec.structs import replace
 from muster.agents.handlers.ports import AgentHandlerContext
 from muster.agents.handlers.states import forget_while_stopped
 from muster.control.requests import Handlers, PendingRequest
-from muster_protocol.agents import link
+from muster_protocol.agents import chunks, link
 from muster_protocol.agents.planned import FORGET, RETRY
 from muster_protocol.base.wire.framing import CannotEncode, encoded
+from muster_protocol.blobs.messages import BLOBS_SINCE
 from muster_protocol.control import programs as p
 from muster_protocol.errors import OutcomeUnknown, Refused
 
@@ -39,6 +40,7 @@ class AgentHandlers(Handlers[AgentHandlerContext]):
 
     def _begin_calls(self, calling: AgentCaller | None, asks: Sequence[PendingRequest]) -> None:
         now = self._clock.now()
+        has_blobs = self._node.cluster_version() >= BLOBS_SINCE
         for ask in asks:
             params: p.AgentCallParams = ask.params
             try:
@@ -61,7 +63,8 @@ class AgentHandlers(Handlers[AgentHandlerContext]):
                 is_text=params.is_text,
                 is_json=params.is_json,
                 prefer=params.prefer,
-                takes_chunks=params.takes_chunks and not params.to_all,
+                takes_chunks=params.takes_chunks and (params.takes_blobs or not params.to_all),
+                takes_blobs=params.takes_blobs and has_blobs,
                 defer_after_s=link.defer_after_s(params.within_s, may_defer=params.may_defer),
             )
             deadline = now + params.within_s
@@ -132,7 +135,8 @@ async def _call_all(
         except (Refused, OutcomeUnknown) as error:
             outcome = link.failure(error)
         outcome = link.for_caller(outcome, call, rights)
-        value = None if outcome.refusal else outcome.value
+        is_large = chunks.is_large_reply(outcome.refusal, outcome.value)
+        value = outcome.value if is_large or not outcome.refusal else None
         replies[instance] = p.InstanceAnswer(
             copy=instance,
             value=value,

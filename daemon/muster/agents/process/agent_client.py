@@ -32,14 +32,15 @@ from muster.base.world import Clock
 from muster.client import calls
 from muster.client._backends.for_trio import TrioBackend
 from muster.client._blobs import Blobs
+from muster.client._steps import Outcome, Step
 from muster.client.bursts import Bursts
 from muster.client.errors import TimedOut
-from muster.client.large_calls import ChunkedCall, Outcome, Step, arguments
+from muster.client.large_calls import LargeCall, arguments
 from muster.client.streamed_calls import LEAVE_TIMEOUT_S, StreamedCall
 from muster.runtime.actions import OtherAgent, OtherAgents
 from muster.runtime.asyncio_actions import in_trio
 from muster.runtime.tracing import TRACE
-from muster_protocol.agents import traces
+from muster_protocol.agents import payloads, traces
 from muster_protocol.agents.link import (
     CALL_S,
     SHARED,
@@ -58,7 +59,7 @@ from muster_protocol.agents.state import Apart, SavedState
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control.methods import METHODS
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
-from muster_protocol.limits import CALL_BYTES_MAX, LARGE_CALL_BYTES_MAX
+from muster_protocol.limits import BLOB_BYTES_MAX, CALL_BYTES_MAX
 from muster_protocol.programs.agent_names import instance_of, with_key
 
 if TYPE_CHECKING:
@@ -114,20 +115,27 @@ class AgentClient(OtherAgents):
 
     async def call(self, name: str, action: str, params: dict[str, Any]) -> Any:
         """Errors: Refused, UsageError, OutcomeUnknown."""
+        return payloads.decoded(await self.call_encoded(name, action, params))
+
+    async def call_encoded(self, name: str, action: str, params: dict[str, Any]) -> Any:
+        """As `call`, but a large reply may be a `Payload`."""
         return await in_trio(self._call, name, action, params)
 
     async def _call(self, name: str, action: str, params: dict[str, Any]) -> Any:
-        bytes_max = CALL_BYTES_MAX if name == SHARED else LARGE_CALL_BYTES_MAX
+        bytes_max = CALL_BYTES_MAX if name == SHARED else BLOB_BYTES_MAX
         payload = arguments(name, action, params, bytes_max)
         session, send = self._begin(name, action, payload)
+        call = LargeCall(name, action, payload, session, self._blobs)
         try:
-            return _answer(await ChunkedCall(name, action, payload, session).run_async(send))
+            return _answer(await call.run_async(send))
         except TimedOut as error:
             raise Refused("timed-out", str(error)) from None
 
     def stream(self, name: str, called: Called) -> AsyncGenerator[Any]:
         """Errors: as `call`."""
-        session, send = self._begin(name, called.name, arguments(name, called.name, called.params))
+        session, send = self._begin(
+            name, called.name, arguments(name, called.name, called.params, copy=False)
+        )
 
         async def request(step: Step) -> CallOutcome:
             try:
@@ -147,15 +155,19 @@ class AgentClient(OtherAgents):
             now=time.monotonic,
             session=session,
             trace_id=self._trace_id,
+            blobs=self._blobs,
         )
         return call.async_items(request, functools.partial(in_trio, leave))
 
     def _begin(
-        self, name: str, action: str, payload: bytes
+        self, name: str, action: str, payload: bytes | payloads.Payload
     ) -> tuple[str, Callable[[Step], Awaitable[CallOutcome]]]:
         """The session of a new call, and the function that sends its requests. Errors: Refused."""
-        whole = encode((name, action, msgspec.Raw(payload)))
-        digest = hashlib.blake2b(whole, digest_size=8).digest()
+        first, *rest = (payload,) if isinstance(payload, bytes) else payload.plain_parts()
+        whole = hashlib.blake2b(encode((name, action, msgspec.Raw(bytes(first)))), digest_size=8)
+        for part in rest:
+            whole.update(part)
+        digest = whole.digest()
         self._call_counts[digest] += 1
         if self._above.count(digest) >= CIRCLES_MAX:
             raise Refused("circle", f"{name} {action} waits for itself: agents call in a circle")
@@ -222,7 +234,7 @@ class _Other(AsyncCalls):
         self._name = name
 
     async def _call(self, action: str, params: dict[str, Any], **more: Any) -> Any:
-        return await self._others.call(self._name, action, params | more)
+        return await self._others.call_encoded(self._name, action, params | more)
 
     def _stream(self, called: Called, timeout_s: float | None) -> AsyncGenerator[Any]:
         if timeout_s is not None:

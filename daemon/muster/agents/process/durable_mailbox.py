@@ -42,7 +42,7 @@ from muster.agents.process.encoded_state import EncodedState
 from muster.agents.process.event_runner import ActionEnded, EventRunner
 from muster.agents.process.event_traces import with_tracebacks
 from muster.agents.process.in_flight import InFlightActions
-from muster.agents.process.large_values import LargeValues, is_large
+from muster.agents.process.large_values import LargeValues
 from muster.agents.process.open_calls import (
     CALLS_MAX,
     OVERLOADED,
@@ -80,6 +80,7 @@ from muster_protocol.agents.link import (
 )
 from muster_protocol.agents.model_bytes import has_bytes
 from muster_protocol.agents.ownership import Alone, NotSaved, Saved
+from muster_protocol.agents.payloads import Payload
 from muster_protocol.agents.planned import FORGET, RESET, RETRY
 from muster_protocol.agents.state import STATE_BYTES_MAX, SavedReply, SavedTimer
 from muster_protocol.base.wire.framing import encode
@@ -413,9 +414,11 @@ class DurableMailbox:
             outcome = _failure(reply.error)
             sent = with_tracebacks(outcome, self.agent.name, reply.error)
             return Output(SendAnswer(reply.request, sent), self.calls.id_of(reply.request), outcome)
-        if is_large(reply.value):
+        if isinstance(reply.value, Payload):
             agent, action = self.calls.target_of(reply.request)
-            outcome = encode(self._large.reply(agent, self.agent.action(action), reply.value))
+            declared = self.agent.action(action)
+            as_blob = self.calls.takes_blobs(reply.request)
+            outcome = encode(self._large.reply(agent, declared, reply.value, as_blob=as_blob))
         else:
             outcome = encode(CallOutcome(reply.value))
         send = SendAnswer(reply.request, outcome)

@@ -15,7 +15,7 @@ from muster.runtime.actions import (
     SerializationError,
 )
 from muster.runtime.directives import ActionSucceeded, Caused, Fail, Reply
-from muster_protocol.agents import traces, values
+from muster_protocol.agents import payloads, traces
 from muster_protocol.agents.link import failure, is_reserved_signal
 from muster_protocol.agents.state import STATE_BYTES_MAX
 from muster_protocol.base.wire.framing import CannotEncode, encode
@@ -57,12 +57,14 @@ def checked(effect: Effect, calls: OpenCalls) -> Caused:
 
 def encoded_reply(reply: Reply, calls: OpenCalls) -> Reply:
     """Errors: CannotEncode, Refused."""
-    value = values.encoded(reply.value, "the answer")
+    value = payloads.encoded(reply.value, "the answer")
     bytes_max = calls.reply_bytes_max(reply.request)
     if len(value) > bytes_max:
         reason = f"the answer would have {len(value)} bytes, and {bytes_max} fit"
         raise Refused("too-large", reason)
-    return Reply(reply.request, msgspec.Raw(value), reply.is_kept)
+    return Reply(
+        reply.request, msgspec.Raw(value) if isinstance(value, bytes) else value, reply.is_kept
+    )
 
 
 def in_action(error: Exception, action: str) -> Exception:

@@ -6,8 +6,9 @@ import os
 from collections.abc import Callable
 from typing import Any, Final
 
-import msgspec
+import trio
 
+from muster.agents.process.blob_transfers import BlobTransfers
 from muster.base.world import Clock, TrioClock
 from muster.client._blobs import Blobs
 from muster.runtime.actions import Action
@@ -16,9 +17,9 @@ from muster.runtime.timer import DeadlineTimer
 from muster_protocol.agents import chunks
 from muster_protocol.agents.chunk_store import RETENTION_S, ChunkStore, missing
 from muster_protocol.agents.link import PARAMS, AgentCall, CallOutcome, CallReply
+from muster_protocol.agents.payloads import Payload
 from muster_protocol.base.wire.framing import Decoder, check_depth, encode
 from muster_protocol.errors import RemoteError
-from muster_protocol.limits import CALL_BYTES_MAX
 
 FETCHED_POLL_INTERVAL_S: Final = 0.01
 """How often a stopping agent checks whether its callers have their replies."""
@@ -34,6 +35,7 @@ class LargeValues:
         self.blobs = Blobs()
         self.store = ChunkStore()
         self.expiry = DeadlineTimer(self._clock, self._expire)
+        self._transfers: BlobTransfers | None = None
         self._awaited: dict[tuple[str, str], Callable[[], bool]] = {}
 
     def keep_while(self, call: AgentCall, is_waiting: Callable[[AgentCall], bool]) -> None:
@@ -47,13 +49,25 @@ class LargeValues:
 
     def _expire(self, now: float) -> float:
         self._awaited = {key: waits for key, waits in self._awaited.items() if waits()}
-        return self.store.expire(now, self._awaited)
+        due = self.store.expire(now, self._awaited)
+        if self._transfers is not None:
+            self._transfers.drop_expired()
+        return due
 
-    def serve(self, call: AgentCall) -> CallReply:
+    def connected(self, nursery: trio.Nursery) -> None:
+        """Run the background tasks, in the nursery of a new connection to the daemon."""
+        nursery.start_soon(self.expiry.run)
+        self._transfers = BlobTransfers(self.blobs, self.store, self._clock, nursery)
+
+    def serve(self, call: AgentCall, caller: Callable[[CallReply], object]) -> None:
         """Answer a call of one of `chunks.ACTIONS`."""
         now = self._clock.now()
         self.expiry.at(now + RETENTION_S)
-        return CallReply(0, encode(self.store.serve(call, now=now)))
+        if call.action in chunks.BLOB_ACTIONS:
+            assert self._transfers is not None
+            self._transfers.begin(call, lambda outcome: caller(CallReply(0, encode(outcome))))
+        else:
+            caller(CallReply(0, encode(self.store.serve(call, now=now))))
 
     def arguments(self, call: AgentCall, agent: Agent, now: float) -> dict[str, Any] | CallOutcome:
         """The arguments of a new call, or an outcome that the agent must not record. Errors:
@@ -69,17 +83,19 @@ class LargeValues:
             was_lost = call.since is not None or call.if_repeatable
             since = None if declared.read_only else call.since
             return missing(chunks.Missing(call.agent, was_lost, since))
-        params = PARAMS.decode(data)
+        params = data.decoded(declared.params)
+        if not isinstance(params, dict):
+            raise RemoteError("garbage", "the arguments are no mapping")
         check_depth(params, "a parameter", around=1)
         return params
 
-    def reply(self, agent: str, declared: Action, value: msgspec.Raw) -> CallOutcome:
+    def reply(self, agent: str, declared: Action, value: Payload, *, as_blob: bool) -> CallOutcome:
         """Hold a large reply. Returns the outcome that is saved and sent in its place. `agent`:
         its full name."""
         now = self._clock.now()
         id_ = os.urandom(16).hex()
         ticket = self.store.keep(
-            agent, declared.name, id_, memoryview(value), now=now, read_only=declared.read_only
+            agent, declared.name, id_, value, now=now, read_only=declared.read_only, as_blob=as_blob
         )
         self.expiry.at(now + RETENTION_S)
         reason = f"{declared.name} was done, and its answer of {len(value)} bytes comes in chunks"
@@ -90,8 +106,3 @@ class LargeValues:
         """Wait until no reply of this agent or shard waits for its download."""
         while self.store.has_unfetched(holder):
             await self._clock.sleep(FETCHED_POLL_INTERVAL_S)
-
-
-def is_large(value: object) -> bool:
-    """Whether this reply, as `event_checks.checked` has encoded it, needs chunks."""
-    return isinstance(value, msgspec.Raw) and len(value) > CALL_BYTES_MAX

@@ -22,7 +22,7 @@ from muster_protocol.agents.link import (
     Ending,
 )
 from muster_protocol.effects import Effect
-from muster_protocol.limits import CALL_BYTES_MAX, LARGE_CALL_BYTES_MAX
+from muster_protocol.limits import BLOB_BYTES_MAX, CALL_BYTES_MAX, LARGE_CALL_BYTES_MAX
 
 CALLS_MAX: Final = 1_024
 """Calls that wait for their reply. One more is deferred."""
@@ -59,7 +59,8 @@ class _OpenCall(msgspec.Struct):
     action: str
     above: tuple[bytes, ...]
     takes_chunks: bool
-    """These four as in `AgentCall`."""
+    takes_blobs: bool
+    """These five as in `AgentCall`."""
     is_abandoned: bool = False
     """The caller waits no longer."""
     is_done: bool = False
@@ -99,7 +100,7 @@ class OpenCalls:
         """Add a call that is not open. Returns the number of its request."""
         self.opened += 1
         self._calls[self.opened] = _OpenCall(
-            id_, [caller], call.agent, call.action, call.above, call.takes_chunks
+            id_, [caller], call.agent, call.action, call.above, call.takes_chunks, call.takes_blobs
         )
         self._requests[id_.session, id_.request] = self.opened
         return self.opened
@@ -116,7 +117,13 @@ class OpenCalls:
     def reply_bytes_max(self, request: int) -> int:
         """The largest reply that the caller of this request can get. It need not be open."""
         call = self._calls.get(request)
-        return LARGE_CALL_BYTES_MAX if call is None or call.takes_chunks else CALL_BYTES_MAX
+        if call is not None and not call.takes_chunks:
+            return CALL_BYTES_MAX
+        return BLOB_BYTES_MAX if call is None or call.takes_blobs else LARGE_CALL_BYTES_MAX
+
+    def takes_blobs(self, request: int) -> bool:
+        """As in `AgentCall`, of an open request."""
+        return self._calls[request].takes_blobs
 
     def above(self, request: int | None) -> tuple[bytes, ...]:
         """The calls between agents that wait for this request (`AgentCall.above`)."""

@@ -188,7 +188,7 @@ class RunningAgents:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(sender.run)
-                nursery.start_soon(self.ports.large.expiry.run)
+                self.ports.large.connected(nursery)
                 nursery.start_soon(self.ports.streams.expiry.run)
                 self._connection = connection
                 self._answered_calls = set()
@@ -214,11 +214,11 @@ class RunningAgents:
         elif isinstance(message, link.AgentCall):
             caller = _Caller(self._respond, connection, message.number, self.ports.clock.now())
             run = self._by_name.get(holder_of(message.agent))
-            if run is None:
+            is_upload = message.action in (chunks.RESERVE, chunks.FETCH)
+            if run is None or (is_upload and run.start.epoch in self._stopped_at):
                 caller(link.NotHere(0))
             elif message.action in chunks.ACTIONS:
-                is_late = message.action == chunks.RESERVE and run.start.epoch in self._stopped_at
-                caller(link.NotHere(0) if is_late else self.ports.large.serve(message))
+                self.ports.large.serve(message, caller)
             elif message.action == streams.PULL:
                 self.ports.streams.pull(message, caller)
             else:

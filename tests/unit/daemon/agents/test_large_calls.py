@@ -10,10 +10,12 @@ import pytest
 import trio
 
 import muster
-from muster.client.large_calls import ChunkedCall, Step, arguments
+from muster.client._steps import Step
+from muster.client.large_calls import LargeCall, arguments
 from muster.testing import Cluster
 from muster_protocol.agents import chunks, link
 from muster_protocol.agents.chunk_store import RETENTION_S, STALLED_S, ChunkStore
+from muster_protocol.agents.payloads import Payload
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.limits import CALL_BYTES_MAX, CHUNK_BYTES, LARGE_CALL_BYTES_MAX
 
@@ -69,7 +71,7 @@ async def call(cluster, action, before, name="blobs"):
         await before(step)
         return await cluster._outcome(step.as_call(), link.CALL_S)
 
-    return await ChunkedCall(name, action, arguments(name, action, {"data": DATA})).run_async(send)
+    return await LargeCall(name, action, arguments(name, action, {"data": DATA})).run_async(send)
 
 
 def store_of(cluster):
@@ -176,10 +178,16 @@ async def test_the_reply_for_a_dead_caller_gives_way_if_it_is_read_only(action, 
 async def test_what_is_too_large_to_send_or_to_save_is_refused(autojump_clock):
     async with Cluster(Blobs) as cluster:
         blobs = cluster.agent("blobs")
-        with pytest.raises(muster.UsageError, match=f"and {LARGE_CALL_BYTES_MAX} fit"):
-            await blobs.call(Blobs.add, bytes(LARGE_CALL_BYTES_MAX))
-        with pytest.raises(muster.Refused, match=f"and {LARGE_CALL_BYTES_MAX} fit"):
-            await blobs.call(Blobs.make, LARGE_CALL_BYTES_MAX)
+        older = link.AgentCall(
+            0,
+            "blobs",
+            "make",
+            encode({"size": LARGE_CALL_BYTES_MAX}),
+            "0" * 32,
+            1,
+            takes_chunks=True,
+        )
+        assert f"and {LARGE_CALL_BYTES_MAX} fit" in (await cluster._outcome(older, link.CALL_S)).why
         for action in (Blobs.later, Blobs.step):
             with pytest.raises(muster.Refused, match="most of it is what is planned"):
                 await blobs.call(action, DATA)
@@ -208,7 +216,7 @@ def test_the_store_takes_a_repeated_chunk_once_and_refuses_wrong_ones():
     assert refusals == ["", "", "usage", "usage", ""]
     assert ask(store, chunks.DOWNLOAD, chunks.Chunk(ticket.id, 0)).refusal == chunks.MISSING
     assert store.take("another", ticket) is None
-    assert store.take("a", ticket) == b"abcd"
+    assert store.take("a", ticket).plain() == b"abcd"
 
 
 def test_a_stalled_upload_gives_way_and_an_unfetched_reply_holds_up_only_its_action():
@@ -217,6 +225,6 @@ def test_a_stalled_upload_gives_way_and_an_unfetched_reply_holds_up_only_its_act
     ask(store, chunks.RESERVE, first)
     assert ask(store, chunks.RESERVE, second).progress is not None
     assert not ask(store, chunks.RESERVE, second, now=STALLED_S).refusal
-    store.keep("a", "large", "3" * 32, memoryview(DATA), now=STALLED_S)
+    store.keep("a", "large", "3" * 32, Payload(DATA), now=STALLED_S)
     assert store.deferral("large", now=STALLED_S).progress is not None
     assert store.deferral("small", now=STALLED_S) is None

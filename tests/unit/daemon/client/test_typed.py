@@ -36,6 +36,7 @@ def test_each_request_has_a_typed_method() -> None:
     assert sorted(internal) == [
         "exec.send",
         "exec.start",
+        "blobs.open",
         "ingress.backends",
         "ingress.report",
         "leases.renew",

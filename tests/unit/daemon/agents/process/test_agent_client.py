@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 import trio
 from trio.testing import MockClock
@@ -70,8 +71,8 @@ async def test_parameters_that_no_message_can_carry_are_refused() -> None:
     async def ask(call: AgentCall) -> CallReply:
         raise AssertionError("it is sent")
 
-    with pytest.raises(UsageError, match="its parameters have 7000"):
-        await AgentClient(ask, "id").call("jobs", "Add", {"text": "x" * 70_000_000})
+    with pytest.raises(UsageError, match="its parameters have 3000"):
+        await AgentClient(ask, "id").call("jobs", "Add", {"rows": [np.zeros(10**7, "uint8")] * 300})
 
 
 async def test_agents_that_call_in_a_circle_are_stopped_soon() -> None:

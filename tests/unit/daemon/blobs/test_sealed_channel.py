@@ -1,0 +1,52 @@
+"""What an observer sees between two blob servers, and what happens if bytes change there."""
+
+import random
+import socket
+
+import pytest
+
+from muster.blobs.peers import SealedChannel
+from muster.client._blob_channel import ChannelBroken
+
+KEY = bytes(range(32))
+PIECE = b"the secret recipe " * 50
+
+
+def on_the_wire():
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        channel = SealedChannel(ours, KEY, has_dialed=False)
+        channel.send_bytes(PIECE)
+        channel.send_bytes(PIECE)
+        return bytearray(theirs.recv(10_000))
+
+
+def received(wire, *, has_dialed=True):
+    ours, theirs = socket.socketpair()
+    with theirs:
+        theirs.sendall(wire)
+    with ours:
+        channel = SealedChannel(ours, KEY, has_dialed=has_dialed)
+        return b"".join(map(bytes, channel.receive_bytes(2 * len(PIECE))))
+
+
+def test_the_content_is_encrypted():
+    assert b"secret" not in on_the_wire()
+    assert received(on_the_wire()) == 2 * PIECE
+
+
+def test_any_flipped_bit_ends_the_transfer():
+    rng = random.Random(0)
+    for index in range(0, len(on_the_wire()), 3):
+        wire = on_the_wire()
+        wire[index] ^= 1 << rng.randrange(8)
+        with pytest.raises(ChannelBroken):
+            received(wire)
+
+
+def test_a_repeated_or_reflected_frame_ends_the_transfer():
+    wire = on_the_wire()
+    with pytest.raises(ChannelBroken, match="changed on the way"):
+        received(2 * wire[: len(wire) // 2])
+    with pytest.raises(ChannelBroken, match="changed on the way"):
+        received(wire, has_dialed=False)
