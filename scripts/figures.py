@@ -46,7 +46,12 @@ TITLES: Final = {
         "eight": "jobs, eight producers and eight consumers",
         "put_all": "jobs, `put_all` and one consumer",
     },
-    "arrays": {"echo/1": "round trips of a 1 MB array", "echo/50": "round trips of a 50 MB array"},
+    "arrays": {
+        "echo/1": "round trips of a 1 MB array",
+        "echo/50": "round trips of a 50 MB array",
+        "send/50": "arguments of 50 MB",
+        "local/50": "arguments of 50 MB, on one host",
+    },
     "routes": {
         "GET, 20 bytes": "GET requests for 20 bytes",
         "GET, 30 kB": "GET requests for 30 kB",
@@ -338,7 +343,8 @@ BLOCKS: Final[Mapping[str, Callable[[Records], str]]] = {
     },
     "routes": lambda records: rates(records, "routes", only=list(TITLES["routes"])),
     "writes": lambda records: rates(records, "etcd"),
-    "calls": lambda records: rates(records, "calls", "arrays"),
+    "calls": lambda records: rates(records, "calls"),
+    "arrays": lambda records: rates(records, "arrays"),
     "jobs": lambda records: rates(records, "jobs"),
     "python": lambda records: rates(records, "calls", "arrays", "jobs"),
     "headlines": lambda records: rates(records, "etcd", "calls", "jobs", only=HEADLINES),

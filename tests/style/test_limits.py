@@ -291,8 +291,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "failed import is tried again": [daemon("worker.python.agent_checks:RETRY_INTERVAL_S")],
         "processes of restarted agents with the same code": [
             daemon("worker.python.agent_processes:RESTARTED_MAX")],
-        "parameters of a call, or its result": [limits.LARGE_CALL_BYTES_MAX - 4096],  # for names
-        "parameters or result over HTTP or with `call_all`": [limits.CALL_BYTES_MAX],
+        "parameters of a call, or its result": [limits.BLOB_BYTES_MAX - 2**20],  # for names
+        "parameters or result over HTTP or with `muster call --all`": [limits.CALL_BYTES_MAX],
         "one item of a stream": [protocol("agents.streams:ITEM_BYTES_MAX")],
         "unread items of a stream": [
             protocol("agents.streams:BUFFER_ITEMS"), protocol("agents.streams:BUFFER_BYTES")],
@@ -302,6 +302,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "ended streams in one process": [
             daemon("agents.process.open_streams:ENDED_BYTES_MAX"),
             protocol("agents.streams:RETENTION_S")],
+        "disk space that blobs leave free": [limits.BLOB_RESERVE_BYTES],
         "large values in transit in one process": [
             protocol("agents.chunk_store:HELD_BYTES_MAX") - 4 * 4096,
             protocol("agents.chunk_store:RETENTION_S")],
