@@ -77,6 +77,7 @@ class FakeNode:
     bus: Bus = field(default_factory=Bus)
     expiring_tokens: Sequence[Entry] = ()
     dns_fault: str = ""
+    blob_problems: tuple = ()
     refused_reload: str = ""
     members: Callable[[], tuple[MemberView, ...]] = tuple
     others: Callable[[], list[MemberView]] = list

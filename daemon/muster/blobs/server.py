@@ -16,6 +16,7 @@ import threading
 from pathlib import Path
 from typing import Final
 
+from muster.blobs.durable.transfers import DurableTransfers
 from muster.blobs.peers import REUSE_S, Peers, SealedChannel
 from muster.blobs.session import Requests, Session
 from muster.blobs.space import Space
@@ -41,9 +42,10 @@ class Server:
         space.directory.mkdir(mode=0o700, exist_ok=True)
         self._peers = Peers(lambda dial: daemon.send(encode(dial)))
         transient = TransientBlobs(start, space, self._peers)
-        self._of_clients: Requests = {**transient.of_clients}
-        self._of_peers: Requests = {**transient.of_peers}
-        self._of_daemon: Requests = {}
+        durable = DurableTransfers(start, space, self._peers)
+        self._of_clients: Requests = {**transient.of_clients, **durable.of_clients}
+        self._of_peers: Requests = {**transient.of_peers, **durable.of_peers}
+        self._of_daemon: Requests = durable.of_daemon
 
     def run(self) -> None:
         """Serve until the daemon closes its socket. Errors: ConnectionError."""

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from muster_protocol.access.table import Entry
     from muster_protocol.agents.recent_calls import RecentCalls
     from muster_protocol.health.cluster_health import ClusterHealth, Problems
+    from muster_protocol.health.problems import Problem
     from muster_protocol.membership.peers import KnownPeers, SourceState
     from muster_protocol.membership.swim import Swim
     from muster_protocol.programs.exchange import InstanceState, WorkerRenewal
@@ -96,6 +97,10 @@ class Faults(Protocol):
     @property
     def refused_reload(self) -> str:
         """Why the last reload was refused; "" if it was not."""
+
+    @property
+    def blob_problems(self) -> Sequence[Problem]:
+        """On the leader: the blobs with too few copies."""
 
     @property
     def dns_fault(self) -> str:

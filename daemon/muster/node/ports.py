@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from muster.base.config.paths import tokens_socket
+from muster.store.handlers.stored_records import StoredRecords
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from muster.base.config.schema import Config
     from muster.base.endpoints import ByteStream
     from muster.base.flight.tape import FlightLog
+    from muster.blobs.durable.surveys import Surveys
     from muster.health.alerts.sender import AlertSender
     from muster.health.doctor.peer_check import MemberDoctor
     from muster.health.monitor.component import HealthMonitor
@@ -44,6 +46,7 @@ if TYPE_CHECKING:
     from muster_protocol.agents.process_rights import ProcessRights
     from muster_protocol.agents.recent_calls import RecentCalls
     from muster_protocol.health.events import Event
+    from muster_protocol.health.problems import Problem
     from muster_protocol.membership.swim import Swim
     from muster_protocol.scheduler.changes import ClusterSignal
     from muster_protocol.signals.relay import Relay
@@ -98,6 +101,10 @@ class Ports:
 
         # For agents
         self.process_tokens: dict[str, Callable[[], ProcessRights]] = {}
+
+        # For durable blobs
+        self.blob_surveys: Surveys | None = None
+        self.blob_problems: Sequence[Problem] = ()
 
         # For health
         self.started_at = node.started_at
@@ -207,6 +214,9 @@ class Ports:
 
     def leadership(self) -> Leadership | None:
         return self._components.leadership()
+
+    def stored_records(self) -> StoredRecords:
+        return StoredRecords(self)
 
     def recent_calls(self) -> Mapping[str, RecentCalls]:
         calling = self._components.calling

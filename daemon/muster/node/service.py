@@ -21,6 +21,9 @@ from muster.backups.handlers.one_program import RestoreHandlers
 from muster.backups.handlers.snapshots import SnapshotHandlers
 from muster.backups.handlers.volumes import VolumeHandlers
 from muster.base.logs import LEVELS
+from muster.blobs.durable.disk import DiskCopies
+from muster.blobs.durable.upkeep import start_durable_blobs
+from muster.blobs.handlers.durable import DurableHandlers
 from muster.blobs.handlers.sessions import BlobSessionHandlers
 from muster.blobs.service import BlobService
 from muster.control.http import HttpServer
@@ -140,6 +143,8 @@ def _control_server(
 ) -> ControlServer:
     blobs = BlobService(node.ports, nursery)
     nursery.start_soon(blobs.run)
+    copies = DiskCopies(blobs, node.world.offload)
+    node.ports.blob_surveys = start_durable_blobs(node.ports, copies, nursery)
     table = handlers(*answering_objects(node, audit, nursery, feed, reload, blobs))
     node.ask_shared = functools.partial(answer_agent, table)
     authenticator = Authenticator(node.ports)
@@ -188,6 +193,7 @@ def answering_objects(
         DeclarationHandlers(node.ports, audit),
         DiscoveryHandlers(node.ports, audit),
         DoctorHandlers(node.ports),
+        DurableHandlers(node.ports, audit),
         ExecHandlers(node.ports, audit, nursery),
         HealthHandlers(node.ports, audit),
         LockHandlers(node.ports, audit, nursery),

@@ -23,6 +23,7 @@ from muster_protocol.control.bases import Params as Params
 from muster_protocol.control.bases import Result as Result
 from muster_protocol.control.blobs import BLOB_METHODS
 from muster_protocol.control.declarations import DECLARATION_METHODS
+from muster_protocol.control.durable import DURABLE_METHODS
 from muster_protocol.control.exec import EXEC_METHODS
 from muster_protocol.control.health import HEALTH_METHODS
 from muster_protocol.control.programs import PROGRAM_METHODS, GpuRow
@@ -45,9 +46,11 @@ class JoinParams(Params, frozen=True, kw_only=True):
 
 
 class ForgetParams(Params, frozen=True, kw_only=True):
-    """`node`: id or unambiguous name of a failed or stopped member."""
+    """`node`: id or unambiguous name of a failed or stopped member. `force`: even if it has the
+    last copy of a blob."""
 
     node: str
+    force: bool = False
 
 
 class LeaveParams(Params, frozen=True, kw_only=True):
@@ -541,7 +544,8 @@ METHODS: Final[Mapping[str, Method]] = {
         ADMIN,
         ForgetParams,
         DoneResult,
-        "Remove a failed or stopped member that will not come back.",
+        "Remove a failed or stopped member that will not come back. `force` does so even if it "
+        "has the last copy of an artifact.",
     ),
     "safe-to-stop": Method(
         "idempotent",
@@ -655,6 +659,7 @@ METHODS: Final[Mapping[str, Method]] = {
     **BACKUP_METHODS,
     **EXEC_METHODS,
     **BLOB_METHODS,
+    **DURABLE_METHODS,
     **HEALTH_METHODS,
     **LOCK_METHODS,
     **PROGRAM_METHODS,

@@ -109,7 +109,8 @@ def problem_key(key: str, node: str) -> str:
 def program_of(key: str) -> str:
     """The program that a problem with this key is about; "" if it is about something else."""
     kind, _, name = key.partition(":")
-    return name if kind in ("program", "moved", "rollout", "data", "target", "image") else ""
+    kinds = ("program", "moved", "rollout", "data", "target", "image", "blobs")
+    return name if kind in kinds else ""
 
 
 def silence_of(problem: Problem, silences: Mapping[str, Silence], *, wall: float) -> Silence | None:

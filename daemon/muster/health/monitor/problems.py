@@ -89,6 +89,7 @@ class SlowProblems:
                     *route_problems(overview, self._known(), wall=clock.wall()),
                     *self._capacity.read(overview),
                     *self._drained(overview),
+                    *self._node.blob_problems,
                 )
                 self._led_at = now
         elif now - self._led_at > HANDOVER_S:

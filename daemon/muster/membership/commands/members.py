@@ -106,10 +106,13 @@ muster forget web3         # a failed or stopped member that will not come back
 
 def _forget_arguments(parser: Parser) -> None:
     parser.add_argument("node", metavar="NODE", help="name or id of a failed or stopped member")
+    parser.add_argument(
+        "--force", action="store_true", help="even if it has the last copy of an artifact"
+    )
 
 
 def _forget(args: argparse.Namespace, context: Context) -> int:
-    context.show(context.client.admin.forget(args.node), render.done)
+    context.show(context.client.admin.forget(args.node, force=args.force), render.done)
     return 0
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
+from muster.blobs.handlers.maintenance import why_blobs_need
 from muster.control.requests import Caller, Handlers
 from muster.node.ports import Ports
 from muster.node.view import KEYS_TAG
@@ -77,6 +78,8 @@ class AdminHandlers(Handlers[Ports]):
         consistency = self._node.store()
         if consistency is None or not self._node.cluster_identity.cluster:
             return "it does not belong to a cluster yet", True
+        if len(self._node.members()) > 1 and (reason := await why_blobs_need(self._node, me)):
+            return f"{reason}: see muster blobs, or first muster drain {self._node.name}", False
         leader = consistency.leader()
         members = {member.id: member for member in self._node.members()}
         if leader is not None and leader != me and leader in members:

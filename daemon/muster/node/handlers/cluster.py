@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from muster.blobs.handlers.maintenance import why_blobs_need
 from muster.control.requests import Audit, Caller, Handlers
 from muster.health.handlers.status import status_of
 from muster.health.monitor.cluster_problems import absence_of, why_no_quorum
@@ -74,6 +75,10 @@ class ClusterHandlers(Handlers[Ports]):
         consistency = self._node.store()
         members = [each for each in self._node.members() if each.state is not MemberState.LEFT]
         is_alone = len(members) == 1
+        me = self._node.me
+        if not (is_alone or params.force) and (reason := await why_blobs_need(self._node, me)):
+            fix = f"first muster drain {self._node.name}, or use --force"
+            raise Refused("conflict", f"{reason}: {fix}")
         shared = None if is_alone or params.force else self._node.shared_data()
         if shared is not None and (lost := await shared.hand_over(SHARED_HAND_OVER_TIMEOUT_S)):
             what = "change" if lost == 1 else f"{lost} changes"
@@ -113,6 +118,8 @@ class ClusterHandlers(Handlers[Ports]):
                 f"{params.node} is {state.name.lower()}: only failed or stopped members "
                 "can be forgotten",
             )
+        if not params.force and (reason := await why_blobs_need(self._node, node)):
+            raise Refused("conflict", f"{reason}: start {params.node} again, or use --force")
         failure.forget(node)
         self._audit.command(caller, "forget", {"node": node})
         return m.DoneResult(message=f"{params.node} is forgotten; it is now listed as left")

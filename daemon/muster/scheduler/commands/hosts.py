@@ -265,6 +265,7 @@ def _undrain_arguments(parser: Parser) -> None:
 
 
 def _drain(args: argparse.Namespace, context: Context) -> int:
+    from muster.scheduler.commands.drained_blobs import until_blobs_copied
     from muster.scheduler.commands.volume_status import current_replicas, data_of
 
     context.require("hosts.drain")
@@ -299,6 +300,7 @@ def _drain(args: argparse.Namespace, context: Context) -> int:
     if any(row.program is not None and row.program.data for row in listed.programs):
         _await_trials(context, host)
     _until_drained(context, host, [row for row in listed.programs if row.name not in bound])
+    until_blobs_copied(context, host)
     context.show(DoneResult(message=f"{host} is empty"), render.done)
     return Exit.OK
 

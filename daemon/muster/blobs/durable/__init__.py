@@ -1,0 +1,1 @@
+"""Durable blobs: the hashed, synced and replicated files that versions of programs name."""

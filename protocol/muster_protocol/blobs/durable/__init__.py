@@ -1,0 +1,1 @@
+"""Durable blobs: their records, and the rules for copies and garbage collection."""
