@@ -12,7 +12,7 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -107,7 +107,12 @@ class BlobService:
             await running.send(m.ServeClient(caller.rights, caller.who), copy.fileno())
         await running.has_ended.wait()
 
-    async def request(self, message: m.Message, reply_type: type[M]) -> M:
+    async def request(
+        self,
+        message: m.Message,
+        reply_type: type[M],
+        on_progress: Callable[[int], None] | None = None,
+    ) -> M:
         """Ask the server, on a connection that a cancellation closes. Errors: Refused, with the
         code of a `Failed`; those of `start`."""
         running = await self.start()
@@ -120,7 +125,8 @@ class BlobService:
                 frames = FrameStream(SocketStream(ours, THIS_HOST), bytes_max=FRAME_BYTES_MAX)
                 await frames.send(encode(message))
                 while isinstance(reply := replies.decode(await frames.receive()), m.Progress):
-                    pass
+                    if on_progress is not None:
+                        on_progress(reply.done)
         except CONNECTION_ERRORS as error:
             raise Refused("failed", f"the blob server of {self._node.name} has ended") from error
         if isinstance(reply, m.Failed):

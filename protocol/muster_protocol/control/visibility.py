@@ -31,7 +31,7 @@ OUTSIDE: Final = "a problem outside your grants"
 
 PROGRAM_PROBLEMS: Final = (
     *("program", "data", "rollout", "moved", "target", "image"),
-    *("route", "certificate"),
+    *("route", "certificate", "blobs"),
 )
 """The keys of these problems name a program after their colon."""
 

@@ -46,7 +46,8 @@ from muster_protocol.programs.records import (
     WorkerSession,
 )
 from muster_protocol.programs.rollouts import ROLLOUT_RECORDS, Rollout, is_gated
-from muster_protocol.store.commands import Done, Get, KeyValue, List, Operation, StoreResult
+from muster_protocol.store.commands import Done, Get, KeyValue, Operation, StoreResult
+from muster_protocol.store.listing import items as items
 
 InstanceKey = tuple[str, str]
 """An instance of a program: the program's name, and its slot."""
@@ -181,18 +182,6 @@ def _listed(prefix: str, current: list[KeyValue], before: _Listing) -> _Listing:
 def no_program(name: str) -> Refused:
     """The error for a name that no program has."""
     return Refused("not-found", f"there is no program {name!r}")
-
-
-def items(read: Callable[[Operation], StoreResult], prefix: str) -> Iterator[KeyValue]:
-    """All entries whose keys begin with `prefix`."""
-    after = ""
-    more = True
-    while more:
-        page = read(List(prefix, after))
-        assert isinstance(page, Done), "a listing always succeeds"
-        yield from page.entries
-        more = page.more
-        after = page.entries[-1].key if page.entries else ""
 
 
 def _text(result: StoreResult) -> tuple[int, str]:

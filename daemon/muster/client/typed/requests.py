@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     )
     from muster_protocol.control.bases import DoneResult
     from muster_protocol.control.declarations import DeclarationItem
+    from muster_protocol.control.durable import BlobsResult
     from muster_protocol.control.health import HealthResult, HistoryResult, PerformanceResult
     from muster_protocol.control.methods import (
         AgentsResult,
@@ -61,9 +62,10 @@ class AsyncRequests:
         leaves even if it cannot hand over its Raft seat or its shared data."""
         return await self._client.call("leave", force=force)
 
-    async def forget(self, node: str) -> DoneResult:
-        """Remove a failed or stopped member that will not come back."""
-        return await self._client.call("forget", node=node)
+    async def forget(self, node: str, *, force: bool = False) -> DoneResult:
+        """Remove a failed or stopped member that will not come back. `force` does so even if it has
+        the last copy of an artifact."""
+        return await self._client.call("forget", node=node, force=force)
 
     async def safe_to_stop(self, *, will_stop: bool = False, vote: bool = True) -> SafeToStopResult:
         """Check whether the cluster can do without this node now. `will_stop` reserves the stop for
@@ -308,6 +310,10 @@ class AsyncRequests:
             is_wanted=is_wanted,
             use=use,
         )
+
+    async def blobs(self, name: str = "") -> BlobsResult:
+        """List the artifacts and large code of one program or of all, with sizes and hosts."""
+        return await self._client.call("blobs.list", name=name)
 
     async def health(self) -> HealthResult:
         """List all members with their newest vital signs."""

@@ -96,6 +96,8 @@ class Purpose(enum.StrEnum):
     """`muster exec`, to the node that runs the instance (`worker.exec`)."""
     BLOBS = "blobs"
     """A connection that both daemons hand to their blob servers (`blobs.messages`)."""
+    BLOB_COPIES = "blob-copies"
+    """Which durable blobs a host has, and which it should fetch (`blobs.durable.copies`)."""
     DETOUR = "detour"
     """A relayed route to a member that the dialler does not reach directly (`Onward`)."""
 

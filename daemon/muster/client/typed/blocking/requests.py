@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     )
     from muster_protocol.control.bases import DoneResult
     from muster_protocol.control.declarations import DeclarationItem
+    from muster_protocol.control.durable import BlobsResult
     from muster_protocol.control.health import HealthResult, HistoryResult, PerformanceResult
     from muster_protocol.control.methods import (
         AgentsResult,
@@ -62,9 +63,10 @@ class Requests:
         leaves even if it cannot hand over its Raft seat or its shared data."""
         return self._client.call("leave", force=force)
 
-    def forget(self, node: str) -> DoneResult:
-        """Remove a failed or stopped member that will not come back."""
-        return self._client.call("forget", node=node)
+    def forget(self, node: str, *, force: bool = False) -> DoneResult:
+        """Remove a failed or stopped member that will not come back. `force` does so even if it has
+        the last copy of an artifact."""
+        return self._client.call("forget", node=node, force=force)
 
     def safe_to_stop(self, *, will_stop: bool = False, vote: bool = True) -> SafeToStopResult:
         """Check whether the cluster can do without this node now. `will_stop` reserves the stop for
@@ -309,6 +311,10 @@ class Requests:
             is_wanted=is_wanted,
             use=use,
         )
+
+    def blobs(self, name: str = "") -> BlobsResult:
+        """List the artifacts and large code of one program or of all, with sizes and hosts."""
+        return self._client.call("blobs.list", name=name)
 
     def health(self) -> HealthResult:
         """List all members with their newest vital signs."""
