@@ -109,6 +109,7 @@ def test_a_call_is_done_once_although_hosts_fail_in_mid_transfer(make_cluster, t
             fault()
             assert call.result()[0] == count
             assert np.array_equal(call.result()[1], -array)
+            del call  # its array holds a blob
 
 
 def check_rights(client, model, host):

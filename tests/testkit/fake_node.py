@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from muster.store.leadership import Leadership
     from muster.store.voting import Voting
     from muster_protocol.access.table import Entry
+    from muster_protocol.agents.process_rights import ProcessRights
     from muster_protocol.agents.recent_calls import RecentCalls
     from muster_protocol.base.crypto.sealing import PacketKeys
     from muster_protocol.base.wire.membership import MembershipMessage
@@ -76,6 +77,7 @@ class FakeNode:
     cluster_identity: ClusterIdentity = field(default_factory=ClusterIdentity)
     bus: Bus = field(default_factory=Bus)
     expiring_tokens: Sequence[Entry] = ()
+    process_tokens: dict[str, Callable[[], ProcessRights]] = field(default_factory=dict)
     dns_fault: str = ""
     blob_problems: tuple = ()
     refused_reload: str = ""
@@ -124,6 +126,7 @@ def copy_of(ports: Ports) -> FakeNode:
         cluster_identity=ports.cluster_identity,
         bus=ports.bus,
         expiring_tokens=ports.expiring_tokens,
+        process_tokens=ports.process_tokens,
         dns_fault=ports.dns_fault,
         refused_reload=ports.refused_reload,
         members=ports.members,

@@ -9,13 +9,16 @@ from __future__ import annotations
 import collections
 import contextlib
 import os
+import sys
 import tempfile
 import threading
+import time
 from collections.abc import Iterable, Iterator
 
 from muster.blobs.peers import Peers
 from muster.blobs.session import Requests, Session
 from muster.blobs.space import Space, write_all
+from muster.blobs.writeback import FLUSH_AFTER_S, STEP_BYTES, flush_step, may_stay_dirty
 from muster.client._blob_channel import BlobMissing, error_of, failure_of
 from muster_protocol.blobs import messages as m
 from muster_protocol.blobs.layout import Buffer
@@ -30,9 +33,15 @@ class _Blob:
         self.descriptor = -1
         """Read-only."""
         self.written = 0
+        self.flushed = 0
+        self.flush_at = time.monotonic() + FLUSH_AFTER_S
         self.is_settled = threading.Event()
         self.failure: m.Failed | None = m.Failed("failed", "see the log of musterd")
         """Once it is settled: None if it is complete."""
+
+    def flush_step(self) -> None:
+        flush_step(self.descriptor, self.flushed)
+        self.flushed += STEP_BYTES
 
 
 class TransientBlobs:
@@ -55,6 +64,7 @@ class TransientBlobs:
             m.Release: lambda session, request: session.release(request.hold),
         }
         self.of_peers: Requests = {m.Pull: self._serve_pull}
+        threading.Thread(target=self._flush_old_blobs, daemon=True).start()
 
     # --- requests -----------------------------------------------------------------------------
 
@@ -83,8 +93,10 @@ class TransientBlobs:
     def _get(self, session: Session, request: m.Get) -> None:
         with contextlib.ExitStack() as stack:
             blob = self._fetch(session, request.ref, stack)
-            session.channel.send(m.Ready(), blob.descriptor if request.as_file else None)
-            if not request.as_file:
+            if request.as_file:
+                session.channel.send(m.Held(blob.ref, session.hold(stack)), blob.descriptor)
+            else:
+                session.channel.send(m.Ready())
                 session.channel.send_file(blob.descriptor, blob.ref.size)
 
     def _serve_pull(self, session: Session, request: m.Pull) -> None:
@@ -151,6 +163,22 @@ class TransientBlobs:
                 self._bytes_of[program] += blob.ref.size
             yield file.fileno()
 
+    def _flush_old_blobs(self) -> None:
+        while True:
+            time.sleep(FLUSH_AFTER_S / 4)
+            for blob in list(self._blobs.values()):
+                with contextlib.ExitStack() as stack:
+                    with self._lock:
+                        if not blob.users or blob.failure or time.monotonic() < blob.flush_at:
+                            continue
+                        self._use(blob, stack)
+                    try:
+                        while blob.flushed < blob.written and blob.users > 1:
+                            blob.flush_step()
+                    except OSError as error:  # its pages may be lost, so its sender must resend it
+                        sys.stderr.write(f"the blob server drops a blob: {error}\n")
+                        self._forget(blob)
+
     def _use(self, blob: _Blob, stack: contextlib.ExitStack) -> None:
         with self._lock:
             self._blobs[blob.ref] = blob
@@ -182,6 +210,12 @@ def _fill(blob: _Blob, descriptor: int, pieces: Iterable[Buffer]) -> None:
     for piece in pieces:
         write_all(descriptor, piece)
         blob.written += len(piece)
+        if blob.written % STEP_BYTES >= len(piece) and blob.written < blob.ref.size:
+            continue
+        if time.monotonic() >= blob.flush_at or not may_stay_dirty(blob.ref.size - blob.written):
+            while blob.flushed + STEP_BYTES < blob.written - len(piece):
+                blob.flush_step()
+            os.fdatasync(descriptor)  # the disk's own cache must not fill up either
     blob.failure = None
 
 

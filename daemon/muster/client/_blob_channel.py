@@ -30,6 +30,10 @@ class BlobMissing(errors.Failed):
     """The blob is gone, or its host cannot be reached."""
 
 
+class BlobsUnavailable(errors.Unsupported):
+    """The daemon or the cluster has an earlier release, or the blob server cannot start."""
+
+
 class NoSpace(errors.Failed):
     """A host has no space for the blob. The message has both sizes."""
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from muster.client._blob_channel import BlobMissing, NoSpace
-from muster.client._blobs import Blobs, BlobsUnavailable, Hold
+from muster.client._blob_channel import BlobMissing, BlobsUnavailable, NoSpace
 from muster.client._steps import Outcome, Step, Steps, to_instance, typed
 from muster.client.errors import NotQuorate, Unreachable
 from muster_protocol.agents import chunks
@@ -16,6 +15,9 @@ from muster_protocol.agents.link import CallOutcome
 from muster_protocol.agents.payloads import Payload
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import MusterError
+
+if TYPE_CHECKING:
+    from muster.client._blobs import Blobs, Hold
 
 INTERRUPTIONS: Final = (BlobMissing, Unreachable, NotQuorate)
 """A daemon has restarted, or a host has failed. Another attempt may succeed."""

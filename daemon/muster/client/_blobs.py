@@ -13,12 +13,12 @@ import socket
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from muster.client import calls
-from muster.client._blob_channel import SILENCE_TIMEOUT_S, Channel, ChannelBroken
-from muster.client.errors import BadRequest, RequestError, Unsupported, error_of
+from muster.client._blob_channel import SILENCE_TIMEOUT_S, BlobsUnavailable, Channel, ChannelBroken
+from muster.client.errors import BadRequest, RequestError, error_of
 from muster.client.target import Target
 from muster_protocol.blobs.layout import Buffer
 from muster_protocol.blobs.messages import BlobRef, Get, Held, Keep, Put, Ready, Release
@@ -34,10 +34,6 @@ MAPPED_BYTES_MIN: Final = 16 * 1024 * 1024
 collects a thousand results would run out of them."""
 
 SEND_BUFFER_BYTES: Final = 1024 * 1024
-
-
-class BlobsUnavailable(Unsupported):
-    """The daemon or the cluster has an earlier release, or the blob server cannot start."""
 
 
 def open_channel(target: Target) -> Channel:
@@ -145,24 +141,27 @@ class Blobs:
             connection.channel.send(Keep(ref))
             return Hold(connection, connection.channel.expect(Held))
 
-    def get(self, ref: BlobRef, on_progress: Callable[[int], object] | None = None) -> memoryview:
-        """The content. The caller may change it, which nobody else sees. `on_progress` may raise an
-        error to give up."""
+    def get(self, ref: BlobRef) -> memoryview:
+        """The content. The caller may change it, which nobody else sees. A mapped blob stays on
+        this host for as long as any view of it does."""
         with self._connection() as connection:
             assert self.target is not None
             channel = connection.channel
             as_file = ref.size >= MAPPED_BYTES_MIN and not self.target.is_remote
             channel.send(Get(ref, as_file))
-            channel.expect(Ready, on_progress)
             if not as_file:
+                channel.expect(Ready)
                 content = memoryview(bytearray(ref.size))
                 channel.read_into(content)
                 return content
+            hold = Hold(connection, channel.expect(Held))
             descriptor = channel.receive_descriptor()
         try:
-            return memoryview(mmap.mmap(descriptor, ref.size, access=mmap.ACCESS_COPY))
+            mapping = mmap.mmap(descriptor, ref.size, access=mmap.ACCESS_COPY)
         finally:
             os.close(descriptor)
+        weakref.finalize(mapping, hold.release).atexit = False
+        return memoryview(mapping)
 
     def close(self) -> None:
         """Close the connections that have neither a transfer nor a hold. It stays usable."""

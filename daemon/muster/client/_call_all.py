@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from muster.client._blob_steps import probe
-from muster.client._blobs import Blobs
 from muster.client._steps import Outcome, Step
-from muster.client.large_calls import LargeCall, arguments
-from muster_protocol.agents import chunks, payloads
+from muster.client.large_calls import ChunkedCall, arguments
+from muster_protocol.agents import chunks
 from muster_protocol.agents.method_calls import Called
-from muster_protocol.control.programs import CallResult
 from muster_protocol.errors import MusterError
+
+if TYPE_CHECKING:
+    from muster.client._blobs import Blobs
+    from muster_protocol.control.programs import CallResult
 
 
 class CallAll:
@@ -41,7 +43,7 @@ class CallAll:
         """The value of each instance, or its error."""
         from concurrent.futures import ThreadPoolExecutor
 
-        def run(instance: str, call: LargeCall) -> None:
+        def run(instance: str, call: ChunkedCall) -> None:
             try:
                 self._outcomes[instance] = call.run(send)
             except MusterError as error:
@@ -58,7 +60,7 @@ class CallAll:
         """As `finish`."""
         import anyio  # the blocking client does without it
 
-        async def run(instance: str, call: LargeCall) -> None:
+        async def run(instance: str, call: ChunkedCall) -> None:
             try:
                 self._outcomes[instance] = await call.run_async(send)
             except MusterError as error:
@@ -69,14 +71,14 @@ class CallAll:
                 tasks.start_soon(run, instance, call)
         return self._values()
 
-    def _unfinished(self, result: CallResult) -> dict[str, LargeCall]:
+    def _unfinished(self, result: CallResult) -> dict[str, ChunkedCall]:
         was_called = isinstance(self._payload, bytes)
         calls = {}
         for reply in result.answers:
             self._outcomes[reply.copy] = reply
             if not was_called or chunks.is_large_reply(reply.refusal, reply.value):
                 name = f"{self.step.agent}/{reply.copy}"
-                calls[reply.copy] = LargeCall(name, self._action, self._payload, "", self._blobs)
+                calls[reply.copy] = ChunkedCall(name, self._action, self._payload, "", self._blobs)
                 calls[reply.copy].known_outcome = reply if was_called else None
         return calls
 
@@ -87,6 +89,6 @@ class CallAll:
         if isinstance(outcome, MusterError):
             return outcome
         try:
-            return payloads.decoded(self._answer(outcome))
+            return self._answer(outcome)
         except MusterError as error:
             return error

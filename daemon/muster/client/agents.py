@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import AsyncGenerator, Callable, Generator
-from typing import Any, overload
+from typing import TYPE_CHECKING, Any, overload
 
 import msgspec
 
@@ -19,13 +19,17 @@ from muster.client import calls
 from muster.client._call_all import CallAll
 from muster.client._steps import Outcome, Step
 from muster.client.errors import BadRequest, Failed, RequestError, Unknown
-from muster.client.large_calls import LargeCall, arguments
+from muster.client.large_calls import ChunkedCall, arguments
 from muster.client.streamed_calls import LEAVE_TIMEOUT_S, StreamedCall
 from muster_protocol import errors
 from muster_protocol.agents import traces
 from muster_protocol.agents.link import CALL_S, CALL_S_MAX
 from muster_protocol.agents.method_calls import Async, AsyncCalls, Called, P, Plain, R, Yields
+from muster_protocol.agents.payloads import decoded
 from muster_protocol.limits import CALL_BYTES_MAX
+
+if TYPE_CHECKING:
+    from muster_protocol.control.programs import CallResult
 
 MARGIN_S = 2.0
 """How much longer the client waits than the daemon. The daemon's reply gives the reason, which the
@@ -85,7 +89,7 @@ class AgentOf(_OneAgent):
         called = Called(action, args, params)
         wait_s = self._wait_s(timeout_s)
         outcome = call_blocking(self._client, self._name, called.name, called.params, wait_s)
-        return called.typed(answer(outcome))
+        return called.typed(_encoded_answer(outcome))
 
     @overload
     def stream(
@@ -135,8 +139,8 @@ class AsyncAgentOf(_OneAgent, AsyncCalls):
     ) -> Any:
         send = self._sender(timeout_s)
         payload = arguments(self._name, action, params)
-        return answer(
-            await LargeCall(self._name, action, payload, "", self._client._blobs).run_async(send)
+        return _encoded_answer(
+            await ChunkedCall(self._name, action, payload, "", self._client._blobs).run_async(send)
         )
 
     def _stream(self, called: Called, timeout_s: float | None) -> AsyncGenerator[Any]:
@@ -178,10 +182,10 @@ def call_blocking(
     client: Any, name: str, action: str, params: dict[str, Any], timeout_s: float, **options: bool
 ) -> Outcome:
     """Call one agent with a `Client`. `options`: more parameters of each request. Errors: those of
-    `LargeCall.run`."""
+    `ChunkedCall.run`."""
     send = _blocking_sender(client, timeout_s, options)
     payload = arguments(name, action, params, copy=False)
-    return LargeCall(name, action, payload, "", client._blobs).run(send)
+    return ChunkedCall(name, action, payload, "", client._blobs).run(send)
 
 
 def stream_blocking(
@@ -233,6 +237,16 @@ def _fields(step: Step, timeout_s: float) -> dict[str, Any]:
 
 def answer(result: Outcome) -> Any:
     """The value of a result. Errors: RequestError if the call did not succeed."""
+    return decoded(_encoded_answer(result))
+
+
+def answers(result: CallResult) -> dict[str, Any]:
+    """The value of each instance, or its error."""
+    return {reply.copy: _error(reply) or reply.value for reply in result.answers}
+
+
+def _encoded_answer(result: Outcome) -> Any:
+    """As `answer`, but a large value stays a `Payload`, which `Called.typed` need not copy."""
     if (error := _error(result)) is not None:
         raise error
     return result.value

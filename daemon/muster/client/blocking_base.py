@@ -9,6 +9,7 @@ and is a different session for the store.
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import time
 from collections.abc import Generator
@@ -18,7 +19,6 @@ from typing import TYPE_CHECKING, Any, Final, Self, cast
 import msgspec
 
 from muster.client import calls
-from muster.client._blobs import Blobs
 from muster.client.agents import AgentOf
 from muster.client.calls import TIDY_S, TIMEOUT_S, Call, Identity, Lanes, Lost, Seen
 from muster.client.errors import RequestError, Unreachable, error_of
@@ -42,6 +42,7 @@ from muster_protocol.errors import MusterError
 from muster_protocol.programs.agent_names import with_key
 
 if TYPE_CHECKING:
+    from muster.client._blobs import Blobs
     from muster_protocol.control.programs import AgentCallParams, CallResult
 
 POLL_S_MAX: Final = 86_400.0
@@ -69,7 +70,6 @@ class BaseClient:
         self.path = self._target.path
         """The path of the daemon's socket, or the addresses of remote hosts."""
         self._seen = Seen()
-        self._blobs = Blobs(self._target)
         self._timeout_s = timeout_s
         self._name = name
         self._idle: list[_Channel] = []
@@ -93,7 +93,14 @@ class BaseClient:
         """Close the idle connections. The client stays usable: the next request reconnects."""
         for channel in self._idle:
             channel.close()
-        self._blobs.close()
+        if "_blobs" in vars(self):
+            self._blobs.close()
+
+    @functools.cached_property
+    def _blobs(self) -> Blobs:
+        from muster.client._blobs import Blobs  # most commands start faster without it
+
+        return Blobs(self._target)
 
     def call(
         self,

@@ -1,6 +1,6 @@
 """The caller's side of a call whose arguments or reply may be large (`agents.chunks`).
 
-`LargeCall` decides, as a generator of requests. So the blocking client, the async one, agents and
+`ChunkedCall` decides, as a generator of requests. So the blocking client, the async one, agents and
 the test kit share it. A small call is a single request.
 
 **Chunks** replace a blob if either side has an earlier release. They also keep two promises when a
@@ -15,11 +15,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from muster.client._blob_channel import NoSpace
+from muster.client._blob_channel import BlobsUnavailable, NoSpace
 from muster.client._blob_steps import (
     INTERRUPTIONS,
     fetch_reply,
@@ -27,7 +27,7 @@ from muster.client._blob_steps import (
     release_reply,
     send_argument,
 )
-from muster.client._blobs import Blobs, BlobsUnavailable
+from muster.client._steps import DETOURS_MAX as DETOURS_MAX
 from muster.client._steps import (
     Outcome,
     Step,
@@ -44,8 +44,11 @@ from muster_protocol.agents.link import LOST_MAX, CallOutcome
 from muster_protocol.agents.payloads import Payload
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import MusterError, OutcomeUnknown, RemoteError
-from muster_protocol.limits import BLOB_BYTES_MAX, CHUNK_BYTES, LARGE_CALL_BYTES_MAX
+from muster_protocol.limits import BLOB_BYTES_MAX, CALL_BYTES_MAX, CHUNK_BYTES, LARGE_CALL_BYTES_MAX
 from muster_protocol.programs.agent_names import instance_of
+
+if TYPE_CHECKING:
+    from muster.client._blobs import Blobs
 
 ROUNDS_MAX: Final = 8
 """How often a call starts over. A rollout may stop one instance after the other under it."""
@@ -71,7 +74,7 @@ def arguments(
     return payload
 
 
-class LargeCall:
+class ChunkedCall:
     """One call, with the transfers that it needs."""
 
     def __init__(
@@ -83,6 +86,8 @@ class LargeCall:
         blobs: Blobs | None = None,
     ) -> None:
         """`payload`: from `arguments`. `session`: if the call must have a certain id."""
+        if isinstance(payload, bytes) and len(payload) > CALL_BYTES_MAX:
+            payload = Payload(payload)
         self._payload = payload
         self._blobs = blobs if blobs is not None and blobs.target is not None else None
         """None: large values travel in chunks."""
@@ -100,9 +105,9 @@ class LargeCall:
         `Payload`. Errors: those of `send`; BadRequest, TimedOut, OutcomeUnknown, AnswerLost."""
         return run_steps(self._steps(), send)
 
-    def run_async(self, send: Callable[[Step], Awaitable[Outcome]]) -> Awaitable[Outcome]:
+    async def run_async(self, send: Callable[[Step], Awaitable[Outcome]]) -> Outcome:
         """As `run`."""
-        return run_steps_async(self._steps(), send)
+        return await run_steps_async(self._steps(), send)
 
     def _steps(self) -> Steps[Outcome]:
         for _ in range(ROUNDS_MAX):

@@ -6,16 +6,18 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from muster.client._blobs import Blobs
 from muster.client._steps import Outcome, Step
 from muster.client.errors import AnswerLost, BadRequest, Unknown
-from muster.client.large_calls import LargeCall, arguments
+from muster.client.large_calls import ChunkedCall, arguments
 from muster_protocol.agents import streams, traces
 from muster_protocol.agents.method_calls import Called
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import MusterError
+
+if TYPE_CHECKING:
+    from muster.client._blobs import Blobs
 
 LEAVE_TIMEOUT_S: Final = 1.0
 """How long a caller that stops early tries to say so. The agent would notice it later by itself."""
@@ -43,7 +45,7 @@ class StreamedCall:
         payload = arguments(agent, called.name, called.params)
         # The call stays open after its first batch, so later calls cannot share its session.
         session = session or os.urandom(16).hex()
-        self._opening = LargeCall(agent, streams.OPEN + called.name, payload, session, blobs)
+        self._opening = ChunkedCall(agent, streams.OPEN + called.name, payload, session, blobs)
         self._reader = streams.StreamReader(agent)
         self._trace_id = traces.trace_id(trace_id, f"{session}-1")
         """That of the opening call (`link.trace_of`). Each pull has another one."""
@@ -56,7 +58,7 @@ class StreamedCall:
     def items(
         self, send: Callable[[Step], Outcome], leave: Callable[[Step], object]
     ) -> Generator[Any]:
-        """`send`: as for `LargeCall.run`. `leave`: the same, within `LEAVE_TIMEOUT_S`."""
+        """`send`: as for `ChunkedCall.run`. `leave`: the same, within `LEAVE_TIMEOUT_S`."""
         try:
             while not self._reader.is_saved:
                 step = self._pull()

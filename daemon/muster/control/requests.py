@@ -18,6 +18,7 @@ import msgspec
 from muster.base.notices import RateLimitedNotices
 from muster_protocol.access.rights import ADMIN, Rights
 from muster_protocol.control import permissions
+from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.connection import (
     FORGOTTEN,
     PROTOCOL_MAJOR,
@@ -237,7 +238,7 @@ class Takeover(msgspec.Struct, frozen=True):
     """The last item of a connection. After it, the daemon neither reads nor writes, and `serve`
     gets the socket. The connection ends when that returns, or when the client's rights change."""
 
-    item: Result
+    item: DoneResult
     serve: Callable[[socket.socket, Caller], Awaitable[None]]
 
 

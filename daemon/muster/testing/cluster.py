@@ -27,7 +27,7 @@ from muster.client._steps import Step
 from muster.client.agents import answer
 from muster.client.bursts import Bursts
 from muster.client.errors import error_of
-from muster.client.large_calls import LargeCall, arguments
+from muster.client.large_calls import ChunkedCall, arguments
 from muster.client.streamed_calls import LEAVE_TIMEOUT_S, StreamedCall
 from muster.client.typed.cluster import AsyncCluster
 from muster.client.typed.queue import AsyncQueue
@@ -360,7 +360,7 @@ class AgentOf(AsyncCalls):
             return await self._cluster._outcome(step.as_call(), timeout_s)  # noqa: SLF001 (its handle)
 
         payload = arguments(self._name, action, params)
-        return answer(await LargeCall(self._name, action, payload).run_async(send))
+        return answer(await ChunkedCall(self._name, action, payload).run_async(send))
 
     async def _stream(self, called: Called, timeout_s: float | None) -> AsyncGenerator[Any]:
         async def send(step: Step) -> link.CallOutcome:

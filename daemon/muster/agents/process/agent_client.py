@@ -35,7 +35,7 @@ from muster.client._blobs import Blobs
 from muster.client._steps import Outcome, Step
 from muster.client.bursts import Bursts
 from muster.client.errors import TimedOut
-from muster.client.large_calls import LargeCall, arguments
+from muster.client.large_calls import ChunkedCall, arguments
 from muster.client.streamed_calls import LEAVE_TIMEOUT_S, StreamedCall
 from muster.runtime.actions import OtherAgent, OtherAgents
 from muster.runtime.asyncio_actions import in_trio
@@ -125,7 +125,7 @@ class AgentClient(OtherAgents):
         bytes_max = CALL_BYTES_MAX if name == SHARED else BLOB_BYTES_MAX
         payload = arguments(name, action, params, bytes_max)
         session, send = self._begin(name, action, payload)
-        call = LargeCall(name, action, payload, session, self._blobs)
+        call = ChunkedCall(name, action, payload, session, self._blobs)
         try:
             return _answer(await call.run_async(send))
         except TimedOut as error:

@@ -9,8 +9,8 @@ from typing import Any, Final
 import trio
 
 from muster.base.world import Clock
-from muster.client._blob_channel import NoSpace
-from muster.client._blobs import CONNECTIONS_MAX, MAPPED_BYTES_MIN, Blobs, BlobsUnavailable, Hold
+from muster.client._blob_channel import BlobsUnavailable, NoSpace
+from muster.client._blobs import CONNECTIONS_MAX, MAPPED_BYTES_MIN, Blobs, Hold
 from muster.client.errors import SocketForbidden
 from muster_protocol.agents import chunks
 from muster_protocol.agents.chunk_store import ChunkStore, Key, missing

@@ -52,7 +52,7 @@ NEEDS = {
     ("view", "all"): """info agents discovery keys votes debug.metrics hosts.fences health
         health.history health.performance""",
     ("use", "any"): """leases.open leases.renew leases.end queues.vouch signals.tail
-        ingress.backends ingress.report""",
+        ingress.backends ingress.report blobs.open""",
     ("use", "named"): """kv.get kv.put kv.delete kv.list kv.watch kv.transact kv.delete-prefix
         leases.put locks.take locks.give locks.list shared shared.read shared.put shared.remove
         shared.count shared.rivals programs.call programs.agents programs.state programs.entries

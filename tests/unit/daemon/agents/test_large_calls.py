@@ -11,7 +11,7 @@ import trio
 
 import muster
 from muster.client._steps import Step
-from muster.client.large_calls import LargeCall, arguments
+from muster.client.large_calls import ChunkedCall, arguments
 from muster.testing import Cluster
 from muster_protocol.agents import chunks, link
 from muster_protocol.agents.chunk_store import RETENTION_S, STALLED_S, ChunkStore
@@ -71,7 +71,7 @@ async def call(cluster, action, before, name="blobs"):
         await before(step)
         return await cluster._outcome(step.as_call(), link.CALL_S)
 
-    return await LargeCall(name, action, arguments(name, action, {"data": DATA})).run_async(send)
+    return await ChunkedCall(name, action, arguments(name, action, {"data": DATA})).run_async(send)
 
 
 def store_of(cluster):

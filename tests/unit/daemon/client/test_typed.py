@@ -34,9 +34,9 @@ def test_each_request_has_a_typed_method() -> None:
     typed = "".join(path.read_text() for path in [CLIENT / "agents.py", *CLIENT.glob("typed/*.py")])
     internal = [name for name in METHODS if f'"{name}"' not in typed]
     assert sorted(internal) == [
+        "blobs.open",
         "exec.send",
         "exec.start",
-        "blobs.open",
         "ingress.backends",
         "ingress.report",
         "leases.renew",

@@ -1,0 +1,42 @@
+"""Keeps the writeback of transient blobs from delaying the journal.
+
+They need not reach the disk, and most end before they do. But the kernel writes a file out in one
+burst when it is 30 s old, or when many pages are dirty. A sync of the journal waits for the whole
+burst, and a leader whose sync takes too long steps down. So the server gets there first, in steps.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+from pathlib import Path
+from typing import Final
+
+from muster.base import libc
+
+STEP_BYTES: Final = 8 * 1024**2
+"""A sync of the journal may have to wait for so much: 80 ms on a disk that writes 100 MB/s."""
+
+FLUSH_AFTER_S: Final = 10.0
+
+DIRTY_BYTES_MAX: Final = 1024**3
+"""A disk of 50 MB/s writes so much between `FLUSH_AFTER_S` and the kernel's 30 s."""
+
+_WRITE_AND_WAIT: Final = 7
+
+
+def may_stay_dirty(size: int) -> bool:
+    """Whether the host can take so many more dirty bytes before the kernel begins its writeback."""
+    try:
+        pages = dict(line.split() for line in Path("/proc/vmstat").read_text().splitlines())
+        dirty = int(pages["nr_dirty"]) * mmap.PAGESIZE
+        threshold = int(pages["nr_dirty_background_threshold"]) * mmap.PAGESIZE
+    except (OSError, KeyError):  # a sandbox hides these numbers
+        return False
+    return dirty + size < min(threshold, DIRTY_BYTES_MAX)
+
+
+def flush_step(descriptor: int, offset: int) -> None:
+    """Write `STEP_BYTES` of a file to the disk. Errors: OSError."""
+    step = ctypes.c_int64(offset), ctypes.c_int64(STEP_BYTES)
+    libc.sync_file_range(descriptor, *step, _WRITE_AND_WAIT)
