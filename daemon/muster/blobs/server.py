@@ -42,6 +42,7 @@ class Server:
         space.directory.mkdir(mode=0o700, exist_ok=True)
         self._peers = Peers(lambda dial: daemon.send(encode(dial)))
         transient = TransientBlobs(start, space, self._peers)
+        threading.Thread(target=transient.keep_flushing, daemon=True).start()
         durable = DurableTransfers(start, space, self._peers)
         self._of_clients: Requests = {**transient.of_clients, **durable.of_clients}
         self._of_peers: Requests = {**transient.of_peers, **durable.of_peers}

@@ -64,7 +64,6 @@ class TransientBlobs:
             m.Release: lambda session, request: session.release(request.hold),
         }
         self.of_peers: Requests = {m.Pull: self._serve_pull}
-        threading.Thread(target=self._flush_old_blobs, daemon=True).start()
 
     # --- requests -----------------------------------------------------------------------------
 
@@ -163,21 +162,26 @@ class TransientBlobs:
                 self._bytes_of[program] += blob.ref.size
             yield file.fileno()
 
-    def _flush_old_blobs(self) -> None:
+    def keep_flushing(self) -> None:
+        """The work of a thread."""
         while True:
             time.sleep(FLUSH_AFTER_S / 4)
-            for blob in list(self._blobs.values()):
-                with contextlib.ExitStack() as stack:
-                    with self._lock:
-                        if not blob.users or blob.failure or time.monotonic() < blob.flush_at:
-                            continue
-                        self._use(blob, stack)
-                    try:
-                        while blob.flushed < blob.written and blob.users > 1:
-                            blob.flush_step()
-                    except OSError as error:  # its pages may be lost, so its sender must resend it
-                        sys.stderr.write(f"the blob server drops a blob: {error}\n")
-                        self._forget(blob)
+            self.flush_old(time.monotonic())
+
+    def flush_old(self, now: float) -> None:
+        """Write out the blobs that the kernel would soon write at once."""
+        for blob in list(self._blobs.values()):
+            with contextlib.ExitStack() as stack:
+                with self._lock:
+                    if not blob.users or blob.failure or now < blob.flush_at:
+                        continue
+                    self._use(blob, stack)
+                try:
+                    while blob.flushed < blob.written and blob.users > 1:
+                        blob.flush_step()
+                except OSError as error:  # its pages may be lost, so its sender must resend it
+                    sys.stderr.write(f"the blob server drops a blob: {error}\n")
+                    self._forget(blob)
 
     def _use(self, blob: _Blob, stack: contextlib.ExitStack) -> None:
         with self._lock:
@@ -213,7 +217,7 @@ def _fill(blob: _Blob, descriptor: int, pieces: Iterable[Buffer]) -> None:
         if blob.written % STEP_BYTES >= len(piece) and blob.written < blob.ref.size:
             continue
         if time.monotonic() >= blob.flush_at or not may_stay_dirty(blob.ref.size - blob.written):
-            while blob.flushed + STEP_BYTES < blob.written - len(piece):
+            while blob.flushed + STEP_BYTES <= blob.written:
                 blob.flush_step()
             os.fdatasync(descriptor)  # the disk's own cache must not fill up either
     blob.failure = None

@@ -245,7 +245,8 @@ def _as_pure(method: Callable[..., Any]) -> Callable[..., Any]:
         _begin(agent, state, context, effects)
         reply = method(agent, **msgspec.structs.asdict(params))
         if request is not None and not any(is_answer(effect, request) for effect in effects):
-            effects.append(Reply(request, reply))
+            # The agent keeps the list until its next action, and a reply may have gigabytes.
+            return agent.state, (*effects, Reply(request, reply))
         return agent.state, tuple(effects)
 
     return decide

@@ -2,7 +2,7 @@
 
     client ── Put ─▶ server     ◀─ Ready ──     ── the bytes ─▶     ◀─ Held ──
     client ── Keep ─▶ server    ◀─ Progress, ... ──     ◀─ Held ──
-    client ── Get ─▶ server     ◀─ Progress, ... ──     ◀─ Ready and the bytes, or Held and the file ──
+    client ── Get ─▶ server     ◀─ Progress, ... ──     ◀─ Ready + bytes, or Held + file ──
     server ── Pull ─▶ peer      ◀─ Ready, and the bytes ──
 
 A connection has one request at a time, and `Failed` may replace any reply. A transient blob stays
