@@ -29,7 +29,7 @@ def printed_by(release: Path, data: bytes, expression: str) -> str:
 
 def test_an_earlier_pool_runs_a_function_with_a_generator(previous: Path) -> None:
     rng = random.Random(1)
-    data, _ = pickled_input(lambda: -rng.random(), "", GeneratorIds())
+    [data], _ = pickled_input(lambda: -rng.random(), "", GeneratorIds())
     assert printed_by(previous, data, "value()") == str(-rng.random())
 
 

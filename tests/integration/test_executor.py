@@ -123,11 +123,11 @@ def test_a_bad_call_fails_only_its_own_future(pool: Executor, tmp_path: Path) ->
 
     futures = [pool.submit(function, number) for number in range(100)]
     errors = {number: each.exception() for number, each in enumerate(futures) if each.exception()}
-    assert [*errors] == [0, 50, 60]
+    assert [*errors] == [0, 50]
     assert type(errors[0]) is ZeroDivisionError
     assert "100 // number" in str(errors[0].__cause__)
     assert "died 3 times, last on n1 with exit code 7" in str(errors[50])
-    assert "the result has 990" in str(errors[60])
+    assert futures[60].result() == bytes(99_000)
     runs = sorted(map(int, (tmp_path / "ledger").read_text().split()))
     assert runs == sorted([*range(100), 50, 50])
     assert list(pool.map(len, [bytes(51_000)] * 9)) == [51_000] * 9

@@ -59,6 +59,7 @@ from muster_protocol.signals.signal import Signal
 
 if TYPE_CHECKING:
     from muster.base.world import Clock
+    from muster.client.batches.futures import PicklingExecutor
     from muster.client.typed.shared import AsyncShared
     from muster.runtime.directives import Cause, RequestId
     from muster.runtime.generators import Outlet
@@ -161,8 +162,8 @@ OtherAgent = AsyncCalls
 
 
 class OtherAgents:
-    """What `self.cluster` offers: other agents and shared data. Only `async` actions can use it,
-    because only they can wait for a reply."""
+    """What `self.cluster` offers: other agents, pools and shared data. Only `async` actions can
+    use it, because only they can wait for a reply."""
 
     def agent(self, name: str, key: str = "") -> OtherAgent:  # noqa: ARG002 (it refuses all)
         """Return a handle to the agent `name`, or to the one with this `key` of a keyed class. Its
@@ -179,6 +180,14 @@ class OtherAgents:
         Errors: UsageError in a plain action.
         """
         raise UsageError("only an async action can use shared data")
+
+    def executor(self, name: str) -> PicklingExecutor:
+        """Return an executor of the pool `name`, like a client's. Await its calls with
+        `run_in_executor`. Its `with` block never waits, and cancels the open calls after an error.
+
+        Errors: UsageError in a plain action.
+        """
+        raise UsageError(f"only an async action can use the pool {name}")
 
     def begin_again(self) -> None:
         """The action has failed, and is retried now."""

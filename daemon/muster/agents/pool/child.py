@@ -1,7 +1,8 @@
 """The process that runs the functions of a pool. It starts in the project's directory.
 
 It reads chunks from a socket, and writes the end of each call at once. So if it dies, its parent
-knows in which call. Each frame follows its length. The last one for a chunk has its seconds.
+knows in which call. Each frame follows its length. The last one for a chunk has its seconds, or the
+reason why a blob is lost. Large values go straight to the blob server, and the parent holds them.
 """
 
 from __future__ import annotations
@@ -10,20 +11,40 @@ import os
 import socket
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 
-from muster.client.batches.pickling import run_chunk
+from muster.client._blobs import Blobs
+from muster.client.batches.pickling import BlobLost, run_chunk
 from muster.client.batches.project import SOURCE_FOLDER
-from muster_protocol.agents.batches import Chunk
+from muster.client.batches.transfers import Retries, is_lost
+from muster.client.errors import Forbidden, Unreachable
+from muster.client.target import Target
+from muster_protocol.agents.batches import Chunk, check_owner
 from muster_protocol.base.wire.framing import encode
+from muster_protocol.blobs.layout import Buffer
+from muster_protocol.blobs.messages import BlobRef
+from muster_protocol.control.connection import UNAUTHENTICATED
+from muster_protocol.errors import MusterError
+from muster_protocol.programs.pools import NAME_VARIABLE, queue_name
+
+T = TypeVar("T")
 
 LENGTH_BYTES: Final = 4
 
 NICENESS: Final = 5
 """A pool fills all cores, and its leases must still be renewed in time."""
+
+
+class BlobRequest(msgspec.Struct, frozen=True):
+    """Asks the parent to hold this blob, if any. It replies with the path and the token for the
+    blob server, which change with each start of the daemon, or with None."""
+
+    ref: BlobRef | None = None
+    is_input: bool = False
 
 
 def framed(value: object) -> bytes:
@@ -32,18 +53,83 @@ def framed(value: object) -> bytes:
     return len(data).to_bytes(LENGTH_BYTES) + data
 
 
+class _Parent:
+    """The connection to the pool's agent, and the `BlobStore` of the calls."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._connection = connection
+        self._incoming = connection.makefile("rb")
+        self._owner = queue_name(os.environ[NAME_VARIABLE])
+        self._blobs = Blobs()
+        self._retries = Retries()
+        self.held = set[BlobRef]()
+        """The inputs that the parent holds for this chunk."""
+
+    def send(self, value: object) -> None:
+        self._connection.sendall(framed(value))
+
+    def receive(self, kind: Any) -> Any:
+        """None if the parent has closed the socket."""
+        length = int.from_bytes(self._incoming.read(LENGTH_BYTES))
+        return msgspec.msgpack.decode(self._incoming.read(length), type=kind) if length else None
+
+    def read(self, ref: BlobRef) -> Buffer:
+        check_owner(ref, self._owner)
+        return self._transfer(lambda: self._blobs.get(ref), ref.size, ref)
+
+    def write(self, content: Buffer) -> BlobRef:
+        hold = self._transfer(lambda: self._blobs.put(self._owner, [content]), len(content))
+        self._ask(BlobRequest(hold.ref))
+        hold.release()
+        return hold.ref
+
+    def _ask(self, request: BlobRequest) -> None:
+        self.send(request)
+        access = self.receive(tuple[str, str] | None)
+        self._blobs.target = Target(*access) if access else None
+
+    def _transfer(self, request: Callable[[], T], size: int, ref: BlobRef | None = None) -> T:
+        def attempt() -> T:
+            if ref in self.held:
+                self.held.remove(ref)  # so that a retry asks
+            else:
+                self._ask(BlobRequest(ref, is_input=True))
+            try:
+                result = request()
+            except Forbidden as error:
+                if error.details.get(UNAUTHENTICATED):  # the parent has no new token yet
+                    raise Unreachable("the daemon has restarted") from error
+                raise
+            if ref is not None:
+                self.held.add(ref)
+            return result
+
+        try:
+            return self._retries.run(attempt, size)
+        except MusterError as error:
+            if is_lost(error):
+                raise BlobLost(str(error)) from error
+            raise
+
+
 def main() -> None:
     """Run chunks until the parent closes the socket, whose descriptor is the argument."""
     os.nice(NICENESS)
     project = Path.cwd()
     sys.path[:0] = [str(project), str(project / SOURCE_FOLDER)]
     node = os.environ["MUSTER_NODE"]
-    with socket.socket(fileno=int(sys.argv.pop())) as parent, parent.makefile("rb") as incoming:
-        parent.set_inheritable(False)
-        while length := int.from_bytes(incoming.read(LENGTH_BYTES)):
-            chunk = msgspec.msgpack.decode(incoming.read(length), type=Chunk)
+    with socket.socket(fileno=int(sys.argv.pop())) as connection:
+        connection.set_inheritable(False)
+        parent = _Parent(connection)
+        while chunk := parent.receive(Chunk):
             began_at = time.monotonic()
-            for returned in run_chunk(chunk, node):
-                parent.sendall(framed(returned))
-                os.chdir(project)  # the next call may be another client's
-            parent.sendall(framed(time.monotonic() - began_at))
+            parent.held.clear()
+            try:
+                for returned in run_chunk(chunk, node, parent):
+                    parent.send(returned)
+                    os.chdir(project)  # the next call may be another client's
+            except BlobLost as lost:
+                os.chdir(project)
+                parent.send(f"on {node}: {lost}")
+            else:
+                parent.send(time.monotonic() - began_at)

@@ -16,6 +16,7 @@ import msgspec
 import trio
 
 from muster.agents.pool.cores import usable_cores, with_thread_limits
+from muster.agents.pool.held_blobs import HeldBlobs
 from muster.agents.pool.runner import Runner
 from muster.agents.process.agent_client import AgentClient
 from muster.agents.process.services import ServiceAgent
@@ -76,11 +77,14 @@ class Pool(ServiceAgent):
         processes = int(os.environ.get(PROCESSES_VARIABLE, cores))
         environ = with_thread_limits(os.environ, max(1, cores // processes))
         logging.getLogger("muster").info("processes: %d, cores: %d", processes, cores)
+        blobs = HeldBlobs(self.blobs)
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(blobs.release_unused, self._clock, self._call)
             nursery.start_soon(self._send_heartbeats, processes)
             async with trio.open_nursery() as consumers:
                 for _ in range(processes):
-                    consumers.start_soon(self._consume, Runner(nursery, self._directory, environ))
+                    runner = Runner(nursery, self._directory, environ, blobs)
+                    consumers.start_soon(self._consume, runner)
             self._is_drained.set()
 
     async def drain(self) -> None:
@@ -127,7 +131,7 @@ class Pool(ServiceAgent):
         result = None
         with trio.CancelScope() as scope:
             self._held[job.token] = job, scope
-            result = await runner.run(chunk)
+            result = await runner.run(chunk, job.id)
         del self._held[job.token]
         if result is not None and result.crash:
             logging.getLogger("muster").warning("a process has died %s", result.crash)

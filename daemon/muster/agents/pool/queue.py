@@ -14,7 +14,7 @@ from typing import Any, Final
 from muster.runtime.actions import action
 from muster.runtime.directives import Reply
 from muster.runtime.queue import Group, Queue, Waiter
-from muster_protocol.agents.batches import ABANDONED_AFTER_S, Collected, executor_of
+from muster_protocol.agents.batches import ABANDONED_AFTER_S, BLOB_LEASE_S, Collected, executor_of
 from muster_protocol.agents.queue import ENDED_MAX, SHOWN_BYTES_MAX
 from muster_protocol.effects import Effect
 
@@ -36,6 +36,8 @@ class PoolQueue(Queue):
         self._hosts: dict[str, tuple[int, float]] = {}
         """The processes of each host, and when it has reported them."""
         self._sweep_at = 0.0
+        self._leases: dict[str, tuple[frozenset[str] | None, float]] = {}
+        """By executor: the inputs that it retains, or None before its first report, and when."""
 
     @action
     def add(self, jobs: dict[str, Any]) -> list[str]:
@@ -63,7 +65,7 @@ class PoolQueue(Queue):
         for id_ in fetched:
             self._jobs.drop(id_, self._now)
         if missing := [id_ for id_ in expected if id_ not in self._entries]:
-            return Collected(missing=missing)
+            return Collected(missing=missing, has_blobs=True)
         return self._reply_later(Waiter(self._now + within_s, id=executor))
 
     @action
@@ -80,6 +82,27 @@ class PoolQueue(Queue):
         self._hosts[host] = processes, self._now
         return self.keep(jobs, tokens)
 
+    @action
+    def retain(self, executor: str, blobs: list[str]) -> None:
+        """Let the hosts keep these inputs of an executor for `BLOB_LEASE_S`, and no others."""
+        self._leases[executor] = frozenset(blobs), self._now
+        if self._heard_at.get(executor) != -math.inf:
+            self._heard_at[executor] = self._now
+
+    @action
+    def unused(self, blobs: dict[str, tuple[str, bool]]) -> list[str]:
+        """Return the blobs that a host may delete. Each comes with its last job, and with whether
+        it is an input."""
+        return [
+            id_
+            for id_, (job, is_input) in blobs.items()
+            if job not in self._entries and not (is_input and self._is_retained(id_, job))
+        ]
+
+    def _is_retained(self, blob: str, job: str) -> bool:
+        ids, at = self._leases.setdefault(executor_of(job), (None, self._now))
+        return self._now < at + BLOB_LEASE_S and (ids is None or blob in ids)
+
     def _ended(self, executor: str) -> Iterator[str]:
         return (id_ for id_ in self._jobs.ended if executor_of(id_) == executor)
 
@@ -90,7 +113,7 @@ class PoolQueue(Queue):
         if not wait.id:
             return super()._answer(request, wait, at)
         alive = (count for count, heard_at in self._hosts.values() if at < heard_at + self.lease_s)
-        changes = Collected(processes=sum(alive))
+        changes = Collected(processes=sum(alive), has_blobs=True)
         size = 0
         for id_ in itertools.islice(self._ended(wait.id), ENDED_MAX):
             row = self._jobs.row(id_, at, 0.0)
@@ -114,6 +137,8 @@ class PoolQueue(Queue):
 
     def _sweep(self, at: float) -> bool:
         """Drop the jobs of silent executors. False if the next event has to go on."""
+        since = at - 2 * ABANDONED_AFTER_S
+        self._leases = {each: lease for each, lease in self._leases.items() if lease[1] > since}
         executors = {id_: executor_of(id_) for id_ in self._entries}
         self._heard_at = {each: self._heard_at.get(each, at) for each in executors.values()}
         for id_, executor in executors.items():

@@ -15,21 +15,25 @@ import msgspec
 import trio
 
 from muster.agents.pool import child
-from muster_protocol.agents.batches import Chunk, ChunkResult, Returned
+from muster.agents.pool.held_blobs import HeldBlobs
+from muster_protocol.agents.batches import Chunk, ChunkResult, Returned, refs_of
 
-_FRAMES: Final = msgspec.msgpack.Decoder(Returned | float)
+_FRAMES: Final = msgspec.msgpack.Decoder(Returned | dict[str, object] | float | str)
 
 
 class Runner:
     """Starts its process for the first chunk, and again after it has died."""
 
-    def __init__(self, nursery: trio.Nursery, directory: Path, environ: dict[str, str]) -> None:
+    def __init__(
+        self, nursery: trio.Nursery, directory: Path, environ: dict[str, str], blobs: HeldBlobs
+    ) -> None:
+        self._held = blobs
         self._nursery = nursery
         self._directory = directory
         self._environ = environ
         self._running: tuple[trio.Process, trio.SocketStream] | None = None
 
-    async def run(self, chunk: Chunk) -> ChunkResult:
+    async def run(self, chunk: Chunk, job: str) -> ChunkResult:
         """Run a chunk. A cancellation kills the process. Errors: OSError if none can start."""
         if self._running is None or self._running[0].returncode is not None:
             self.close()
@@ -37,16 +41,20 @@ class Runner:
         assert self._running is not None
         process, stream = self._running
         returned = list[Returned]()
-        seconds = None
+        end = None
         try:
             with contextlib.suppress(trio.BrokenResourceError):  # it has died, as reported below
                 await stream.send_all(child.framed(chunk))
-                seconds = await _receive(stream, returned)
+                end = await self._receive(stream, returned, job)
         finally:
-            if seconds is None:
+            if end is None:
                 self.close()
-        if seconds is not None:
-            return ChunkResult(returned, seconds)
+        if isinstance(end, str):
+            index, arguments = chunk.calls[len(returned)]
+            inputs = refs_of(chunk.functions[index]) + refs_of(arguments)
+            return ChunkResult(returned, lost=end, missing=[ref.id for ref in inputs])
+        if end is not None:
+            return ChunkResult(returned, end)
         code = await process.wait()
         how = f"signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exit code {code}"
         return ChunkResult(returned, crash=f"on {self._environ['MUSTER_NODE']} with {how}")
@@ -80,17 +88,25 @@ class Runner:
             with contextlib.suppress(ProcessLookupError):  # it has left no children
                 os.killpg(process.pid, signal.SIGKILL)  # they would keep the socket open
 
-
-async def _receive(stream: trio.SocketStream, returned: list[Returned]) -> float | None:
-    """Add the ends of a chunk's calls. Returns its seconds; None if the process has died."""
-    buffer = bytearray()
-    start = child.LENGTH_BYTES
-    async for data in stream:
-        buffer += data
-        while len(buffer) >= (end := start + int.from_bytes(buffer[:start])):
-            frame = _FRAMES.decode(buffer[start:end])
-            del buffer[:end]
-            if isinstance(frame, float):
-                return frame
-            returned.append(frame)
-    return None
+    async def _receive(
+        self, stream: trio.SocketStream, returned: list[Returned], job: str
+    ) -> float | str | None:
+        """Add the ends of a chunk's calls. Returns its last frame; None if the process has died."""
+        buffer = bytearray()
+        start = child.LENGTH_BYTES
+        async for data in stream:
+            buffer += data
+            while len(buffer) >= (end := start + int.from_bytes(buffer[:start])):
+                frame = _FRAMES.decode(buffer[start:end])
+                del buffer[:end]
+                if isinstance(frame, float | str):
+                    return frame
+                if isinstance(frame, Returned):
+                    returned.append(frame)
+                    continue
+                request = msgspec.convert(frame, child.BlobRequest)
+                if request.ref is not None:
+                    await self._held.keep(request.ref, job, is_input=request.is_input)
+                target = self._held.blobs.target
+                await stream.send_all(child.framed(target and (target.path, target.token)))
+        return None

@@ -1,6 +1,7 @@
 """The executor of a real pool.
 
-One thread puts jobs, and another one waits for their results. Both run only while calls are open.
+One thread uploads inputs and puts jobs, and another one waits for their results and downloads them.
+Both run only while calls are open.
 So an idle executor costs nothing, and the interpreter waits for open futures at its exit, as with
 the executors of the standard library. Each request is idempotent, and is retried without a limit.
 """
@@ -8,6 +9,7 @@ the executors of the standard library. Each request is idempotent, and is retrie
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import logging
 import os
@@ -15,22 +17,35 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import BrokenExecutor
+from concurrent.futures import BrokenExecutor, CancelledError
 from typing import Any, Final
 
 import msgspec
 
-from muster.client.agents import CallRefused
-from muster.client.batches.backlog import Backlog, Call
+from muster.client._blob_channel import NoSpace
+from muster.client._blobs import BlobsUnavailable
+from muster.client.batches.backlog import Backlog, Call, chunk_of
 from muster.client.batches.futures import PicklingExecutor, resolve
+from muster.client.batches.link import Link, is_passing
+from muster.client.batches.parts import Part, inline_size
+from muster.client.batches.pickling import needs_blobs
 from muster.client.batches.project import LocalProject
-from muster.client.blocking_base import BaseClient
-from muster.client.errors import Conflict, NotFound, NotQuorate, TimedOut, Unreachable
-from muster.client.target import Target
-from muster_protocol.agents.batches import Chunk, Collected, PoolCode
+from muster.client.batches.transfers import Transfers, is_lost
+from muster.client.errors import NotFound
+from muster_protocol.agents.batches import (
+    CHUNK_BLOB_BYTES,
+    Chunk,
+    ChunkResult,
+    Collected,
+    PoolCode,
+    refs_of,
+)
 from muster_protocol.agents.entries import CHANGES_BYTES_MAX, CHANGES_MAX
+from muster_protocol.agents.link import CALL_S
 from muster_protocol.base.wire.framing import encode
-from muster_protocol.errors import MusterError, OutcomeUnknown, UsageError
+from muster_protocol.blobs.layout import Buffer
+from muster_protocol.blobs.messages import BlobRef
+from muster_protocol.errors import MusterError, UsageError
 from muster_protocol.programs.pools import queue_name
 
 POLL_TIMEOUT_S: Final = 2.0
@@ -48,17 +63,19 @@ CHECK_INTERVAL_S: Final = 0.05
 """While calls are open, `submit` checks the project's files at most this often. Nobody edits and
 reloads a file faster, and a check for each call would slow a large batch down."""
 
-PASSING: Final = ("overload", "full", "not-saved")
-"""Refusals of the queue that end by themselves."""
+SIZE_TIMEOUT_S: Final = 3.0
+"""A queue that has just started knows the size of its pool after one round of heartbeats."""
 
 
 class PoolExecutor(PicklingExecutor):
-    """A `concurrent.futures.Executor` whose functions run on a pool. Threads may share it."""
+    """`main`: the module whose functions travel with each call."""
 
-    def __init__(self, target: Target, name: str) -> None:
+    def __init__(self, link: Link, name: str, main: str = "__main__") -> None:
         super().__init__()
         self._name = name
-        self._client = BaseClient(target)
+        self._queue = queue_name(name)
+        self._link = link
+        self._main = main
         self._code = PoolCode("", {})
         self._connecting = threading.Lock()
         self._project: LocalProject | None = None
@@ -67,13 +84,14 @@ class PoolExecutor(PicklingExecutor):
         self._pid = os.getpid()
         self._served_at = time.monotonic()
         """When the pool last had a process."""
-        self._poll_s = 0.0
-        """The first request does not wait, because the window needs the size of the pool."""
-        self._changed = threading.Condition()
-        """Guards all below."""
+        self._has_blobs = False
+        self._transfers = Transfers(link, self._queue, self._id)
+        # `_changed` guards all below.
         self._backlog = Backlog(self._id)
-        self._unsent: dict[str, Chunk] = {}
+        self._unsent: dict[str, list[Call]] = {}
         """Jobs that the queue has not confirmed."""
+        self._cancelled = list[str]()
+        """Jobs that the queue has yet to drop."""
         self._threads: dict[Callable[[], None], threading.Thread] = {}
         self._why_broken = ""
 
@@ -81,32 +99,80 @@ class PoolExecutor(PicklingExecutor):
         """Check the pool and its code, once. Errors: as `Client.executor`."""
         with self._connecting:
             if not self._code.digest:
-                with self._client:
-                    code = _code_of(self._client, self._name)
-                self._project = LocalProject(self._name, code)
+                with contextlib.closing(self._link):
+                    code = self._code_of_pool()
+                self._project = LocalProject(self._name, code, self._main)
                 self._code = code
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """As `Executor.shutdown`. The pool runs on."""
         with self._changed:
             self._is_shut_down = True
-            cancelled = [*self._backlog.waiting] if cancel_futures else []
-            threads = [*self._threads.values()] if wait else []
+            flows = [*self._flows]
+            for flow in flows if wait or cancel_futures else ():
+                flow.finish(cancel=cancel_futures)
+            cancelled = self._backlog.unsent() if cancel_futures else []
+            is_callback = threading.current_thread() in self._threads.values()
+            self._close_if_idle()
         for call in cancelled:
             call.future.cancel()
-        if threading.current_thread() in threads:  # a callback would wait for itself
+        if is_callback or not wait:  # a callback would wait for itself
             return
         try:
-            for thread in threads:
+            for flow in flows:
+                if flow.feeder is not None:
+                    flow.feeder.join()
+            for thread in [*self._threads.values()]:
                 thread.join()
         except KeyboardInterrupt as interrupt:
             self._break(interrupt)
             raise
 
+    def cancel_all(self) -> None:
+        with self._changed:
+            for flow in [*self._flows]:
+                flow.finish(cancel=True)
+            self._cancelled += self._backlog.jobs
+            calls = self._clear()
+        for call in calls:
+            call.future.cancel()
+        resolve((call, CancelledError()) for call in calls if call.begin())
+
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         if isinstance(error, KeyboardInterrupt):  # it would reach local processes, too
             self._break(error)
         self.shutdown()
+
+    @property
+    def _max_workers(self) -> int:
+        self.connect()
+        deadline = time.monotonic() + SIZE_TIMEOUT_S
+        with contextlib.closing(self._link):
+            while not self._ask_size() and time.monotonic() < deadline:
+                time.sleep(RETRY_INTERVAL_S)
+        return self._backlog.processes
+
+    def _known_processes(self) -> int:
+        return self._backlog.processes
+
+    def _sibling(self) -> PoolExecutor:
+        return type(self)(self._link, self._name, self._main)
+
+    def _ask_size(self) -> int:
+        reply = self._link.call(self._queue, "collect", CALL_S, executor="nobody", fetched=[])
+        news = msgspec.convert(reply, Collected)
+        self._receive(news)
+        return news.processes
+
+    def _code_of_pool(self) -> PoolCode:
+        try:
+            for each in (self._name, self._queue):
+                self._link.check_runs(each)
+            self._ask_size()
+            return msgspec.convert(self._link.call(self._name, "code", CALL_S), PoolCode)
+        except NotFound:
+            hint = f"muster run --pool . --name {self._name} starts one"
+            raise NotFound(f"there is no pool {self._name}", hint) from None
 
     def _check_open(self) -> None:
         if self._pid != os.getpid():
@@ -125,7 +191,10 @@ class PoolExecutor(PicklingExecutor):
 
     def _add(self, call: Call) -> None:
         with self._changed:
-            self._check_open()
+            if call.flow is None or self._why_broken:  # a `map` goes on after `shutdown`
+                self._check_open()
+            elif call.flow.is_cancelled:
+                raise CancelledError
             if not self._backlog.waiting:  # otherwise the window is full, or the thread is awake
                 self._changed.notify_all()
             self._backlog.waiting.append(call)
@@ -140,7 +209,7 @@ class PoolExecutor(PicklingExecutor):
 
     @property
     def _is_busy(self) -> bool:
-        return bool(self._backlog.waiting or self._backlog.jobs)
+        return bool(self._cancelled) or not self._backlog.is_empty
 
     def _run(self, work: Callable[[], None]) -> None:
         while True:
@@ -152,23 +221,85 @@ class PoolExecutor(PicklingExecutor):
             with self._changed:
                 if not self._is_busy:
                     del self._threads[work]
-                    if not self._threads:
-                        self._client.close()
+                    self._close_if_idle()
                     return
 
+    def _close_if_idle(self) -> None:
+        if not self._threads:
+            if self._is_shut_down or self._why_broken:
+                self._transfers.release()
+            self._link.close()
+
     def _send(self) -> None:
-        """Put some jobs, or wait until there may be some."""
+        """Drop or put some jobs, or wait until there may be some. One thread does both, so that no
+        job arrives after its cancellation."""
         with self._changed:
-            self._unsent |= self._backlog.new_jobs(self._code.digest)
-            jobs = _first_jobs(self._unsent)
-            if not jobs:
+            self._unsent |= self._backlog.new_jobs(self._jobs_max)
+            cancelled = self._cancelled[
+                -CHANGES_MAX:
+            ]  # the waiting ones first, or they would begin
+            if not (self._unsent or cancelled):
                 if self._is_busy:
                     self._changed.wait()
                 return
-        added = self._call("add", jobs=jobs)
+        if cancelled:
+            self._call("collect", executor="nobody", fetched=cancelled)
+            with self._changed:
+                self._cancelled = [id_ for id_ in self._cancelled if id_ not in cancelled]
+        elif jobs := self._first_jobs():
+            added = self._call("add", jobs=jobs)
+            with self._changed:
+                for id_ in added:
+                    self._unsent.pop(id_, None)
+
+    def _first_jobs(self) -> dict[str, Chunk]:
+        """As many as the queue takes at a time. None of them waits for a later one's upload."""
         with self._changed:
-            for id_ in added:
-                self._unsent.pop(id_, None)
+            unsent = [*itertools.islice(self._unsent.items(), CHANGES_MAX)]
+        jobs: dict[str, Chunk] = {}
+        size = 0
+        for id_, calls in unsent:
+            if jobs and sum(call.new_bytes for call in calls) > CHUNK_BLOB_BYTES:
+                break
+            if (chunk := self._uploaded(id_, calls)) is None:
+                break
+            jobs[id_] = chunk
+            size += len(encode(chunk))
+            if size >= CHANGES_BYTES_MAX // 2:
+                break
+        return jobs
+
+    def _uploaded(self, id_: str, calls: list[Call]) -> Chunk | None:
+        """None if the job has to wait, or is no more."""
+        refs: dict[Part, BlobRef] = {}
+        for call in calls:
+            try:
+                for part in call.parts:
+                    if not self._has_blobs:
+                        raise BlobsUnavailable(f"{self._queue} runs an earlier release")
+                    refs[part] = self._transfers.upload(part)
+            except MusterError as error:
+                self._upload_failed(id_, call, error)
+                return None
+        return chunk_of(calls, self._code.digest, refs.__getitem__, takes_blobs=self._has_blobs)
+
+    def _upload_failed(self, id_: str, call: Call, error: MusterError) -> None:
+        if is_lost(error):
+            self._warn_if_stalled(str(error))
+            time.sleep(RETRY_INTERVAL_S)
+            return
+        if isinstance(error, BlobsUnavailable):
+            size = inline_size(call.function.data) + sum(map(len, call.parts))
+            error = needs_blobs(f"the call of {call.function.name}", size, str(error))
+        with self._changed:
+            sent = (calls for job, calls in self._backlog.jobs.items() if job not in self._unsent)
+            held = sum(each.new_bytes for calls in sent for each in calls)
+            if isinstance(error, NoSpace) and held >= call.new_bytes > 0:
+                self._changed.wait(POLL_TIMEOUT_S)  # it fits when these calls have ended
+                return
+            self._unsent.pop(id_, None)
+            ends = self._backlog.refuse(id_, call, _detached(error))
+        resolve(ends)
 
     def _collect(self) -> None:
         """Set futures until none is open. Each request drops the jobs that the last one fetched."""
@@ -180,39 +311,74 @@ class PoolExecutor(PicklingExecutor):
                     break
                 expected = [id_ for id_ in self._backlog.jobs if id_ not in self._unsent]
             ids = {"executor": self._id, "fetched": fetched, "expected": expected}
-            changes = msgspec.convert(
-                self._call("collect", within_s=self._poll_s, **ids), Collected
-            )
-            self._poll_s = POLL_TIMEOUT_S
+            reply = self._call("collect", within_s=POLL_TIMEOUT_S, **ids)
+            changes = msgspec.convert(reply, Collected)
             fetched = [*changes.done, *changes.failed]
-            with self._changed:
-                ends = self._backlog.receive(changes)
-                for id_ in fetched:
-                    self._unsent.pop(id_, None)
-                self._changed.notify_all()
-            resolve(ends)
+            self._receive(changes)
             if changes.processes:
                 self._served_at = time.monotonic()
             self._warn_if_stalled("it runs on no host")
         with contextlib.suppress(MusterError):  # the queue drops them later by itself
-            queue = self._client.agent(queue_name(self._name))
+            call = functools.partial(self._link.call, self._queue, timeout_s=POLL_TIMEOUT_S)
             if self._why_broken:
                 if sender := self._threads.get(self._send):
                     sender.join()  # a job that arrived later would stay
-                queue.call("abandon", timeout_s=POLL_TIMEOUT_S, executor=self._id)
+                call("abandon", executor=self._id)
             else:
-                queue.call("collect", timeout_s=POLL_TIMEOUT_S, executor=self._id, fetched=fetched)
+                call("collect", executor=self._id, fetched=fetched)
+
+    def _receive(self, news: Collected) -> None:
+        """Set the futures of each job as soon as its results are here."""
+        self._has_blobs = news.has_blobs
+        large = {}
+        for id_, result in [*news.done.items()]:
+            if result.missing:
+                self._transfers.release(result.missing)
+            if any(isinstance(returned.value, tuple) for returned in result.returned):
+                large[id_] = news.done.pop(id_)
+        self._resolve(news, {})
+        for id_, result in large.items():
+            if id_ in self._backlog.jobs:
+                contents: dict[BlobRef, Buffer | MusterError] = {}
+                self._resolve(Collected({id_: self._downloaded(result, contents)}), contents)
+
+    def _downloaded(
+        self, result: ChunkResult, contents: dict[BlobRef, Buffer | MusterError]
+    ) -> ChunkResult:
+        """Fill `contents`. Returns the result up to the first call whose outcome is lost."""
+        for number, returned in enumerate(result.returned):
+            for ref in refs_of(returned.value):
+                try:
+                    contents[ref] = self._transfers.download(ref)
+                except MusterError as error:
+                    if is_lost(error):
+                        lost = f"on its way to the client: {error}"
+                        return ChunkResult(result.returned[:number], result.seconds, lost=lost)
+                    contents[ref] = _detached(error)
+                    break
+        return result
+
+    def _resolve(self, news: Collected, contents: dict[BlobRef, Buffer | MusterError]) -> None:
+        def read(ref: BlobRef) -> Buffer:
+            if isinstance(content := contents.pop(ref), MusterError):
+                raise content
+            return content
+
+        with self._changed:
+            ends = self._backlog.receive(news)
+            for id_ in (*news.done, *news.failed):
+                self._unsent.pop(id_, None)
+            self._changed.notify_all()
+        resolve(ends, read)
 
     def _call(self, action: str, **params: Any) -> Any:
         while True:
             if _exits_by_interrupt():
                 self._break(KeyboardInterrupt())
             try:
-                queue = self._client.agent(queue_name(self._name))
-                return queue.call(action, timeout_s=REQUEST_TIMEOUT_S, **params)
-            except (Unreachable, NotQuorate, TimedOut, OutcomeUnknown, CallRefused) as error:
-                is_final = isinstance(error, CallRefused) and error.reason not in PASSING
-                if is_final or self._why_broken:
+                return self._link.call(self._queue, action, REQUEST_TIMEOUT_S, **params)
+            except MusterError as error:
+                if not is_passing(error) or self._why_broken:
                     raise
                 self._warn_if_stalled(str(error))
             time.sleep(RETRY_INTERVAL_S)  # a daemon that is down refuses at once
@@ -227,13 +393,23 @@ class PoolExecutor(PicklingExecutor):
         reason = f"the executor of {self._name} has ended: {str(cause) or type(cause).__name__}"
         with self._changed:
             self._why_broken = self._why_broken or reason
-            calls = self._backlog.clear()
-            self._unsent.clear()
-            self._changed.notify_all()
-        ends = [(call, BrokenExecutor(reason)) for call in calls]
+            self._cancelled.clear()
+            calls = self._clear()
+        ends = [(call, BrokenExecutor(reason)) for call in calls if call.begin()]
         for _, error in ends:
             error.__cause__ = cause
         resolve(ends)
+
+    def _clear(self) -> list[Call]:
+        self._unsent.clear()
+        self._changed.notify_all()
+        return self._backlog.clear()
+
+
+def _detached(error: MusterError) -> MusterError:
+    """The error without its frames, through which a failed future would keep blobs alive."""
+    error.__context__ = None
+    return error.with_traceback(None)
 
 
 def _is_exiting() -> bool:
@@ -247,33 +423,3 @@ def _exits_by_interrupt() -> bool:
     """Whether Ctrl-C has ended the main thread, so that Python only waits for other threads."""
     last = getattr(sys, "last_value", None)
     return isinstance(last, KeyboardInterrupt) and not threading.main_thread().is_alive()
-
-
-def _code_of(client: BaseClient, name: str) -> PoolCode:
-    try:
-        for each in (name, queue_name(name)):
-            _check_runs(client, each)
-        client.agent(queue_name(name)).call("show", limit=0)
-        return msgspec.convert(client.agent(name).call("code"), PoolCode)
-    except NotFound:
-        hint = f"muster run --pool . --name {name} starts one"
-        raise NotFound(f"there is no pool {name}", hint) from None
-
-
-def _check_runs(client: BaseClient, name: str) -> None:
-    """Errors: Conflict if a call to this agent would wait in vain."""
-    for row in client.call("programs.list", name=name).programs:
-        if row.program is not None and not row.program.is_wanted:
-            raise Conflict(f"{name} is stopped: muster start {name}")
-
-
-def _first_jobs(jobs: dict[str, Chunk]) -> dict[str, Chunk]:
-    """As many as the queue takes at a time."""
-    first = {}
-    size = 0
-    for id_, chunk in itertools.islice(jobs.items(), CHANGES_MAX):
-        first[id_] = chunk
-        size += len(encode(chunk))
-        if size >= CHANGES_BYTES_MAX // 2:
-            break
-    return first

@@ -21,27 +21,38 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from types import CodeType, FunctionType, MemberDescriptorType
-from typing import Any, Final, ForwardRef
+from typing import Any, Final, ForwardRef, Protocol
 from weakref import WeakKeyDictionary
 
 import cloudpickle
 
 from muster.base.introspection import annotations_of
+from muster.client._blobs import BlobsUnavailable
 from muster.client.batches.generators import (
     GENERATORS_MAX,
     GeneratorIds,
     generator_classes,
     importable_name,
 )
+from muster.client.batches.parts import Input, Part
 from muster_protocol.agents.batches import (
+    BUFFER_BYTES_MIN,
+    BUFFERS_MAX,
+    CHUNK_BLOB_BYTES,
     CHUNK_S_MAX,
+    HEAD_BYTES_MAX,
     PICKLE_BYTES_MAX,
     RESULTS_BYTES,
     Chunk,
+    Pickled,
     Returned,
+    blob_bytes,
 )
 from muster_protocol.base.wire.framing import encode
+from muster_protocol.blobs.layout import Buffer
+from muster_protocol.blobs.messages import BlobRef
 from muster_protocol.errors import UsageError
+from muster_protocol.limits import BLOB_BYTES_MAX
 
 PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
 
@@ -68,6 +79,40 @@ class PoolTraceback(Exception):
     """The `__cause__` of a function's exception. Its text is the traceback in the pool."""
 
 
+class BlobLost(BaseException):
+    """A blob of a call could not travel. This is no outcome of the call, which is sent again."""
+
+
+Read = Callable[[BlobRef], Buffer]
+
+
+class BlobStore(Protocol):
+    """The blobs of a process that runs calls. Errors: BlobLost; MusterError if the call fails."""
+
+    def read(self, ref: BlobRef) -> Buffer:
+        """The content, which the caller may change."""
+
+    def write(self, content: Buffer) -> BlobRef:
+        """Make a blob that stays until the executor has fetched it."""
+
+
+class SharedValue:
+    """What `put` returns. Unpickling it gives the value."""
+
+    def __init__(self, value: Input) -> None:
+        self._sections = (value,) if isinstance(value, bytes) else value
+
+    def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
+        wrap = pickle.PickleBuffer if protocol >= PROTOCOL else bytearray
+        return _loads, tuple(wrap(each) if type(each) is Part else each for each in self._sections)
+
+    def __deepcopy__(self, _memo: object) -> SharedValue:
+        return self
+
+    def __repr__(self) -> str:
+        return f"<a value of {sum(map(len, self._sections))} bytes for the calls of a pool>"
+
+
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
     """Keeps the file names in bytecode, for tracebacks. cloudpickle drops them."""
 
@@ -76,7 +121,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
     ) -> None:
         """Pickle `value`. `ids`: of the generators that a process keeps, by their addresses."""
         file = io.BytesIO()
-        super().__init__(file, PROTOCOL)
+        buffers = list[memoryview]()
+        super().__init__(file, PROTOCOL, functools.partial(_stays_in_band, buffers))
         self._python = python
         self._ids = ids or {}
         self.functions = list[FunctionType]()
@@ -89,6 +135,9 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
         """The random generators that travel with their state."""
         self.dump(value)
         self.data = file.getvalue()
+        self.sections: list[Buffer] = [self.data, *buffers]
+        """The buffers are the value's own memory."""
+        self.size = sum(map(len, self.sections))
 
     @functools.cached_property
     def _generator_classes(self) -> tuple[type, ...]:
@@ -134,6 +183,15 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
         return NotImplemented
 
 
+def _stays_in_band(buffers: list[memoryview], buffer: pickle.PickleBuffer) -> bool:
+    view = buffer.raw()
+    is_small = len(view) < BUFFER_BYTES_MIN and not isinstance(view.obj, Part)
+    if is_small or len(buffers) == BUFFERS_MAX:
+        return True
+    buffers.append(view)
+    return False
+
+
 @functools.lru_cache(GENERATORS_MAX)
 def _kept_generator(data: bytes) -> object:
     """This process's copy of a generator. `data` ends with its id, which unpickling ignores."""
@@ -162,7 +220,24 @@ class _NamesOnly(_Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         if module.partition(".")[0] in ("cloudpickle", "marshal"):
             raise UsageError(NO_BYTECODE)
-        return super().find_class(module, name)
+        found = super().find_class(module, name)
+        return functools.partial(_loads, kind=_NamesOnly) if found is _loads else found
+
+
+class _ViewFile(io.RawIOBase):
+    """Reads a buffer in place. `BytesIO` would copy it first."""
+
+    def __init__(self, content: Buffer) -> None:
+        self._rest = memoryview(content)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, target: Any) -> int:
+        count = min(len(target), len(self._rest))
+        target[:count] = self._rest[:count]
+        self._rest = self._rest[count:]
+        return count
 
 
 class _Reduced:
@@ -187,17 +262,41 @@ def _rebuilt(kind: type[Exception], args: tuple[Any, ...], attributes: dict[str,
     return error
 
 
-def pickled(value: object, what: str, *, beside: int = 0, python: str = PYTHON) -> bytes:
-    """`beside`: bytes that count against the same limit. `python`: the reader's. Errors: UsageError
-    if it is too large, or has bytecode for another Python; whatever pickling raises."""
-    return _within_limit(_Pickler(value, python), what, beside)
+def pickled(
+    value: object, what: str, *, python: str = PYTHON, blobs: BlobStore | None = None
+) -> Pickled:
+    """Pickle an outcome. `python`: the reader's. Errors: UsageError if it is too large, or has
+    bytecode for another Python; those of `blobs`; whatever pickling raises."""
+    pickler = _Pickler(value, python)
+    if pickler.size <= PICKLE_BYTES_MAX:
+        return pickler.data
+    return _written(pickler, what, blobs)
+
+
+def _written(pickler: _Pickler, what: str, blobs: BlobStore | None) -> Pickled:
+    sections = _within_limit(pickler, what)
+    if blobs is None:
+        raise needs_blobs(
+            what, pickler.size, "the client or the pool's queue has an earlier release"
+        )
+    try:
+        return tuple(
+            bytes(each) if len(each) <= HEAD_BYTES_MAX else blobs.write(each) for each in sections
+        )
+    except BlobsUnavailable as error:
+        raise needs_blobs(what, pickler.size, str(error)) from None
+
+
+def needs_blobs(what: str, size: int, reason: str) -> UsageError:
+    """The error for a large value in a cluster that is not fully upgraded."""
+    return UsageError(f"{what} has {size} bytes when pickled, and {PICKLE_BYTES_MAX} fit: {reason}")
 
 
 def pickled_input(
-    value: object, what: str, generators: GeneratorIds, *, beside: int = 0, is_shared: bool = False
-) -> tuple[bytes, int]:
-    """As `pickled`, for a function or its arguments. Also returns a hash of the code in them.
-    `is_shared`: several calls will use this pickle."""
+    value: object, what: str, generators: GeneratorIds, *, is_shared: bool = False
+) -> tuple[list[Buffer], int]:
+    """The pickle of a function or its arguments with its buffers, and a hash of the code in them.
+    `is_shared`: several calls will use this pickle. Errors: as `pickled`."""
     pickler = _Pickler(value)
     code: list[FunctionType | type] = [*pickler.functions, *pickler.classes]
     if pickler.generators and code:
@@ -207,13 +306,12 @@ def pickled_input(
         pickler = _Pickler(value, ids=ids)
     for generator in pickler.generators:
         generators.note_copy(generator, is_shared=is_shared)
-    return _within_limit(pickler, what, beside), hash(frozenset(pickler.codes))
+    return _within_limit(pickler, what), hash(frozenset(pickler.codes))
 
 
-def _within_limit(pickler: _Pickler, what: str, beside: int) -> bytes:
-    data = pickler.data
-    if (size := len(data) + beside) > PICKLE_BYTES_MAX:
-        reason = f"{what} has {size} bytes when pickled, and {PICKLE_BYTES_MAX} fit"
+def _within_limit(pickler: _Pickler, what: str) -> list[Buffer]:
+    if pickler.size > BLOB_BYTES_MAX:
+        reason = f"{what} has {pickler.size} bytes when pickled, and {BLOB_BYTES_MAX} fit"
         for function, name in _large_variables(pickler.functions):
             raise UsageError(
                 f"{reason}: `{name}` travels with each call. Load it inside {function}, or move "
@@ -222,7 +320,7 @@ def _within_limit(pickler: _Pickler, what: str, beside: int) -> bytes:
         raise UsageError(
             f"{reason}: let the function load and save large data, and pass only paths"
         )
-    return data
+    return pickler.sections
 
 
 def _large_variables(functions: list[FunctionType]) -> Iterator[tuple[str, str]]:
@@ -235,7 +333,7 @@ def _large_variables(functions: list[FunctionType]) -> Iterator[tuple[str, str]]
             with contextlib.suppress(ValueError):  # the cell has no value yet
                 value = cells[name].cell_contents if name in cells else outer.get(name)
                 is_code = isinstance(value, FunctionType | type)
-                if not is_code and len(_Pickler(value).data) > PICKLE_BYTES_MAX // 2:
+                if not is_code and _Pickler(value).size > BLOB_BYTES_MAX // 2:
                     yield function.__name__, name
 
 
@@ -246,12 +344,12 @@ def _globals_of(code: CodeType) -> Iterator[str]:
             yield from _globals_of(inner)
 
 
-def unpickled(returned: Returned) -> tuple[Any, BaseException | None]:
+def unpickled(returned: Returned, read: Read | None = None) -> tuple[Any, BaseException | None]:
     """The result of a call, and its exception."""
     try:
-        value = _loads(returned.value)
+        value = _load(returned.value, read)
     except BaseException as unreadable:  # noqa: BLE001 (the user's classes; the future gets it)
-        unreadable.add_note("the function has run, but the client cannot unpickle its outcome")
+        unreadable.add_note("the function has run, but the client cannot load its outcome")
         value = unreadable
     else:
         if not returned.traceback:
@@ -261,36 +359,54 @@ def unpickled(returned: Returned) -> tuple[Any, BaseException | None]:
     return None, value
 
 
-def run_chunk(chunk: Chunk, node: str) -> Iterator[Returned]:
-    """Run the first call of a chunk, and more while time and space last."""
+def run_chunk(chunk: Chunk, node: str, blobs: BlobStore | None = None) -> Iterator[Returned]:
+    """Run the first call of a chunk, and more while time and space last. Errors: BlobLost."""
     deadline = time.monotonic() + CHUNK_S_MAX
-    size = 0
-    pid = os.getpid()
+    filled = 0.0
     for index, arguments in chunk.calls:
-        try:
-            function = _load_input(chunk.functions[index], chunk.python)
-            args, kwargs = _load_input(arguments, chunk.python)
-            result = function(*args, **kwargs)
-            returned = Returned(pickled(result, "the result", python=chunk.python))
-        except BaseException as error:  # the user's function; the future gets it
-            if os.getpid() != pid:
-                raise
-            returned = _raised(error, node, chunk.python)
-        if os.getpid() != pid:  # a fork of the function: its reply would count for the next call
-            sys.exit()
+        returned = _run_call(chunk, chunk.functions[index], arguments, node, blobs)
         yield returned
-        size += len(encode(returned))
-        if size >= RESULTS_BYTES or time.monotonic() >= deadline:
+        filled += len(encode(returned)) / RESULTS_BYTES
+        filled += blob_bytes(returned.value) / CHUNK_BLOB_BYTES
+        if filled >= 1 or time.monotonic() >= deadline:
             return
 
 
-def _loads(data: bytes) -> Any:
-    return _Unpickler(io.BytesIO(data)).load()
-
-
-def _load_input(data: bytes, python: str) -> Any:
+def _run_call(
+    chunk: Chunk, code: Pickled, arguments: Pickled, node: str, blobs: BlobStore | None
+) -> Returned:
+    pid = os.getpid()
+    read = blobs.read if blobs else None
+    blobs = blobs if chunk.takes_blobs else None
     try:
-        return _loads(data) if python == PYTHON else _NamesOnly(io.BytesIO(data)).load()
+        function = _load_input(code, chunk.python, read)
+        args, kwargs = _load_input(arguments, chunk.python, read)
+        result = function(*args, **kwargs)
+        if os.getpid() != pid:  # a fork of the function: its reply would count for the next call
+            sys.exit()
+        return Returned(pickled(result, "the result", python=chunk.python, blobs=blobs))
+    except BaseException as error:  # the user's function; the future gets it
+        if os.getpid() != pid or isinstance(error, BlobLost):
+            raise
+        return _raised(error, node, chunk.python, blobs)
+
+
+def _loads(data: Buffer, *buffers: Buffer, kind: type[_Unpickler] = _Unpickler) -> Any:
+    """Pickles name this function, and release 0.4.0 has it with the first parameter."""
+    file = io.BytesIO(data) if isinstance(data, bytes) else io.BufferedReader(_ViewFile(data))
+    return kind(file, buffers=buffers).load()
+
+
+def _load(value: Pickled, read: Read | None, kind: type[_Unpickler] = _Unpickler) -> Any:
+    if isinstance(value, bytes):
+        return _loads(value, kind=kind)
+    assert read is not None
+    return _loads(*(each if isinstance(each, bytes) else read(each) for each in value), kind=kind)
+
+
+def _load_input(value: Pickled, python: str, read: Read | None) -> Any:
+    try:
+        return _load(value, read, _Unpickler if python == PYTHON else _NamesOnly)
     except (ImportError, AttributeError) as error:
         error.add_note(
             "hint: the pool cannot import this. Put it into a module of the project, or its "
@@ -299,11 +415,15 @@ def _load_input(data: bytes, python: str) -> Any:
         raise
 
 
-def _raised(error: BaseException, node: str, python: str) -> Returned:
+def _raised(error: BaseException, node: str, python: str, blobs: BlobStore | None) -> Returned:
     assert error.__traceback__ is not None
     lines = traceback.format_exception(type(error), error, error.__traceback__.tb_next)
     text = _shortened(f"on {node}\n{''.join(lines).rstrip()}")
     bytes_max = PICKLE_BYTES_MAX - len(text.encode())
+    with contextlib.suppress(Exception):  # if it cannot travel whole, it is shortened below
+        whole = _Pickler(_portable(error, python, BLOB_BYTES_MAX), python)
+        is_small = whole.size <= bytes_max
+        return Returned(whole.data if is_small else _written(whole, "the exception", blobs), text)
     with contextlib.suppress(Exception):  # the user's class must not end the process
         return Returned(_Pickler(_portable(error, python, bytes_max), python).data, text)
     return Returned(_Pickler(_substitute(error, bytes_max)).data, text)
@@ -374,8 +494,8 @@ def _surviving(values: dict[str, Any], python: str, bytes_max: int) -> dict[str,
 def _copied(value: object, python: str, bytes_max: int) -> Any:
     """The value as the client would get it; None if it cannot travel."""
     try:
-        data = _Pickler(value, python).data
-        return _loads(data) if len(data) <= bytes_max else None
+        pickler = _Pickler(value, python)
+        return _loads(*pickler.sections) if pickler.size <= bytes_max else None
     except Exception:  # noqa: BLE001 (the user's classes; the caller then tries with less)
         return None
 

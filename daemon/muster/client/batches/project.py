@@ -35,12 +35,12 @@ class LocalProject:
     interactive session, each edit is refused, because its user expects the new code.
     """
 
-    def __init__(self, pool: str, code: PoolCode) -> None:
+    def __init__(self, pool: str, code: PoolCode, main: str = "__main__") -> None:
         """Errors: UsageError if this process would import another version of a file of the pool.
-        The main script may differ, because its functions travel with each call."""
+        The module `main` may differ, because its functions travel with each call."""
         self._pool = pool
         self._code = code
-        self._script = getattr(sys.modules["__main__"], "__file__", None) or ""
+        self._script = getattr(sys.modules[main], "__file__", None) or ""
         self._is_interactive = hasattr(sys, "ps1")  # IPython and Jupyter set it, too
         self._lock = threading.Lock()
         self._folders = list[str]()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import random
+import re
 import sys
 import threading
 from collections.abc import Callable
@@ -16,11 +17,12 @@ import pytest
 
 from muster.agents.pool.cores import usable_cores, with_thread_limits
 from muster.agents.pool.queue import SWEEP_INTERVAL_S, PoolQueue
-from muster.client.batches.backlog import CHUNK_CALLS_MAX, Backlog, Call, Function
+from muster.client.batches import pickling
+from muster.client.batches.backlog import CHUNK_CALLS_MAX, Backlog, Call, Function, chunk_of
 from muster.client.batches.futures import resolve
 from muster.client.batches.pickling import pickled, run_chunk, unpickled
 from muster.testing import Cluster, simulate
-from muster.testing.executor import InlineExecutor
+from muster.testing.executor import InlineExecutor, MemoryBlobs
 from muster_protocol.agents.batches import (
     ABANDONED_AFTER_S,
     PICKLE_BYTES_MAX,
@@ -32,6 +34,11 @@ from muster_protocol.agents.batches import (
 from muster_protocol.agents.queue import JOB_BYTES_MAX
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import Refused, UsageError
+
+
+def new_chunks(backlog: Backlog) -> dict[str, Chunk]:
+    jobs = backlog.new_jobs().items()
+    return {id_: chunk_of(calls, "", MemoryBlobs().write, takes_blobs=True) for id_, calls in jobs}
 
 
 def random_news(rng: random.Random, id_: str, chunk: Chunk) -> Collected:
@@ -59,7 +66,7 @@ def test_each_call_ends_once_with_its_own_result(seed: int) -> None:
     backlog.waiting.extend(calls)
     jobs = dict[str, Chunk]()
     ends = []
-    while jobs := jobs | backlog.new_jobs(""):
+    while jobs := jobs | new_chunks(backlog):
         rng.choice(calls).future.cancel()
         chunk = jobs.pop(id_ := rng.choice([*jobs]))
         assert len(encode(chunk)) <= JOB_BYTES_MAX
@@ -78,9 +85,9 @@ def test_each_call_ends_once_with_its_own_result(seed: int) -> None:
 def test_the_first_result_decides_the_size_of_chunks(seconds: float, size: int) -> None:
     backlog = Backlog("e")
     backlog.waiting.extend(Call(Future(), Function("f", b"f"), b"") for _ in range(1_000))
-    assert [len(chunk.calls) for chunk in backlog.new_jobs("").values()] == [1, 1]
+    assert [len(chunk.calls) for chunk in new_chunks(backlog).values()] == [1, 1]
     backlog.receive(Collected({"e-1": ChunkResult([Returned(b"")], seconds)}))
-    assert [len(chunk.calls) for chunk in backlog.new_jobs("").values()] == [size]
+    assert [len(chunk.calls) for chunk in new_chunks(backlog).values()] == [size]
 
 
 def test_the_queue_drops_only_the_jobs_of_a_silent_executor() -> None:
@@ -121,7 +128,9 @@ def test_a_simulated_cluster_has_an_executor_with_the_real_limits() -> None:
         async with Cluster() as cluster:
             with cluster.executor("pool") as pool:
                 assert list(pool.map(lambda x: -x, [1, 2])) == [-1, -2]
-                assert "the call of len has 990" in str(pool.submit(len, bytes(99_000)).exception())
+                assert pool.submit(len, bytes(99_000)).result() == 99_000
+                too_large = pool.submit(len, np.empty(3 * 10**9, np.uint8)).exception()
+                assert re.search(r"len has 3000000\d+ bytes .* 21\d{8} fit", str(too_large))
                 assert "cannot pickle" in str(pool.submit(id, threading.Lock()).exception())
                 assert "cannot pickle" in str(pool.submit(threading.Lock).exception())
                 assert "is async" in str(pool.submit(scenario).exception())
@@ -145,7 +154,9 @@ def test_a_result_leaves_the_clients_class_alone() -> None:
 DATASET = bytes(900_000)
 
 
-def test_a_function_that_is_too_large_names_its_data() -> None:
+def test_a_function_that_is_too_large_names_its_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pickling, "BLOB_BYTES_MAX", PICKLE_BYTES_MAX)
+
     def score() -> int:
         return sum(DATASET[index] for index in range(3))
 
@@ -265,7 +276,8 @@ def test_exceptions_with_own_constructors_arrive_whole_also_in_groups(seed: int)
     assert described(raised_in_a_pool(make)) == described(make())
 
 
-def test_a_group_that_is_too_large_keeps_its_first_members() -> None:
+def test_a_group_that_is_too_large_keeps_its_first_members(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pickling, "BLOB_BYTES_MAX", PICKLE_BYTES_MAX)
     error = raised_in_a_pool(lambda: Several([ValueError(f"{n}" * 9_000) for n in range(100)]))
     assert type(error) is Several
     assert [type(each) for each in error.exceptions] == [ValueError] * 16
@@ -280,7 +292,7 @@ def test_only_calls_of_the_same_code_share_an_estimate() -> None:
     def chunk_size(submit: Callable[[int], object]) -> int:
         for number in range(10):
             submit(number)
-        id_, chunk = next(iter(backlog.new_jobs("").items()))
+        id_, chunk = next(iter(new_chunks(backlog).items()))
         backlog.receive(Collected({id_: ChunkResult([Returned(b"")] * len(chunk.calls), 1e-6)}))
         backlog.clear()
         return len(chunk.calls)
