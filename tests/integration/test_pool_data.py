@@ -18,6 +18,7 @@ from integration.conftest import fresh_network
 from integration.test_executor import gated, pid_at
 from muster.client.batches import flow
 from muster.node.commands.local_cluster import LocalCluster, wait_for
+from muster_protocol.limits import BLOB_RESERVE_BYTES
 from testkit.blobs import server_of, transient_bytes
 from testkit.daemons import IN_TIME_S, muster, with_workers
 
@@ -256,4 +257,20 @@ def test_a_remote_client_with_a_limited_token_outlives_its_host(nodes):
         assert next(results)[0] == 1
         nodes[0].kill_host()
         assert [each[0] for each in results] == [*range(2, 41)]
-    nodes[0].start_host()
+    with_workers(nodes[0].cluster)
+
+
+@pytest.mark.root
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounts a small file system")
+def test_only_the_value_that_does_not_fit_fails(nodes, pool):
+    directory = nodes[0].directory / "state" / "blobs"
+    assert pool.submit(len, bytes(MB)).result() == MB
+    options = f"size={BLOB_RESERVE_BYTES + 8 * 2**20}"
+    subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", directory], check=True)
+    try:
+        for future in (pool.submit(len, bytes(20 * 2**20)), pool.submit(bytes, 20 * 2**20)):
+            with pytest.raises(library.MusterError, match=r"20(\.0)? MiB, and n1 has [\d.]+ MiB"):
+                future.result()
+        assert [*pool.map(len, (os.urandom(3 * MB) for _ in range(8)))] == [3 * MB] * 8
+    finally:
+        subprocess.run(["umount", "--lazy", directory], check=True)

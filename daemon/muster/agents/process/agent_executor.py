@@ -3,15 +3,14 @@ agent's rights, so the agent's user needs no access to the control socket."""
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
-import cloudpickle
 import trio
 
 from muster.agents.process.agent_client import AgentClient, SendCall
 from muster.client._blobs import Blobs
 from muster.client.batches.executor import PoolExecutor
+from muster.client.batches.pickling import send_by_value
 from muster.client.errors import NotFound, TimedOut
 from muster.runtime.asyncio_actions import trio_token
 from muster_protocol.errors import Refused
@@ -20,7 +19,7 @@ from muster_protocol.errors import Refused
 def executor_of(agent: object, pool: str, ask: SendCall, blobs: Blobs) -> PoolExecutor:
     """For an action. The functions of the agent's module travel like those of a main script."""
     module = type(agent).__module__
-    cloudpickle.register_pickle_by_value(sys.modules[module])
+    send_by_value(module)
     return AgentExecutor(AgentLink(ask, blobs), pool, module)
 
 

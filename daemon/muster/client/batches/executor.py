@@ -276,6 +276,8 @@ class PoolExecutor(PicklingExecutor):
             try:
                 for part in call.parts:
                     if not self._has_blobs:
+                        self._ask_size()  # the queue may have been upgraded
+                    if not self._has_blobs:
                         raise BlobsUnavailable(f"{self._queue} runs an earlier release")
                     refs[part] = self._transfers.upload(part)
             except MusterError as error:

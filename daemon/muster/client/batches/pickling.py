@@ -262,6 +262,11 @@ def _rebuilt(kind: type[Exception], args: tuple[Any, ...], attributes: dict[str,
     return error
 
 
+def send_by_value(module: str) -> None:
+    """From now on, the functions and classes of this module travel like those of `__main__`."""
+    cloudpickle.register_pickle_by_value(sys.modules[module])
+
+
 def pickled(
     value: object, what: str, *, python: str = PYTHON, blobs: BlobStore | None = None
 ) -> Pickled:
