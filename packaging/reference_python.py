@@ -86,6 +86,7 @@ SECTIONS: Final = {
         Item("muster.AsyncJob", "muster.AsyncJob", "job"),
         Item("muster.Job", "muster.Job", members=""),
     ),
+    "Pools": (_handle("Executor", "batches.futures.PicklingExecutor", "pool"),),
     "The store": (
         _handle("cluster.kv", "typed.store.AsyncKv"),
         _handle("Watch", "typed.store.AsyncWatch", "watch"),

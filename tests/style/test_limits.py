@@ -353,8 +353,11 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "`stop()` of an idle consumer": [daemon("client.typed.queue:TAKE_TIMEOUT_S")],
     },
     "Pools": {
-        "pickled function with its arguments, or its result": [
-            protocol("agents.batches:PICKLE_BYTES_MAX")],
+        "pickled function, arguments, result or exception": [
+            protocol("limits:BLOB_BYTES_MAX") - 2**20, protocol("agents.batches:PICKLE_BYTES_MAX")],
+        "large inputs of a `map`'s open calls, and its unread results": [
+            daemon("client.batches.flow:HELD_BYTES_MAX")],
+        "losses of a call's large input or result": [daemon("client.batches.backlog:LOSSES_MAX")],
         "calls in a chunk": [daemon("client.batches.backlog:CHUNK_CALLS_MAX"),
                              daemon("client.batches.backlog:CHUNK_S")],
         "time and results of one chunk": [protocol("agents.batches:CHUNK_S_MAX"),

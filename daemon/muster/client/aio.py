@@ -64,9 +64,8 @@ from muster_protocol.errors import MusterError, UsageError
 from muster_protocol.programs.agent_names import with_key
 
 if TYPE_CHECKING:
-    from concurrent.futures import Executor
-
     from muster.base.world import Clock
+    from muster.client.batches.futures import PicklingExecutor
 
 
 class _LoopClock:
@@ -197,7 +196,7 @@ class AsyncClient(AsyncCluster):
         connection.close()
         return connection.server
 
-    def executor(self, name: str) -> Executor:
+    def executor(self, name: str) -> PicklingExecutor:
         """Return a `concurrent.futures.Executor` whose functions run on the pool `name`, which
         `muster run --pool` has started (docs/python/process-pools.md).
 
@@ -208,8 +207,9 @@ class AsyncClient(AsyncCluster):
         other code, the first futures fail with `BrokenExecutor`, which gives the reason.
         """
         from muster.client.batches.executor import PoolExecutor  # most programs do without it
+        from muster.client.batches.link import ClientLink
 
-        return PoolExecutor(self._target, name)
+        return PoolExecutor(ClientLink(self._target), name)
 
     async def call(
         self,

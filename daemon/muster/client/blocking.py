@@ -24,10 +24,9 @@ from muster.client.typed.blocking.programs import Programs
 from muster.client.typed.blocking.store import Kv
 
 if TYPE_CHECKING:
-    from concurrent.futures import Executor
-
     from muster.client._put_batcher import PutBatcher
     from muster.client._renewal import Renewal
+    from muster.client.batches.futures import PicklingExecutor
     from muster.client.target import Target
     from muster.client.typed.blocking.queue import Queue
     from muster.client.typed.blocking.shared import Shared
@@ -104,7 +103,7 @@ class Client(BaseClient, Cluster):
 
         return Shared(self)
 
-    def executor(self, name: str) -> Executor:
+    def executor(self, name: str) -> PicklingExecutor:
         """Return a `concurrent.futures.Executor` whose functions run on the pool `name`, which
         `muster run --pool` has started (docs/python/process-pools.md).
 
@@ -112,14 +111,15 @@ class Client(BaseClient, Cluster):
                 squares = list(pool.map(lambda x: x * x, range(1000)))
 
         A call runs at least once, and its future is set once, also if hosts die. A pickled call may
-        have 50 KiB, and so may its result.
+        have 2 GiB, and so may its result. The executor also has `put` and `cancel_all`.
 
         Errors: NotFound if there is no such pool; Conflict if it is stopped; UsageError if it has
         another version of a Python file than this process; those of a call to an agent.
         """
         from muster.client.batches.executor import PoolExecutor  # most commands do without it
+        from muster.client.batches.link import ClientLink
 
-        executor = PoolExecutor(self._target, name)
+        executor = PoolExecutor(ClientLink(self._target), name)
         executor.connect()
         return executor
 

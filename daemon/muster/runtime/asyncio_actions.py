@@ -167,6 +167,11 @@ async def run(function: Callable[..., Awaitable[T]], *args: Any) -> T:
         del _RUNNING[action_run]
 
 
+def trio_token() -> trio.lowlevel.TrioToken:
+    """For an action: the token with which its threads reach trio."""
+    return trio.lowlevel.current_trio_token() if trio.lowlevel.in_trio_run() else _RUN.get().trio
+
+
 async def in_trio(function: Callable[..., Awaitable[T]], *args: Any) -> T:
     """Await a function of trio, from trio or from an action that runs with asyncio. Errors and
     cancellation: as `run`, but nobody waits for the end of a cancelled function."""

@@ -10,9 +10,8 @@ import contextlib
 import functools
 import traceback
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from concurrent.futures import Executor
 from types import SimpleNamespace
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import trio
 import trio.testing
@@ -49,6 +48,9 @@ from muster_protocol.programs import records
 from muster_protocol.programs.agent_names import SHARDS, full_name, held_name, with_key
 from muster_protocol.signals import signal as signals
 from muster_protocol.store.commands import Done, Get
+
+if TYPE_CHECKING:
+    from muster.testing.executor import InlineExecutor
 
 FAILOVER_S: Final = 10.0
 """After the death of a host, its agents start on the next one so much later."""
@@ -162,6 +164,7 @@ class Cluster(Scenario):
             self._agents.ports.note = self._event_begins
             self._agents.ports.action_begins = self._begins
             self._agents.ports.node = NODE
+            self._agents.ports.simulated_pool = self.executor
             stream, other_end = trio.testing.memory_stream_pair()
             connect.send_nowait(cast("ByteStream", _Stream(other_end)))
             async with trio.open_nursery() as nursery:
@@ -218,7 +221,7 @@ class Cluster(Scenario):
         here, so a consumer loses its job after `lease_s`. Consumers do not prefetch."""
         return AsyncQueue(cast("Any", self), name)
 
-    def executor(self, name: str) -> Executor:  # noqa: ARG002 (as that of a real client)
+    def executor(self, name: str) -> InlineExecutor:  # noqa: ARG002 (as that of a real client)
         """Return an executor, for any `name`. It runs each call at once, in this process. Calls,
         results and exceptions are pickled as for a real pool, with the same limits."""
         from muster.testing.executor import InlineExecutor  # it needs cloudpickle

@@ -216,6 +216,11 @@ class _Peers(OtherAgents):
         name = with_key(name, key)
         return _Peer(name, self._hosts.get(name))
 
+    def executor(self, name: str) -> Any:  # noqa: ARG002 (any name will do)
+        from muster.testing.executor import InlineExecutor  # it needs cloudpickle
+
+        return InlineExecutor()
+
 
 class _Mailbox(Mailbox):
     """Give calls and planned actions their ids, and roll back what an action has changed in place

@@ -37,7 +37,7 @@ from muster.client.bursts import Bursts
 from muster.client.errors import TimedOut
 from muster.client.large_calls import ChunkedCall, arguments
 from muster.client.streamed_calls import LEAVE_TIMEOUT_S, StreamedCall
-from muster.runtime.actions import OtherAgent, OtherAgents
+from muster.runtime.actions import NO_OTHERS, OtherAgent, OtherAgents
 from muster.runtime.asyncio_actions import in_trio
 from muster.runtime.tracing import TRACE
 from muster_protocol.agents import payloads, traces
@@ -64,6 +64,7 @@ from muster_protocol.programs.agent_names import instance_of, with_key
 
 if TYPE_CHECKING:
     from muster.client.aio import AsyncClient
+    from muster.client.batches.futures import PicklingExecutor
     from muster.client.typed.shared import AsyncShared
 
 AGENT_CALL_TIMEOUT_S: Final = CALL_S - 1.0
@@ -85,12 +86,18 @@ class AgentClient(OtherAgents):
     """The other agents, as one action of an agent sees them."""
 
     def __init__(
-        self, ask: SendCall, call_id: str, above: tuple[bytes, ...] = (), blobs: Blobs | None = None
+        self,
+        ask: SendCall,
+        call_id: str,
+        above: tuple[bytes, ...] = (),
+        blobs: Blobs | None = None,
+        executor: Callable[[str], PicklingExecutor] = NO_OTHERS.executor,
     ) -> None:
         """`call_id`: of the call that has started the action; "" if none has. `above`: as in
         `AgentCall`."""
         self._ask = ask
         self._above = above
+        self._executor = executor
         self._blobs = blobs
         self._trace_id = TRACE.get()
         self._id = call_id or os.urandom(16).hex()
@@ -108,6 +115,10 @@ class AgentClient(OtherAgents):
         from muster.client.typed.shared import AsyncShared  # few agents need it
 
         return AsyncShared(cast("AsyncClient", _SharedRequests(self)))
+
+    def executor(self, name: str) -> PicklingExecutor:
+        """An executor of a pool."""
+        return self._executor(name)
 
     def begin_again(self) -> None:
         """As `OtherAgents.begin_again`: the calls of the next try have the same ids."""

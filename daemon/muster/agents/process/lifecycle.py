@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import contextvars
 import functools
+import importlib.util
 import math
 from collections.abc import Callable
 from dataclasses import replace
@@ -128,6 +129,8 @@ class Ports(msgspec.Struct):
     large: LargeValues = msgspec.field(default_factory=LargeValues)
     streams: OpenStreams = msgspec.field(default_factory=OpenStreams)
     slots: SlotTable = msgspec.field(default_factory=SlotTable)
+    simulated_pool: Callable[[str], Any] | None = None
+    """In `muster.testing`: returns the executor of a pool."""
 
 
 class TakenOver(LocalError):
@@ -202,9 +205,20 @@ class DurableAgentHost(AgentHost):
             above = (*above, self._mailbox.turn.mark)
         return replace(
             context,
-            cluster=AgentClient(self.ports.ask, id_, above, self.ports.large.blobs),
+            cluster=AgentClient(
+                self.ports.ask, id_, above, self.ports.large.blobs, self._pool_executor
+            ),
             entries=entries,
         )
+
+    def _pool_executor(self, name: str) -> Any:
+        if self.ports.simulated_pool is not None:
+            return self.ports.simulated_pool(name)
+        if importlib.util.find_spec("cloudpickle") is None:
+            raise UsageError("a pool needs cloudpickle: add it to this agent's dependencies")
+        from muster.agents.process.agent_executor import executor_of
+
+        return executor_of(self.agent, name, self.ports.ask, self.ports.large.blobs)
 
 
 class AgentRun:
