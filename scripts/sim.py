@@ -3,8 +3,8 @@
 Each seed gives a run of Raft voters, one of membership state machines, one of hosts that run
 programs and clients of the store, one of a program that takes its volume along, one of rollouts,
 one of users' agents with their callers, one of hosts that share data, and one of a queue with its
-consumers. Some seeds also give a run of turns, of agents that move to even out the load, or of
-whole nodes (`EVERY`).
+consumers. Some seeds also give a run of turns, of agents that move to even out the load, of whole
+nodes, or of durable blobs (`EVERY`).
 
 `--only` limits the runs to one kind, with every seed. Two processes share the
 seeds. Each failure is printed with the command that repeats it. With `--json`, which `make
@@ -23,6 +23,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wai
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from muster_simulator.blobs.run import BlobsRun
 from muster_simulator.checkers.violated import Violated
 from muster_simulator.machines.agents_swarm import AgentsRun
 from muster_simulator.machines.agents_swarm import generate_options as generate_agents
@@ -46,7 +47,7 @@ from testkit.queue_swarm import QueueRun
 from testkit.shared_swarm import SharedRun
 
 PROCESSES = 2
-EVERY = {"turns": 2, "balance": 10, "nodes": 20}
+EVERY = {"turns": 2, "balance": 10, "nodes": 20, "blobs": 50}
 """These runs take longer than the others. A run of whole nodes takes about ten times as long, so
 they take a third of the time."""
 
@@ -76,6 +77,7 @@ MACHINES: tuple[tuple[str, Callable[[int], Any], Callable[[Any], Any]], ...] = (
     ("shared", int, SharedRun),
     ("queue", int, QueueRun),
     ("balance", generate_balance, BalanceRun),
+    ("blobs", int, BlobsRun),
 )
 
 

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from muster_protocol.base.wire.membership import MembershipMessage
     from muster_protocol.base.wire.raft import Configuration
     from muster_protocol.effects import Notify
+    from muster_protocol.health.problems import Problem
     from muster_protocol.membership.member import MemberView
     from muster_protocol.membership.swim import Swim
     from muster_protocol.scheduler.changes import ClusterSignal
@@ -79,7 +80,7 @@ class FakeNode:
     expiring_tokens: Sequence[Entry] = ()
     process_tokens: dict[str, Callable[[], ProcessRights]] = field(default_factory=dict)
     dns_fault: str = ""
-    blob_problems: tuple = ()
+    blob_problems: Sequence[Problem] = ()
     refused_reload: str = ""
     members: Callable[[], tuple[MemberView, ...]] = tuple
     others: Callable[[], list[MemberView]] = list

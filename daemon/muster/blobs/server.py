@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import resource
 import signal
 import socket
 import sys
@@ -81,8 +80,6 @@ def main() -> None:
     """The standard input is the socket to the daemon."""
     for number in (signal.SIGINT, signal.SIGHUP):  # a terminal means these for the daemon
         signal.signal(number, signal.SIG_IGN)
-    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     daemon = socket.socket(fileno=sys.stdin.fileno())
     daemon.setblocking(True)
     with contextlib.suppress(ConnectionError):  # the daemon was killed

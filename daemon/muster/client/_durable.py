@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import hashlib
 import io
 import time
@@ -158,10 +159,11 @@ class DurableBlobs:
             reader = _Reader(channel, request.file)
             try:
                 result = consume(io.BufferedReader(reader, PIECE_BYTES))
-            except BlobMissing:
+            except (BlobMissing, NoSpace):
                 raise
-            except Exception:  # a parser may stumble over damage before the digest reveals it
-                reader.verify()
+            except Exception as error:
+                if not (isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)):
+                    reader.verify()  # a parser may have failed because the copy is damaged
                 raise
             reader.verify()
             return result

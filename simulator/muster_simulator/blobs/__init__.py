@@ -1,0 +1,1 @@
+"""Durable blobs on whole nodes: `make sim ONLY=blobs`."""
