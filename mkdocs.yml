@@ -102,6 +102,7 @@ nav:
       - API service: docs/operating/api-service.md
       - Worker: docs/operating/worker.md
       - Hosts: docs/operating/hosts.md
+      - Blob storage: docs/operating/blob-storage.md
       - Discovery: docs/operating/discovery.md
       - Upgrade: docs/operating/upgrade.md
       - Monitoring: docs/operating/monitoring.md

@@ -48,7 +48,7 @@ NEEDS = {
     ("view", "any"): """whoami status members version partition raft topology upgrade events alerts
         programs.balance programs.names routes.list""",
     ("view", "named"): """programs.list programs.explain programs.history programs.moves
-        programs.data volumes.snapshots""",
+        programs.data volumes.snapshots blobs.list""",
     ("view", "all"): """info agents discovery keys votes debug.metrics hosts.fences health
         health.history health.performance""",
     ("use", "any"): """leases.open leases.renew leases.end queues.vouch signals.tail
@@ -58,7 +58,8 @@ NEEDS = {
         shared.count shared.rivals programs.call programs.agents programs.state programs.entries
         signals.send votes.ask votes.end""",
     ("deploy", "named"): """programs.put programs.start programs.restart programs.rollback
-        programs.logs programs.output programs.sync programs.trace programs.export""",
+        programs.logs programs.output programs.sync programs.trace programs.export
+        blobs.pin blobs.prepare blobs.replicate blobs.locate""",
     ("deploy", "all"): """programs.stop programs.move programs.reset programs.verify programs.use
         programs.remove programs.hold volumes.export volumes.hosts exec.start exec.send""",
     ("admin", "all"): """join leave forget safe-to-stop upgrade.finish doctor agents.unpark
@@ -67,7 +68,7 @@ NEEDS = {
         programs.rehome programs.resume hosts.drain hosts.undrain hosts.confirm raft.transfer
         raft.voters raft.add raft.remove store.backup access.list access.grant access.revoke
         access.certificate tokens.create tokens.revoke tokens.reset
-        restore.begin restore.states restore.finish volumes.restore""",
+        restore.begin restore.states restore.finish volumes.restore blobs.verify""",
 }
 NEEDED = {method: need for need, methods in NEEDS.items() for method in methods.split()}
 
@@ -205,6 +206,7 @@ SAMPLES = {
     "program": {"task": {"command": ["true"]}},
     "parts": {"a": "b"},
     "role": "view",
+    "sha256": "0" * 64,
     "signs": ["cpu"],
     **{field: {} for field in ("sealed", "secrets", "states", "entries", "report")},
 }

@@ -34,7 +34,12 @@ def test_each_request_has_a_typed_method() -> None:
     typed = "".join(path.read_text() for path in [CLIENT / "agents.py", *CLIENT.glob("typed/*.py")])
     internal = [name for name in METHODS if f'"{name}"' not in typed]
     assert sorted(internal) == [
+        "blobs.locate",
         "blobs.open",
+        "blobs.pin",
+        "blobs.prepare",
+        "blobs.replicate",
+        "blobs.verify",
         "exec.send",
         "exec.start",
         "ingress.backends",
