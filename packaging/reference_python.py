@@ -62,6 +62,7 @@ SECTIONS: Final = {
         Item("muster.Agent", instance="self", members=_AGENT),
         Item("muster.action"),
         Item("muster.resource"),
+        Item("muster.artifact"),
         Item("muster.ActionContext", "muster.ActionContext", "self.current", members=""),
         Item("muster.Backoff", members=""),
         Item("muster.Every"),
@@ -132,6 +133,7 @@ SECTIONS: Final = {
         Item("muster.testing.AgentHarness", instance="harness"),
         Item("muster.testing.mock_agent"),
         Item("muster.testing.with_resources"),
+        Item("muster.testing.use_artifacts"),
         *(
             Item(f"muster.testing.{name}", members="")
             for name in ("MockAgent", "InTurn", "VirtualClock")

@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from muster.client.typed.blocking.queue import Job
     from muster.client.typed.leases import Lock
     from muster.client.typed.queue import AsyncJob
+    from muster.runtime._artifacts import artifact
     from muster.runtime.actions import Action, ActionContext, Backoff, action
     from muster.runtime.agent import Agent
     from muster.runtime.directives import Invoke, Schedule
@@ -121,6 +122,7 @@ _PLACES = {
     "ActionContext": "muster.runtime.actions",
     "Backoff": "muster.runtime.actions",
     "action": "muster.runtime.actions",
+    "artifact": "muster.runtime._artifacts",
     "Agent": "muster.runtime.agent",
     "Every": "muster.runtime.triggers",
     "Invoke": "muster.runtime.directives",
@@ -196,6 +198,7 @@ __all__ = [
     "Variable",
     "__version__",
     "action",
+    "artifact",
     "connect",
     "every",
     "resource",

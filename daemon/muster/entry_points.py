@@ -30,6 +30,9 @@ WORKER: Final = "muster.programs.worker"
 ENVIRONMENT_BUILD: Final = "muster.worker.environment_build"
 """Builds the environment of a program with `--deps`."""
 
+BLOB_FETCH: Final = "muster.worker.artifacts"
+"""Fetches and unpacks an artifact, or large code."""
+
 INGRESS: Final = "muster.ingress"
 """Runs Caddy and HAProxy for the routes."""
 

@@ -34,6 +34,7 @@ TESTS: Final = {
     "compose": Acceptance("--seeds 100", is_by_name=True),
     "api": Acceptance("--examples 10", packages=("npm", "curl", "jq"), is_by_name=True),
     "embeddings": Acceptance(is_by_name=True),
+    "weights": Acceptance("--mib 20", is_by_name=True),
     "install": Acceptance(packages=("git",), is_by_name=True),
     "chat": Acceptance(),
     "orders": Acceptance("--orders 30 --kills 3"),

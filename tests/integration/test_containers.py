@@ -19,6 +19,7 @@ import pytest
 
 from integration.test_worker import WAIT_TIMEOUT_S, Worker
 from muster.node.commands.local_cluster import wait_for
+from muster.worker.host.blob_files import BlobDirectory
 from muster.worker.leftovers import remove_containers
 from muster_protocol.programs.exchange import (
     EXPIRY_TIMEOUT_S,
@@ -27,7 +28,7 @@ from muster_protocol.programs.exchange import (
     RunInstance,
     StopInstance,
 )
-from muster_protocol.programs.records import Container, Health, Task
+from muster_protocol.programs.records import Artifact, Container, Health, Task
 from testkit.control_groups import delegated, remove
 from testkit.gpus import FIRST, SECOND
 
@@ -178,6 +179,22 @@ def test_a_container_has_the_surroundings_of_its_program(
         "[ended with exit code 5]",
     ]  # fmt: skip
     wait_for(lambda: not podman.known(), WAIT_TIMEOUT_S, "Podman forgets the container")
+
+
+def test_any_user_of_a_container_reads_an_artifact_and_not_even_root_writes(worker: Worker) -> None:
+    digest = "a" * 64
+    fetched = BlobDirectory(worker.config.with_name("worker-environments"), 0, digest, "shop")
+    fetched.files.mkdir(parents=True)
+    fetched.path.chmod(0o700)
+    (fetched.files / "w.bin").write_text("weights\n")
+    more = {"artifacts": {"m": Artifact(digest=digest, file="w.bin")}, "blobs": {digest: 1}}
+    leader = worker.lead()
+    leader.order(run(7, "cat $MUSTER_ARTIFACT_M", user="1000", **more))
+    worker.wrote("shop", "weights")
+    leader.state(7, Phase.ENDED)
+    leader.order(run(8, "echo >/run/muster-artifacts/m/w.bin", **more))
+    leader.state(8, Phase.ENDED)
+    assert "Read-only file system" in str(worker.output("shop"))
 
 
 def test_a_container_gets_its_variables_as_they_are_and_none_of_the_worker(

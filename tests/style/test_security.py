@@ -13,9 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from muster.agents.process.loading import CODE_BYTES_MAX, CannotLoad, unpack
+from muster.agents.process.loading import CannotLoad, unpack
 from muster.base.config.schema import Config
 from muster.membership.discovery.sources import multicast
+from muster_protocol.programs.artifacts import STORED_CODE_BYTES_MAX
 
 ROOT = Path(__file__).parents[2]
 TEXT = (ROOT / "SECURITY.md").read_text(encoding="utf-8")
@@ -178,7 +179,7 @@ def zipped(files: dict[str, bytes]) -> bytes:
 
 def test_code_that_unpacks_to_more_than_the_limit_is_refused(tmp_path: Path) -> None:
     with pytest.raises(CannotLoad, match="more than"):
-        unpack(zipped({"agent.py": b"#", "data": bytes(CODE_BYTES_MAX)}), tmp_path)
+        unpack(zipped({"agent.py": b"#", "data": bytes(STORED_CODE_BYTES_MAX)}), tmp_path)
     assert list(tmp_path.iterdir()) == []
 
 

@@ -28,13 +28,16 @@ from muster.control.requests import Caller, failure_of, handler_of
 from muster.scheduler.handlers.declarations import DeclarationHandlers
 from muster.scheduler.handlers.programs import ProgramHandlers
 from muster.scheduler.handlers.volumes import DataHandlers
+from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.base.crypto.keyring import Keyring
 from muster_protocol.base.wire.membership import MemberState, NodeMeta
+from muster_protocol.blobs.durable.records import BlobFile, BlobRecord
 from muster_protocol.control.methods import METHODS, InfoResult
 from muster_protocol.control.programs import PROGRAM_METHODS
 from muster_protocol.control.rollouts import ROLLOUT_METHODS
 from muster_protocol.effects import Effect
 from muster_protocol.errors import MusterError, Refused, RemoteError
+from muster_protocol.programs.artifacts import needs_preparation
 from muster_protocol.programs.exchange import (
     Fit,
     HealthChecked,
@@ -45,6 +48,7 @@ from muster_protocol.programs.exchange import (
     TryFit,
 )
 from muster_protocol.programs.reasons import Code
+from muster_protocol.programs.records import record_bytes
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.overview import Overview, OverviewRequest
 from muster_protocol.store.commands import Command, StoreResult, is_read
@@ -104,7 +108,7 @@ class ObedientCluster(ProgramCluster):
 
     def _do(self, host: WorkerHost, machine: WorkerMachine, effect: Effect) -> None:
         argv = effect.check.task.command if isinstance(effect, TryFit) else ()
-        if isinstance(effect, TryFit) and effect.check.task.deps is not None:
+        if isinstance(effect, TryFit) and needs_preparation(effect.check.task):
             check = effect.check
             key = self.names[host.node], "build" if check.only_build else "full"
             self.deps_checks.add(key)
@@ -203,6 +207,12 @@ class ProgramsDaemon:
         row = METHODS[method]
         answer = handler_of(method, answering)(row.params(**params), caller)
         return [item async for item in answer] if row.kind == "items" else await answer
+
+    async def record_blob(self, name: str, digest: str, size: int) -> None:
+        """Store the record that a complete upload leaves."""
+        file = BlobFile("0" * 32, digest, size, name)
+        record = BlobRecord(file=file, is_complete=True)
+        await StoredRecords(self.node).write(file.key, record_bytes(record))
 
     def answer_at(self, daemon: FakeDaemon) -> None:
         """Answer the requests of a fake daemon."""

@@ -6,7 +6,7 @@ import ast
 import hashlib
 import os
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -69,28 +69,35 @@ def bundled(
         agent = None
         project = ""
         if source.command:
-            code = _packed_command(source.path, packages, work)
+            code = _packed_command(source.path, packages, work, args.artifact_paths)
             project = project_directory(hashlib.sha256(code).hexdigest(), name)
         else:
             agent, code = _packed_agent(source, args, is_newer=is_newer)
-        lock = packed_lock(wanted, python, packages, work, project)
+        lock = packed_lock(wanted, python, packages, work, project, without=args.artifact_paths)
     _note_unused(wanted, source.main, context)
-    for warning in packing.warnings(str(source.path)):
+    for warning in packing.warnings(str(source.path), args.artifact_paths):
         context.terminal.note(warning)
     task = replace(task, command=source.command, agent=agent, deps=Dependencies())
     return task, {"code": code, "lock": lock}
 
 
 def locked(
-    path: Path, main: Path | None, python: str, context: Context, *, more: Sequence[str] = ()
+    path: Path,
+    main: Path | None,
+    python: str,
+    context: Context,
+    *,
+    more: Sequence[str] = (),
+    without: Collection[str] = (),
 ) -> bytes:
     """The lock of a file or directory. `main`: as in `_Source`. `python`: the option. `more`:
-    requirements beside the user's. Errors: UsageError, LocalError."""
+    requirements beside the user's. `without`: as for `ProjectTree`.
+    Errors: UsageError, LocalError."""
     wanted, python = _wanted(path, main, python)
     with tempfile.TemporaryDirectory(prefix="muster-deps-") as temporary:
         work = Path(temporary).resolve()
         packages = _resolved(wanted, python, context, work, more=more)
-        lock = packed_lock(wanted, python, packages, work)
+        lock = packed_lock(wanted, python, packages, work, without=without)
     _note_unused(wanted, main, context)
     return lock
 
@@ -165,8 +172,10 @@ def _source(command: tuple[str, ...], args: argparse.Namespace, directory: Path)
     return _Source(path, main, module=module)
 
 
-def _packed_command(path: Path, packages: list[Package], work: Path) -> bytes:
-    files = packing.project_files(str(path), with_empty_folders=True)
+def _packed_command(
+    path: Path, packages: list[Package], work: Path, without: Collection[str]
+) -> bytes:
+    files = packing.project_files(str(path), without, with_empty_folders=True)
     if versions := [each.version for each in packages if each.is_editable and each.version]:
         files[VERSIONS_FILE] = str(write_lines(work / VERSIONS_FILE, sorted(versions)))
     return packing.zipped(str(path), files, with_modes=True)
@@ -176,7 +185,7 @@ def _packed_agent(
     source: _Source, args: argparse.Namespace, *, is_newer: bool
 ) -> tuple[AgentCode, bytes]:
     path = str(source.path)
-    files = packing.project_files(path)
+    files = packing.project_files(path, args.artifact_paths)
     kind = args.module.partition(":")[2]
     agent, code = packing.packed(path, "", source.module, kind, files=files, is_newer=is_newer)
     return replace(agent, keyed=agent.keyed or args.keyed), code

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import urllib.parse
+from collections.abc import Collection
 from pathlib import Path
 
 import msgspec
@@ -18,10 +19,16 @@ from muster_protocol.programs.dependencies import LOCAL_FOLDER, WORKSPACE_FOLDER
 
 
 def packed_lock(
-    wanted: Requirements, python: str, packages: list[Package], work: Path, project: str = ""
+    wanted: Requirements,
+    python: str,
+    packages: list[Package],
+    work: Path,
+    project: str = "",
+    *,
+    without: Collection[str] = (),
 ) -> bytes:
     """The same packages give the same bytes. For a command, `project` is the name of the directory
-    in which it starts on the hosts. Errors: UsageError."""
+    in which it starts on the hosts. `without`: as for `ProjectTree`. Errors: UsageError."""
     hashed = list[str]()
     unhashed = list[str]()
     local = []
@@ -32,7 +39,7 @@ def packed_lock(
             raise UsageError(f"{wanted.file}: {reason}: put it into ~/.netrc")
         line = package.pin
         if package.path is not None:
-            place, its_files = _place(wanted, package.path)
+            place, its_files = _place(wanted, package.path, without)
             line = f"{'-e ' if package.is_editable else ''}./{place}"
             home = project if package.is_editable and place.is_relative_to(LOCAL_FOLDER) else ""
             if not home:
@@ -66,7 +73,9 @@ def _local(package: Package, place: Path, project: str) -> LocalPackage:
     )
 
 
-def _place(wanted: Requirements, path: Path) -> tuple[Path, dict[str, str]]:
+def _place(
+    wanted: Requirements, path: Path, without: Collection[str]
+) -> tuple[Path, dict[str, str]]:
     """A path dependency's place in the lock, and its files. Errors: UsageError."""
     if wanted.root and path.is_relative_to(root := wanted.root.resolve()):
         place = LOCAL_FOLDER / path.relative_to(root)
@@ -82,7 +91,7 @@ def _place(wanted: Requirements, path: Path) -> tuple[Path, dict[str, str]]:
         )
     if path.is_file():
         return place, {str(place): str(path)}
-    sent = map(Path, packing.project_files(str(root)).values())
+    sent = map(Path, packing.project_files(str(root), without).values())
     inside = [file for file in sent if file.is_relative_to(path)]
     if not inside:
         raise UsageError(f"{wanted.file} needs {path}, which is among the files that are not sent")

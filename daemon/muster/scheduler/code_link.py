@@ -6,10 +6,12 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from muster.base.net.frames import FrameStream
 from muster.store.access import StoreAccess
 from muster_protocol.base.wire.framing import encode
+from muster_protocol.blobs.durable.records import blob_key
 from muster_protocol.errors import MusterError
 from muster_protocol.programs.exchange import CodeWanted
 from muster_protocol.programs.records import CODE
@@ -26,7 +28,8 @@ async def send_code(
     wanted: CodeWanted,
 ) -> None:
     """Reply on a connection of its own, so that no renewal waits for it."""
-    reply = await _read(node, wanted.digest)
+    key = blob_key(wanted.owner, wanted.digest) if wanted.owner else CODE + wanted.digest
+    reply = replace(await _read(node, wanted.digest, key), owner=wanted.owner)
     try:
         with node.clock.move_on_after(TIMEOUT_S):
             stream = await greet_worker(WorkerHello("code"))
@@ -38,7 +41,7 @@ async def send_code(
         pass  # the worker has ended, and the next one asks again
 
 
-async def _read(node: StoreAccess, digest: str) -> StoredCode:
+async def _read(node: StoreAccess, digest: str, key: str) -> StoredCode:
     store = node.store()
     if store is None:
         return StoredCode(digest, error="the component `consistency` does not run")
@@ -47,7 +50,7 @@ async def _read(node: StoreAccess, digest: str) -> StoredCode:
         request=0,
         since=store.revision(),
         wall=node.clock.wall(),
-        operation=Get(CODE + digest),
+        operation=Get(key),
     )
     try:
         result = await store.submit(command, deadline=node.clock.now() + TIMEOUT_S, is_first=True)

@@ -4,6 +4,7 @@
 and raises its exceptions at once. Use either in an `async` function that you pass to `simulate`.
 """
 
+from muster.testing._artifacts import use_artifacts as use_artifacts
 from muster.testing.cluster import Cluster as Cluster
 from muster.testing.harness import CALL_S as CALL_S
 from muster.testing.harness import TESTER as TESTER

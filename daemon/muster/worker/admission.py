@@ -74,6 +74,8 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
     why_not_agent: Callable[[CheckProgram], Awaitable[Reason]]
     why_no_environment: Callable[[str, int, Task], Awaitable[Reason]]
     """Takes the name, the version and the task of a program with `deps`."""
+    why_no_blobs: Callable[[str, int, Task], Awaitable[Reason]]
+    """The same for a program with artifacts or large code."""
     find_runner: Callable[[CheckProgram], RunCommand | None]
     """For the commands of a new health check, if an instance runs here that only needs that."""
     is_running: Callable[[str], bool] = lambda _name: False
@@ -112,7 +114,7 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
         """Why this host cannot run a program, and whether the program's unit runs here already."""
         task = check.task
         if check.only_build:
-            return await self.why_no_environment(check.name, check.version, task), False
+            return await self._why_unprepared(check), False
         reason: Reason = ""
         runs_unit = False
         for member in map(task.member, range(len(task.members))):
@@ -147,19 +149,26 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
     async def _why_not_found(self, check: CheckProgram) -> Reason:
         """Why this host lacks the image, the network, the commands or the code of a task."""
         task = check.task
-        reason: Reason = ""
         if task.container is not None or task.has_network:
-            return await self.why_not_podman(task, self.section)
+            why_not = await self.why_not_podman(task, self.section)
+            return why_not or await self._why_unprepared(check)
         if ingress.is_ingress(task):
             return await self._why_no_ingress(check)
-        if task.deps is not None:
-            reason = await self.why_no_environment(check.name, check.version, task)
+        reason = await self._why_unprepared(check)
         health = task.health.command if task.health is not None else ()
         for argv in (task.command, health):
             if argv and not reason:
                 reason = await self._why_no_command(check, argv[0])
         if not reason and task.agent is not None:
             reason = await self.why_not_agent(check)
+        return reason
+
+    async def _why_unprepared(self, check: CheckProgram) -> Reason:
+        """Why this host lacks the blobs or the packages of a task. The lock may be a blob."""
+        task = check.task
+        reason = await self.why_no_blobs(check.name, check.version, task) if task.blobs else ""
+        if task.deps is not None and not reason:
+            return await self.why_no_environment(check.name, check.version, task)
         return reason
 
     async def _why_no_ingress(self, check: CheckProgram) -> str:

@@ -29,10 +29,8 @@ from muster.base.uv import OWN_PYTHON, UvFailed, run_uv
 from muster.worker.environment_packages import Installer, local_packages
 from muster.worker.host.environment_files import COMPLETE, FILES, VENV
 from muster_protocol.errors import LocalError
+from muster_protocol.programs.artifacts import STORED_CODE_BYTES_MAX
 from muster_protocol.programs.dependencies import MINIMUM_VERSIONS, PYTHON_FILE
-
-UNPACKED_BYTES_MAX: Final = 20_000_000
-"""As for the code of an agent."""
 
 _MUSTER_PACKAGES: Final = (Path(__file__).parents[1], Path(muster_protocol.__file__).parent)
 
@@ -46,6 +44,9 @@ class BuildOrder(msgspec.Struct, frozen=True, kw_only=True):
     project: str = ""
     code: bytes = b""
     options: tuple[str, ...] = ()
+    fetched_lock: str = ""
+    fetched_code: str = ""
+    """In place of a zip file that is a blob: the directory with its files."""
 
 
 def main() -> int:
@@ -90,7 +91,7 @@ def _unpack_project(order: BuildOrder) -> bool:
         fcntl.flock(guard, fcntl.LOCK_EX)
         if (project / COMPLETE).exists():
             return False
-        _unpack(order.code, project / FILES)
+        _unpack(order.fetched_code or order.code, project / FILES)
         _mark_complete(project)
         return True
 
@@ -121,7 +122,7 @@ def _install_or_clean_up(packages: Path, order: BuildOrder) -> None:
 def _install(packages: Path, order: BuildOrder) -> None:
     lock = packages / "lock"
     venv = packages / VENV
-    _unpack(order.lock, lock)
+    _unpack(order.fetched_lock or order.lock, lock)
     _remove(venv)
     version = (lock / PYTHON_FILE).read_text(encoding="utf-8").strip()
     python = sys.executable if version == OWN_PYTHON else version
@@ -200,12 +201,15 @@ def _muster_digest() -> str:
     return digest.hexdigest()[:16]
 
 
-def _unpack(content: bytes, directory: Path) -> None:
+def _unpack(content: bytes | str, directory: Path) -> None:
     _remove(directory)
+    if isinstance(content, str):
+        shutil.copytree(content, directory)
+        return
     directory.mkdir()
     with zipfile.ZipFile(io.BytesIO(content)) as archive:
-        if sum(member.file_size for member in archive.infolist()) > UNPACKED_BYTES_MAX:
-            raise LocalError(f"its files have more than {UNPACKED_BYTES_MAX} bytes")
+        if sum(member.file_size for member in archive.infolist()) > STORED_CODE_BYTES_MAX:
+            raise LocalError(f"its files have more than {STORED_CODE_BYTES_MAX} bytes")
         for member in archive.infolist():
             file = Path(archive.extract(member, directory))
             if member.external_attr >> 16 & 0o100:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from muster.base.config.schema import WorkerSection
 from muster.base.world import Clock
 from muster.worker import health
+from muster.worker.artifacts.fetches import Fetches
 from muster.worker.containers.containers import Containers
 from muster.worker.containers.options import container_name
 from muster.worker.groups.group import Group
@@ -69,6 +70,7 @@ class Runner(msgspec.Struct, eq=False, kw_only=True):
     held_addresses: HeldAddresses
     gpus: Gpus
     environments: Environments
+    fetches: Fetches
     agents: AgentProcesses
     containers: Containers
     groups: GroupSetup
@@ -81,6 +83,7 @@ class Runner(msgspec.Struct, eq=False, kw_only=True):
         try:
             with self.environments.in_use(instance.run.name, instance.run.task):
                 async with (
+                    self.fetches.held_by(instance, log.note),
                     self.held_addresses.of(instance, self.section().addresses),
                     self.gpus.held_by(instance, log.note),
                 ):

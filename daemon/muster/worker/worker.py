@@ -23,6 +23,7 @@ from muster.base.world import Clock, SystemEntropy, ThreadOffload
 from muster.runtime.driver import Driver
 from muster.worker import health
 from muster.worker.admission import Admission
+from muster.worker.artifacts.fetches import Fetches
 from muster.worker.containers.containers import Containers
 from muster.worker.containers.image_lookups import ImageLookups
 from muster.worker.containers.networks import Networks
@@ -137,6 +138,14 @@ class Worker:
             environments=section.environments_dir or f"{Path(section.state_dir)}-environments",
         )
         self._open_python(section, environ)
+        self._fetches = Fetches(
+            self.commands,
+            self.processes,
+            has_blob=self._code.has_blob,
+            socket=config.control.socket,
+            clock=clock,
+            logger=logger,
+        )
         machine = _machine(section, replaces, gpus, now=clock.now())
         self.driver = Driver(machine, name="worker", clock=clock, perform=self._perform)
         self._open_containers(section, environ, cgroups)
@@ -171,6 +180,7 @@ class Worker:
             held_addresses=self._held_addresses,
             gpus=self.gpus,
             environments=self._environments,
+            fetches=self._fetches,
             agents=self.agents,
             containers=self.containers,
             groups=self._groups,
@@ -241,6 +251,7 @@ class Worker:
             why_not_podman=self.containers.why_not,
             why_not_agent=self.agent_checks.check,
             why_no_environment=self._environments.check,
+            why_no_blobs=self._fetches.check,
             find_runner=self._find_runner,
             is_running=lambda name: any(each.run.name == name for each in self._instances.values()),
         )
@@ -258,6 +269,7 @@ class Worker:
         async with trio.open_nursery() as self._nursery:
             await self._nursery.start(self.agent_checks.run)
             await self._nursery.start(self._environments.run)
+            await self._nursery.start(self._fetches.run)
             self._nursery.start_soon(self.driver.run)
             self._nursery.start_soon(self.logs.run)
             self._nursery.start_soon(self.agents.run)

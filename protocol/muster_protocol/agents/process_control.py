@@ -33,6 +33,8 @@ class LoadCode(msgspec.Struct, frozen=True, array_like=True, tag=1):
     code: AgentCode
     node: str
     directory: str
+    is_unpacked: bool = False
+    """The code is a blob, which the worker has unpacked in `directory`."""
 
 
 class CheckAgent(msgspec.Struct, frozen=True, array_like=True, tag=2):

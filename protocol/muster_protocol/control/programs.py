@@ -36,6 +36,7 @@ from muster_protocol.programs.records import (
     NAME,
     NO_MARK,
     AgentCode,
+    Artifact,
     ConfigFile,
     Container,
     DataRules,
@@ -80,6 +81,10 @@ class DeclaredFile(ConfigFile, frozen=True, kw_only=True, forbid_unknown_fields=
     """A `ConfigFile` in a request."""
 
 
+class DeclaredArtifact(Artifact, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """An `Artifact` in a request."""
+
+
 class DeclaredTask(Task, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A `Task` in a request. The daemon fills in `secrets`."""
 
@@ -89,6 +94,7 @@ class DeclaredTask(Task, frozen=True, kw_only=True, forbid_unknown_fields=True):
     members: tuple[DeclaredTask, ...] = ()
     files: tuple[DeclaredFile, ...] = ()
     deps: DeclaredDependencies | None = None
+    artifacts: dict[str, DeclaredArtifact] = {}  # type: ignore[assignment]  # it is never changed
 
 
 class DeclaredRules(DataRules, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -87,4 +87,6 @@ def stored_files(task: Task, *, code: bytes = b"", lock: bytes = b"") -> dict[st
     files = {task.deps.project: code, task.deps.lock: lock} if task.deps is not None else {}
     if task.agent is not None:
         files[task.agent.digest] = code
-    return {digest: content for digest, content in files.items() if digest}
+    return {
+        digest: content for digest, content in files.items() if digest and digest not in task.blobs
+    }

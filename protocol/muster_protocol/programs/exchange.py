@@ -441,7 +441,7 @@ class CheckProgram(msgspec.Struct, frozen=True, array_like=True, tag="check"):
     token: bytes = b""
     """The program's, if the check runs its commands (`needs_token`)."""
     only_build: bool = False
-    """Only build its environment (`Task.deps`). The reply does not say whether it can run."""
+    """Only fetch its blobs and build its environment. The reply does not say whether it can run."""
     rules: DataRules | None = None
     """As in `DataOrder`."""
 
@@ -497,6 +497,8 @@ class CodeWanted(msgspec.Struct, frozen=True, array_like=True, tag=7):
     """The worker asks its daemon for a file of the store (`worker.messages.StoredCode`)."""
 
     digest: Digest
+    owner: str = ""
+    """Ask for the record of this program's blob instead, to learn whether it is still needed."""
 
 
 FromWorker = WorkerRenewal | DataStreamWanted | CodeWanted

@@ -40,6 +40,11 @@ def building(for_s: float, step: str = "") -> Reason:
     return say(Code.BUILDING, detail=f"{for_s:.0f} s, {INSTALLING}{': ' if step else ''}{step}")
 
 
+def fetching(for_s: float, what: str, step: str) -> Reason:
+    """The reply of a host that fetches an artifact or code. The leader waits as for a build."""
+    return say(Code.BUILDING, detail=f"{for_s:.0f} s, fetching {what}{': ' if step else ''}{step}")
+
+
 def is_contended(error: str) -> bool:
     """Whether an import has failed for lack of memory, a port, a device or a lock."""
     return _CONTENDED.search(error) is not None

@@ -26,7 +26,7 @@ def digests_of(program: Program) -> GroupDigests:
     members = {}
     # `not_as_root` only decides whether a host takes a version.
     shared: list[object] = [
-        replace(task, members=(), secrets=(), stop_within_s=0.0, not_as_root=False),
+        replace(task, members=(), secrets=(), stop_within_s=0.0, not_as_root=False, blobs={}),
         _secrets(program, ""),
     ]
     for name, member in zip(task.member_names, task.members, strict=True):

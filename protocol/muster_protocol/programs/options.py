@@ -108,6 +108,9 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option("file", "task.files", "texts", "FILE[:PATH]", scope="both", since=5,
                help="deploy a local configuration file or directory, to PATH in a container or "
                "under $MUSTER_FILES"),
+        Option("artifact", "task.artifacts", "pairs", "NAME=PATH", scope="both", since=6,
+               help="upload a large file or directory, such as model weights, and provide it "
+               "read-only as $MUSTER_ARTIFACT_NAME and muster.artifact(NAME)"),
         Option("secret", "task.secrets", "texts", "NAME[=FILE]", scope="both",
                help="read a secret from FILE or standard input, and provide it as "
                "$MUSTER_SECRETS/NAME"),
@@ -313,6 +316,7 @@ TABLE_OPTIONS: Final = (
     Option("inline-file", "", "files", scope="both"),
     Option("stored-code", "", "digest"),
     Option("stored-deps", "", "digest"),
+    Option("stored-artifact", "", "artifacts", scope="both"),
     Option("stopped", "", "flag"),
 )  # fmt: skip
 """The keys of a table in a file."""
@@ -338,6 +342,7 @@ ROWS: Final = (
     Option("", "program.secret_origins"),
     Option("", "task.not_as_root", since=5),
     Option("", "container.routed"),
+    Option("", "task.blobs", since=6),
 )
 
 BY_PATH: Final = {option.path: option for option in ROWS if option.path}
@@ -357,6 +362,8 @@ def needed_versions(program: Program) -> dict[int, str]:
         program = replace(program, on_failure="")
     task = program.task
     needed: dict[int, str] = {}
+    if task.blobs and not any(each.artifacts for each in (task, *task.members)):
+        needed[BY_PATH["task.blobs"].since] = "code of more than 256 KiB"
     for option in _in_use(program, ROWS):
         name = f"--{option.key}" if option.help else f"`{option.key or option.field}`"
         if option.since:

@@ -35,6 +35,7 @@ class Code(enum.StrEnum):
     LOADING = "loading"
     BUILDING = "building"
     BUILD_FAILED = "build-failed"
+    FETCH_FAILED = "fetch-failed"
     LOAD_BLOCKED = "load-blocked"
     LOAD_TOO_SLOW = "load-too-slow"
     TOO_FEW_GPUS = "too-few-gpus"
@@ -87,6 +88,7 @@ class Code(enum.StrEnum):
 
 
 LOADS: Final = (Code.LOADING, Code.BUILDING)
+FAILED_BUILDS: Final = (Code.BUILD_FAILED, Code.FETCH_FAILED)
 FAILED_LOADS: Final = (Code.LOAD_FAILED, Code.LOAD_CRASHED)
 _KNOWN: Final = {code.value: code for code in Code}
 

@@ -182,6 +182,14 @@ class Dependencies(Record, frozen=True, kw_only=True):
     project: Digest = ""
 
 
+class Artifact(Record, frozen=True, kw_only=True):
+    """A file or a directory that travels with a program. `digest`: of the tar archive with its
+    contents. `file`: the name of the file; "" for a directory."""
+
+    digest: Digest
+    file: str = ""
+
+
 class VolumeVersion(msgspec.Struct, frozen=True, array_like=True, order=True):
     """The version of a volume, ordered like Raft's (term, index): see `volumes.start_rules`.
     `term`: the epoch of the instance that wrote it. `number`: of the snapshot, or `LIVE`."""
@@ -365,6 +373,11 @@ class Task(Record, frozen=True, kw_only=True):
     restart: Literal["", "on-failure", "no"] = ""
     """This member may finish: it starts again only after a failure, or never. The daemon sets
     `restarts_alone` with it."""
+    artifacts: dict[str, Artifact] = {}
+    """Set by `muster run --artifact`, by name. Those of a group are for all its members."""
+    blobs: dict[Digest, UInt] = {}
+    """Set by the cluster: the sizes of its artifacts, and of code that is too large for the store,
+    by digest. A group lists those of its members, too."""
 
     @property
     def gpus(self) -> int:
@@ -382,10 +395,13 @@ class Task(Record, frozen=True, kw_only=True):
         return self.unit.endswith(".mount")
 
     def member(self, number: int) -> Task:
-        """A member as a host runs it: with the group's `may` and `not_as_root`."""
+        """A member as a host runs it: with the group's `may`, `not_as_root` and artifacts."""
         task = self.members[number]
         not_as_root = self.not_as_root or task.not_as_root
-        return msgspec.structs.replace(task, may=self.may, not_as_root=not_as_root)
+        artifacts = {} if task.unit else self.artifacts | task.artifacts
+        return msgspec.structs.replace(
+            task, may=self.may, not_as_root=not_as_root, artifacts=artifacts, blobs=self.blobs
+        )
 
     def secrets_of(self, member: str) -> dict[str, str]:
         """The entries of `secrets` that only this member gets, by the names of their files. For "",

@@ -4,7 +4,7 @@ With `deploy` for all names, a caller may declare any program. It gives none mor
 itself, and does not change one that has more.
 
 A *limited* `deploy` makes only a release of an existing program: it changes the image's tag, the
-code, its packages, the command, the environment, the files and the secrets. All other fields can
+code, its packages, the command, the environment, files, artifacts and secrets. All other fields can
 lead to root or to another program, and so can any change of what runs with privileges. The
 comparison starts from the old record and lists what may differ, so a new field is refused until
 somebody allows it here.
@@ -177,6 +177,8 @@ def _released(before: Task, after: Task, start_periods: list[float]) -> Task:
         members=members,
         command=after.command,
         deps=after.deps,
+        artifacts=after.artifacts,
+        blobs=after.blobs,
         environment=after.environment,
         files=after.files,
         secrets=after.secrets,

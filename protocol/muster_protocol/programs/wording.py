@@ -17,6 +17,7 @@ SENTENCES: Final = {
     Code.LOADING: "loading ({detail})",
     Code.BUILDING: "loading ({detail})",
     Code.BUILD_FAILED: "its packages cannot be installed: {error}",
+    Code.FETCH_FAILED: "it cannot fetch {what}: {error}",
     Code.LOAD_BLOCKED: "it loads the new version once the running one has ended",
     Code.LOAD_TOO_SLOW: "its code was not loaded within {limit_s:.0f} s",
     Code.TOO_FEW_GPUS: "the host has {gpus}",

@@ -1,7 +1,8 @@
 """Which hosts check whether they can run a program, and for how long.
 
 Hosts check a program while a decision needs their replies, or `muster explain` waits for them.
-At other times, they only build the environment of one with `deps`, so a failover needs no index.
+At other times, they only build the environment of one with `deps`, and fetch artifacts and large
+code. So a failover needs no index and no transfer.
 """
 
 from __future__ import annotations
@@ -11,10 +12,17 @@ from typing import Final
 
 import msgspec
 
-from muster_protocol.programs.options import STACKS_SINCE
-from muster_protocol.programs.records import Program, StoredRecord
+from muster_protocol.programs.artifacts import needs_preparation
+from muster_protocol.programs.options import STACKS_SINCE, is_too_new
+from muster_protocol.programs.records import Program, StoredRecord, Task
 from muster_protocol.scheduler.hosts import is_drained
-from muster_protocol.scheduler.placement import CandidateHost, Choice, excluded, is_awaited
+from muster_protocol.scheduler.placement import (
+    CandidateHost,
+    Choice,
+    excluded,
+    is_awaited,
+    mismatch,
+)
 from muster_protocol.scheduler.standby import Standby
 from muster_protocol.scheduler.stored import StoredPrograms
 from muster_protocol.scheduler.worker_sessions import ReportedWorker
@@ -87,7 +95,9 @@ class Checks:
             request = self._explains.get(name)
             is_wanted = program.is_wanted or (request is not None and request.was_stopped)
             task = program.task
-            is_cheap = task.agent is None and task.deps is None
+            if task.blobs and self.is_only_build(name) and _never_runs(program, worker, host_name):
+                return False
+            is_cheap = task.agent is None and not needs_preparation(task)
             # Any host may have the newest replica of a volume.
             return is_cheap or bool(task.data) or (is_wanted and not excluded(program, host))
 
@@ -124,7 +134,19 @@ class Checks:
         self._explains[name] = ExplainRequest(began, now, is_answered, not program.is_wanted)
 
 
+def checked_task(program: Program, worker: ReportedWorker, host_name: str) -> Task:
+    """The task for a check. A host that cannot get the program must reply, but fetches nothing."""
+    if program.task.blobs and _never_runs(program, worker, host_name):
+        return msgspec.structs.replace(program.task, blobs={}, deps=None)
+    return program.task
+
+
+def _never_runs(program: Program, worker: ReportedWorker, host_name: str) -> bool:
+    is_excluded = bool(mismatch(program, host_name, worker.renew.facts.labels))
+    return is_excluded or is_too_new(program, worker.renew.version)
+
+
 def _is_built_ahead(program: Program) -> bool:
-    """Whether a program has packages, and may start on another host without a user's command."""
+    """Whether a program has packages or blobs, and may start on another host by itself."""
     may_start = not program.task.once or program.has_schedule or program.retry
-    return program.task.deps is not None and program.is_wanted and may_start
+    return needs_preparation(program.task) and program.is_wanted and may_start

@@ -40,6 +40,7 @@ from muster_protocol.programs.records import (
     Allocation,
     Program,
     StoredRecord,
+    Task,
     WorkerSession,
     record_bytes,
 )
@@ -47,7 +48,7 @@ from muster_protocol.programs.schedule import ReportedMisses
 from muster_protocol.scheduler.backends import only_routed, route_views, start_delay_s
 from muster_protocol.scheduler.capacity import MemoryHistory, Shortage
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
-from muster_protocol.scheduler.checks import Checks
+from muster_protocol.scheduler.checks import Checks, checked_task
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.fencing import UnresponsiveHost
 from muster_protocol.scheduler.held import HeldInstances, is_superseded, may_stay
@@ -218,6 +219,7 @@ class Director:
                 programs[name].revision,
                 self._checks.asked_at(name),
                 self._checks.is_only_build(name),
+                bool(self._checked_task(session, programs[name].record).blobs),
             )
             for name in checked
         ]
@@ -229,6 +231,10 @@ class Director:
     def _checked_by(self, session: str, stored: StoredPrograms) -> list[str]:
         worker = self.worker_sessions.workers[session]
         return self._checks.of(worker, self._names.get(worker.node, ""), stored)
+
+    def _checked_task(self, session: str, program: Program) -> Task:
+        worker = self.worker_sessions.workers[session]
+        return checked_task(program, worker, self._names.get(worker.node, ""))
 
     def _send(self, session: str, name: str) -> DataOrder | None:
         """See `CheckProgram.send`."""
@@ -260,7 +266,7 @@ class Director:
             CheckProgram(
                 name,
                 program.version,
-                program.task,
+                self._checked_task(session, program),
                 self._checks.asked_at(name),
                 program.alike_since,
                 self._send(session, name),

@@ -5,8 +5,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
+from muster_protocol.programs.artifacts import needs_preparation
 from muster_protocol.programs.loading import INSTALLING
-from muster_protocol.programs.reasons import Code, Reason, code_of, with_text
+from muster_protocol.programs.reasons import FAILED_BUILDS, Code, Reason, code_of, with_text
+from muster_protocol.programs.records import Program
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.instances import may_move
@@ -48,12 +50,12 @@ def no_other_host_notes(stored: StoredPrograms, hosts: Hosts) -> dict[InstanceKe
 def no_spare_notes(
     stored: StoredPrograms, hosts: Hosts, workers: Collection[ReportedWorker]
 ) -> dict[InstanceKey, Reason]:
-    """For each running service with `deps`: why none of the hosts that could take over
-    has its packages. Nothing while one of them has not answered."""
+    """For each running service with `deps` or blobs: why none of the hosts that could take over
+    has them. Nothing while one of them has not answered."""
     notes: dict[InstanceKey, Reason] = {}
     for name, entry in stored.programs.items():
         program = entry.record
-        if program.task.deps is None or program.task.once or program.everywhere:
+        if not needs_preparation(program.task) or program.task.once or program.everywhere:
             continue
         held = {key: each.record for key, each in stored.allocations.items() if key[0] == name}
         held = {key: allocation for key, allocation in held.items() if allocation.session}
@@ -62,7 +64,7 @@ def no_spare_notes(
             continue  # its hosts take over from each other
         spare = hosts.answers(name, program).keys() - busy
         choices = [
-            Choice(each.node, hosts.name(each.node), _why_unbuilt(each, name, program.version), 0.0)
+            Choice(each.node, hosts.name(each.node), _why_unbuilt(each, name, program), 0.0)
             for each in workers
             if each.node in spare
         ]
@@ -73,13 +75,14 @@ def no_spare_notes(
     return notes
 
 
-def _why_unbuilt(worker: ReportedWorker, name: str, version: int) -> Reason:
+def _why_unbuilt(worker: ReportedWorker, name: str, program: Program) -> Reason:
+    version = program.version
     fit = worker.answers.builds.get((name, version)) or worker.answers.of.get((name, version))
     if fit is None:
         return ""
     if code_of(fit.reason) is Code.BUILDING:
-        return with_text(fit.reason, INSTALLING)
-    return fit.why_not if fit.only_build or code_of(fit.reason) is Code.BUILD_FAILED else ""
+        return with_text(fit.reason, "preparing its files" if program.task.blobs else INSTALLING)
+    return fit.why_not if fit.only_build or code_of(fit.reason) in FAILED_BUILDS else ""
 
 
 def pulling_hosts(

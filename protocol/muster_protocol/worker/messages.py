@@ -65,6 +65,8 @@ class StoredCode(msgspec.Struct, frozen=True, array_like=True):
     digest: str
     content: bytes | None = None
     error: str = ""
+    owner: str = ""
+    """As in the request."""
 
 
 class LogsWanted(msgspec.Struct, frozen=True, array_like=True):

@@ -6,14 +6,16 @@ import contextlib
 import os
 import re
 import sys
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
 from muster_protocol.errors import UsageError
-from muster_protocol.limits import VALUE_BYTES_MAX
+from muster_protocol.programs.artifacts import CODE_BYTES_MAX
 from muster_protocol.programs.records import AgentCode
 from muster_protocol.text import NotUtf8, decode_text
+from muster_protocol.units import short_size
 
 if TYPE_CHECKING:
     import ast
@@ -40,22 +42,25 @@ ENV_FILE: Final = re.compile(r"\.env(\.(?!example$|sample$|template$).+)?")
 NAMED_MAX: Final = 5
 """A warning names so many files."""
 
-BLOCK_BYTES: Final = 1024 * 1024
-"""How much to pack before the next check of the size: a directory may have gigabytes of data."""
-
 ZIP_DATE: Final = (1980, 1, 1, 0, 0, 0)
 """The date of all files: the same code has the same digest."""
 
 
 def agent_of(
-    command: list[str], module: str, python: str, *, keyed: bool = False
+    command: list[str],
+    module: str,
+    python: str,
+    *,
+    keyed: bool = False,
+    without: Collection[str] = (),
 ) -> tuple[AgentCode | None, bytes]:
     """The agent that a user has named, and its code if the hosts do not have it. `keyed`: its class
-    has keys, even if the code does not show that. Errors: UsageError."""
+    has keys, even if the code does not show that. `without`: as for `ProjectTree`.
+    Errors: UsageError."""
     name, _, kind = module.partition(":")
     name = name.removesuffix(".py")
     if is_code(command):
-        agent, code = packed(command[0], python, name, kind)
+        agent, code = packed(command[0], python, name, kind, files=_files_of(command[0], without))
         return replace(agent, keyed=agent.keyed or keyed), code
     if keyed and not module:
         raise UsageError("--keyed is for Python agents")
@@ -119,30 +124,36 @@ def packed(
     return AgentCode(module=module, kind=kind, python=python, keyed=keyed), zipped(path, files)
 
 
-def _files_of(path: str) -> dict[str, str]:
+def _files_of(path: str, without: Collection[str] = ()) -> dict[str, str]:
     from muster.agents.commands.project_tree import ProjectTree
 
-    return {os.path.basename(path): path} if os.path.isfile(path) else ProjectTree(path).files
+    if os.path.isfile(path):
+        return {os.path.basename(path): path}
+    return ProjectTree(path, without).files
 
 
-def project_files(path: str, *, with_empty_folders: bool = False) -> dict[str, str]:
+def project_files(
+    path: str, without: Collection[str] = (), *, with_empty_folders: bool = False
+) -> dict[str, str]:
     """The files to send with `--deps`, by their names in the archive. uv.lock is large, and the
     hosts do not read it. A resolution may write *.egg-info. Errors: UsageError."""
     from muster.agents.commands.project_tree import ProjectTree
 
     if os.path.isfile(path):
         return _files_of(path)
-    tree = ProjectTree(path)
+    tree = ProjectTree(path, without)
     files = (tree.files | (tree.empty_folders if with_empty_folders else {})).items()
     return {name: file for name, file in files if name != "uv.lock" and ".egg-info/" not in name}
 
 
 def zipped(path: str, files: dict[str, str], *, with_modes: bool = False) -> bytes:
-    """A zip file that fits the store. `path`: for messages. `with_modes`: executable files stay so.
+    """A zip file with these files. `path`: for messages. `with_modes`: executable files stay so.
     Errors: UsageError."""
+    import shutil
     import zipfile
     from io import BytesIO
 
+    _check_size(path, files)
     buffer = BytesIO()
     with zipfile.ZipFile(buffer, "w") as archive:
         for name, file in sorted(files.items()):
@@ -155,24 +166,23 @@ def zipped(path: str, files: dict[str, str], *, with_modes: bool = False) -> byt
                 info.external_attr = 0o755 << 16
             try:
                 with open(file, "rb") as handle, archive.open(info, "w") as member:
-                    while block := handle.read(BLOCK_BYTES):
-                        member.write(block)
-                        _check_size(path, buffer.tell(), files)
+                    shutil.copyfileobj(handle, member)
             except OSError as error:
                 raise UsageError(f"{file}: {error.strerror}") from error
-    content = buffer.getvalue()
-    _check_size(path, len(content), files)
-    return content
+    return buffer.getvalue()
 
 
-def _check_size(path: str, size: int, files: dict[str, str]) -> None:
-    """Errors: UsageError if the store cannot hold so much."""
-    if size > VALUE_BYTES_MAX:
-        largest = max(files, key=lambda name: os.path.getsize(files[name]))
+def _check_size(path: str, files: dict[str, str]) -> None:
+    """Errors: UsageError if these files are too large for code."""
+    for file in files.values():
+        if os.path.exists(file) and not (os.path.isfile(file) or os.path.isdir(file)):
+            raise UsageError(f"{file} is not a regular file: list it in .musterignore")
+    sizes = {name: os.path.getsize(file) for name, file in files.items() if os.path.isfile(file)}
+    if (size := sum(sizes.values())) > CODE_BYTES_MAX:
         raise UsageError(
-            f"{path}: its code has more than the {VALUE_BYTES_MAX} packed bytes that fit, and "
-            f"{largest} is its largest file: leave data out with .musterignore, read models from "
-            "a path or a hub, and let --deps install large packages"
+            f"{path}: its code has {short_size(size)}, the limit is {short_size(CODE_BYTES_MAX)}, "
+            f"and {max(sizes, key=sizes.__getitem__)} is its largest file: send models and data "
+            "with --artifact NAME=PATH, or leave them out with .musterignore"
         )
 
 
@@ -244,11 +254,11 @@ def _is_keyed(tree: ast.Module, module: str, kind: str) -> bool:
     return any(keyed[name] for name in agents or keyed)
 
 
-def warnings(path: str) -> list[str]:
+def warnings(path: str, without: Collection[str] = ()) -> list[str]:
     """What the user should know about the files of this directory. Errors: UsageError."""
     from muster.agents.commands.project_tree import IGNORE_FILE, ProjectTree
 
-    tree = ProjectTree(path)
+    tree = ProjectTree(path, without)
     found = [
         f"the hosts do not get {name}, since {reason}; list it in {IGNORE_FILE} to end this warning"
         for name, reason in sorted(tree.left_out.items())

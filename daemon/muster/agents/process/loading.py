@@ -14,10 +14,8 @@ from typing import Final
 import muster_protocol
 from muster.runtime.agent import Agent
 from muster_protocol.errors import LocalError, UsageError
+from muster_protocol.programs.artifacts import STORED_CODE_BYTES_MAX
 from muster_protocol.programs.records import AgentCode
-
-CODE_BYTES_MAX: Final = 20_000_000
-"""The size of all files of one agent."""
 
 OUR_DIRECTORIES: Final = (str(Path(__file__).parents[2]), *muster_protocol.__path__)
 """The files of muster, in which no author of an agent searches for an error."""
@@ -31,8 +29,8 @@ def unpack(content: bytes, directory: Path) -> None:
     """Write the files of an agent's code. Errors: CannotLoad."""
     try:
         with zipfile.ZipFile(io.BytesIO(content)) as archive:
-            if sum(file.file_size for file in archive.infolist()) > CODE_BYTES_MAX:
-                raise CannotLoad(f"its code has more than {CODE_BYTES_MAX} bytes")
+            if sum(file.file_size for file in archive.infolist()) > STORED_CODE_BYTES_MAX:
+                raise CannotLoad(f"its code has more than {STORED_CODE_BYTES_MAX} bytes")
             archive.extractall(directory)
     except (zipfile.BadZipFile, OSError) as error:
         raise CannotLoad(f"its code cannot be unpacked: {error}") from error

@@ -127,12 +127,13 @@ class Process:
         longest_s = ACTION_TIMEOUT_S
         self._code = code
         try:
-            if code.digest:
+            if code.digest and not message.is_unpacked:
                 fetched = await self._agents.ask(link.Fetch(code.digest), code.digest)
                 assert isinstance(fetched, link.Fetched)
                 if fetched.content is None:
                     raise loading.CannotLoad("the store has lost its code: run it again")
                 loading.unpack(fetched.content, directory)
+            if code.digest:
                 loading.make_importable(directory)
             self._make_agent = call_plain(loading.load, code)
             agent = call_plain(self._make_agent)

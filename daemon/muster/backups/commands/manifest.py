@@ -6,6 +6,7 @@
         store                     as `muster store backup` writes it
         shared                    as in a state directory
         volumes/NAME.tar          as `muster data export` writes it
+        blobs/DIGEST              an artifact (a tar archive), or large code (a zip file)
 
 A backup is written as `DIR/.partial`, and renamed when all is on the disk. So no file of an earlier
 backup is ever opened for writing.
@@ -29,7 +30,7 @@ import msgspec
 from muster.base.atomic_files import sync_directory
 from muster.store.commands.contents import Contents
 from muster_protocol.errors import LocalError, StorageCorrupt
-from muster_protocol.programs.records import ProgramName
+from muster_protocol.programs.records import Digest, ProgramName
 from muster_protocol.volumes.archives import PIECE_BYTES
 
 SCHEMA: Final = "muster.backup/1"
@@ -38,6 +39,7 @@ SUMS: Final = "SHA256SUMS"
 STORE: Final = "store"
 SHARED: Final = "shared"
 VOLUMES: Final = "volumes"
+BLOBS: Final = "blobs"
 PARTIAL: Final = ".partial"
 INCOMPLETE: Final = "-incomplete"
 
@@ -65,8 +67,14 @@ class VolumePart(Part, frozen=True, kw_only=True):
     predates_trial: bool = False
 
 
+class BlobPart(Part, frozen=True, kw_only=True):
+    """A blob, from any host. `holds`: what it is, in words."""
+
+    holds: str
+
+
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """A backup. `missing`: why a part is not there, by `shared` or `volumes/NAME.tar`. `lacks`:
+    """A backup. `missing`: why a part is not there, by the path of its file. `lacks`:
     what no backup has, and a restore needs. `hosts`: the members of the cluster."""
 
     schema: str = SCHEMA
@@ -83,17 +91,24 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     volumes: dict[ProgramName, VolumePart]
     missing: dict[str, str]
     lacks: list[str]
+    blobs: dict[Digest, BlobPart] = {}
 
     def parts(self) -> dict[str, Part]:
         """All files with data, by their paths."""
         shared = {SHARED: self.shared} if self.shared is not None else {}
         volumes = {volume_file(name): part for name, part in self.volumes.items()}
-        return {STORE: self.store, **shared, **volumes}
+        blobs = {blob_file(digest): part for digest, part in self.blobs.items()}
+        return {STORE: self.store, **shared, **volumes, **blobs}
 
 
 def volume_file(name: str) -> str:
     """The path of a program's archive in a backup."""
     return f"{VOLUMES}/{name}.tar"
+
+
+def blob_file(digest: str) -> str:
+    """The path of a blob in a backup."""
+    return f"{BLOBS}/{digest}"
 
 
 def sums_text(manifest: Manifest, written: bytes) -> bytes:

@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from muster.backups.commands import manifest as m
+from muster.backups.commands.blobs import upload_of
 from muster.backups.commands.open_rollouts import open_rollouts
 from muster.backups.commands.restore_programs import check_options, renamed
 from muster.backups.commands.saving import read_store
@@ -19,6 +20,7 @@ from muster.client.errors import NotFound, RequestError
 from muster.control.cli import render
 from muster.control.cli.context import Context, Exit
 from muster.scheduler.commands.data_transfer import REPLY_TIMEOUT_S, send_archive
+from muster.scheduler.commands.uploads import uploaded
 from muster.scheduler.commands.volume_status import larger_images
 from muster.scheduler.commands.waiting import NotDone
 from muster.store.commands.contents import Contents, listed, programs_of
@@ -117,7 +119,7 @@ class _Restore:
         return {each: renamed(p, dict(self._args.rename)) for each, p in programs.items()}
 
     def declare(self, name: str, program: Program) -> None:
-        """Store a program with its code and its secret files."""
+        """Store a program with its code, its blobs and its secret files."""
         for host in (*program.on, *program.prefer):
             if host not in self._members:
                 fix = f"name its successor with --rename {host}=NEW"
@@ -128,6 +130,12 @@ class _Restore:
             use = self._members[0] if name in self.manifest.volumes else ""
             program = replace(program, data=replace(program.data, use=use, use_wall=0.0))
         secrets = self._decrypted_secrets(name, program)
+        task = program.task
+        blobs = [upload_of(self._backup, self.manifest, task, digest) for digest in task.blobs]
+        with uploaded(self._context, name, blobs):
+            self._begin(name, program, secrets)
+
+    def _begin(self, name: str, program: Program, secrets: dict[str, bytes]) -> None:
         self._context.client.admin.restore_begin(
             name,
             backup=self.backup_id,

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
+from muster.backups.commands import blobs
 from muster.backups.commands import manifest as m
 from muster.backups.commands.open_rollouts import open_rollouts
 from muster.backups.commands.saving import read_store
@@ -59,12 +60,14 @@ def restore_programs(args: argparse.Namespace, context: Context, backup: Path) -
     """Returns the exit code. Errors: MusterError, OSError."""
     manifest = m.read_manifest(backup)
     current = context.client.programs.list()
-    plan = _plan(args, context, manifest, read_store(backup, manifest), current)
+    state = read_store(backup, manifest)
+    plan = _plan(args, context, manifest, state, current)
     if plan.problems:
         for problem in plan.problems[:-1]:
             context.terminal.error(problem)
         raise waiting.NotDone(plan.problems[-1], FIX_HINT)
     if not (current.is_held or plan.programs):
+        blobs.restore(context, backup, manifest, state, args.skip)  # after an early `muster resume`
         context.terminal.note(f"all of {backup} is restored already")
         return _report(context, manifest)
     for line in (*plan.notes, *manifest.contents.repeats()):
@@ -72,6 +75,7 @@ def restore_programs(args: argparse.Namespace, context: Context, backup: Path) -
     question = "Start the programs? No host of the old cluster may still run them."
     if not args.yes and not context.is_confirmed(question):
         return Exit.FAILED
+    blobs.restore(context, backup, manifest, state, args.skip)
     for name, program in plan.programs.items():
         if node := plan.hosts.get(name, ""):
             parts = m.verified(backup / m.volume_file(name), manifest.volumes[name])

@@ -13,8 +13,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from muster.backups.commands import blobs
 from muster.backups.commands import manifest as m
 from muster.backups.commands.open_rollouts import predates_trial
+from muster.client._durable import DurableBlobs
 from muster.control.cli import render
 from muster.control.cli.context import Context, Exit
 from muster.control.cli.failover import repeated
@@ -71,7 +73,9 @@ def _create(args: argparse.Namespace, context: Context) -> BackupResult:
 
     if args.keep == 0:
         raise UsageError("--keep counts the new backup, too: give 1 or more")
-    with m.staged(Path(args.directory)) as stage:
+    with m.staged(Path(args.directory)) as stage, DurableBlobs(context.client) as store:
+        if blobs.in_cluster(context):
+            store.pin()  # a deployment must not delete a blob that the saved store names
         manifest = _save(context, stage, args.timeout)
         written = msgspec.json.format(msgspec.json.encode(manifest)) + b"\n"
         for name, data in ((m.MANIFEST, written), (m.SUMS, m.sums_text(manifest, written))):
@@ -118,6 +122,8 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
             missing[file] = f"{stage.parent}: {error.strerror or error}"
         if file in missing:
             (stage / file).unlink(missing_ok=True)
+    saved_blobs, missing_blobs = blobs.save(context, state, stage)
+    missing |= missing_blobs
     contents = contents_of(state)
     return m.Manifest(
         is_complete=not missing,
@@ -131,6 +137,7 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
         shared=shared,
         shared_keys=shared_keys,
         volumes=volumes,
+        blobs=saved_blobs,
         missing=missing,
         lacks=[_needed_secret(state, contents.sealed), *_lacks(programs), *links],
     )
@@ -240,6 +247,9 @@ def check(backup: Path) -> m.Manifest:
             raise
         except LocalError as error:
             raise StorageCorrupt(f"{path} is damaged: {error}") from error
+    for digest, blob in manifest.blobs.items():
+        for _ in m.verified(backup / m.blob_file(digest), blob):
+            pass
     # The first line is about the secret. Earlier releases wrote it without the id.
     return msgspec.structs.replace(manifest, lacks=[secret, *manifest.lacks[1:]])
 
@@ -260,8 +270,16 @@ def _view(result: BackupResult) -> list[Block]:
     holds = {m.STORE: manifest.contents.summary(), m.SHARED: counted(manifest.shared_keys, "key")}
     for name, volume in manifest.volumes.items():
         holds[m.volume_file(name)] = ", ".join(volume.directories)
+    holds |= {m.blob_file(digest): part.holds for digest, part in manifest.blobs.items()}
+    short = {m.blob_file(digest): m.blob_file(digest[:12]) for digest in manifest.blobs}
     rows = [
-        [file, short_size(part.bytes), render.local_time(part.wall), part.node, holds[file]]
+        [
+            short.get(file, file),
+            short_size(part.bytes),
+            render.local_time(part.wall),
+            part.node or "-",
+            holds[file],
+        ]
         for file, part in manifest.parts().items()
     ]
     size = short_size(sum(part.bytes for part in manifest.parts().values()))

@@ -75,6 +75,7 @@ def arguments(parser: Parser) -> None:
 
 
 def run(args: argparse.Namespace, context: Context) -> int:
+    from muster.scheduler.commands.uploads import send_again
     from muster.scheduler.commands.waiting import call_with_retry
 
     wanted = _read(args.file, context, keeps_secrets=args.keep_secrets)
@@ -95,6 +96,9 @@ def run(args: argparse.Namespace, context: Context) -> int:
         and not context.is_confirmed("Make these changes?")
     ):
         return Exit.FAILED
+    for name, fields in wanted.items():
+        if "blobs" in fields and name not in changes:
+            send_again(context, name, fields["blobs"])
     numbers = {step.name: step.number for step in plan.programs}
     numbers |= _change(context, [wanted[name] for name in changes], plan.removed)
     listed = call_with_retry(context, context.client.programs.list).programs

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     import argparse
 
     from muster.control.cli.context import Context
+    from muster.scheduler.commands.uploads import Uploads
 
 __all__ = ["add_options", "declared", "from_table", "host_zone", "warn_of_zone"]
 
@@ -52,8 +53,10 @@ GROUP_NETWORK: Final = "private"
 def declared(
     name: str, args: argparse.Namespace, context: Context, *, directory: str = ""
 ) -> dict[str, Any]:
-    """The parameters of `programs.put`. `directory`: where the paths of files, secrets and agents
+    """The parameters of `retries.put`. `directory`: where the paths of files, secrets and agents
     begin. Errors: UsageError."""
+    from muster.scheduler.commands.uploads import Uploads
+
     if re.match(NAME, name) is None:
         rule = "use up to 63 letters, digits, and . _ @ -"
         raise UsageError(f"{name!r} is no name for a program: {rule}")
@@ -63,7 +66,10 @@ def declared(
     local = LocalFiles(directory, context)
     members = getattr(args, "members", ())
     task = _group(args, local) if members else _task(args, local)
-    task, files = _with_code(name, replace(task, command=tuple(command)), args, context, directory)
+    uploads = Uploads(name, directory, context)
+    task = _with_artifacts(replace(task, command=tuple(command)), args, uploads)
+    args.artifact_paths = uploads.paths  # they are not packed as code, too
+    task, files = uploads.completed(*_with_code(name, task, args, context, directory))
     rules = fields_of(args, "data")
     if task.data_engine == "btrfs":
         rules.setdefault("every_s", BTRFS_INTERVAL_S)
@@ -90,6 +96,12 @@ def declared(
     return request
 
 
+def _with_artifacts(task: Task, args: argparse.Namespace, uploads: Uploads) -> Task:
+    tables = zip(task.members, getattr(args, "members", ()), strict=True)
+    members = tuple(_with_artifacts(member, table, uploads) for member, table in tables)
+    return replace(task, members=members, artifacts=uploads.artifacts(args))
+
+
 def _with_code(
     name: str, task: Task, args: argparse.Namespace, context: Context, directory: str
 ) -> tuple[Task, dict[str, Any]]:
@@ -105,10 +117,12 @@ def _with_code(
 
         return bundled(name, task, args, context, directory)
     beside = [] if args.image else [os.path.join(directory, word) for word in task.command]
-    agent, code = packing.agent_of(beside, args.module, args.python, keyed=args.keyed)
+    agent, code = packing.agent_of(
+        beside, args.module, args.python, keyed=args.keyed, without=args.artifact_paths
+    )
     if not code:
         return replace(task, agent=agent), {}
-    for warning in packing.warnings(beside[0]):
+    for warning in packing.warnings(beside[0], args.artifact_paths):
         context.terminal.note(warning)
     return replace(task, command=(), agent=agent), {"code": code}
 
@@ -213,6 +227,7 @@ def _task(args: argparse.Namespace, local: LocalFiles) -> Task:
         more_data=tuple(args.data[1:]),
         name="",  # `--name` names the program, and only a member's task has a name
         secrets=(),  # the daemon sets these
+        artifacts={},  # `_with_artifacts` sets these
         deps=None,  # `_with_code` sets these
     )
     return Task(container=container, **fields)

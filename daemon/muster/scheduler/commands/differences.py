@@ -15,7 +15,7 @@ import msgspec
 
 from muster.scheduler.commands.option_values import KINDS, shell
 from muster_protocol.programs.options import BY_PATH, DEFAULTS, Option
-from muster_protocol.programs.records import ConfigFile, Container, Health, Program, Task
+from muster_protocol.programs.records import Artifact, ConfigFile, Container, Health, Program, Task
 
 NONE: Final = "(none)"
 
@@ -54,7 +54,7 @@ def _of_task(old: Task, new: Task) -> Iterator[str]:
     yield from _of_fields("agent", old.agent, new.agent)
     yield from _of_fields("deps", old.deps, new.deps)
     apart = ("container", "deps", "health", "environment", "secrets", "files", "members", "name")
-    yield from _of_fields("task", old, new, but=(*apart, "restart", "restarts_alone"))
+    yield from _of_fields("task", old, new, but=(*apart, "restart", "restarts_alone", "artifacts"))
     policies = [
         each.restart or ("alone" if each.restarts_alone else "group") for each in (old, new)
     ]
@@ -66,6 +66,7 @@ def _of_task(old: Task, new: Task) -> Iterator[str]:
     yield from _by_name("secret", *secrets, lambda _old, _new: "changed")
     files = [{file.path: file for file in task.files} for task in (old, new)]
     yield from _by_name("file", files[0], files[1], _file_change)
+    yield from _by_name("artifact", old.artifacts, new.artifacts, _artifact_change)
     yield from _of_members(old, new)
 
 
@@ -103,6 +104,10 @@ def _by_name(
         elif old[name] != value:
             yield f"{option} {name}: {how(old[name], value)}"
     yield from (f"{option} {name}: removed" for name in old if name not in new)
+
+
+def _artifact_change(old: Artifact, new: Artifact) -> str:
+    return f"{old.digest[:12]} -> {new.digest[:12]}"
 
 
 def _file_change(old: ConfigFile, new: ConfigFile) -> str:

@@ -21,9 +21,9 @@ muster export web > web.toml     # edit it, then: muster apply web.toml
 """
 
 HELP = """
-The output includes environment variables and configuration files. Secrets and uploaded code stay
-in the cluster, and the output refers to them. If a file cannot express a program exactly, the
-command says so and exits with 1.
+The output includes environment variables and configuration files. Secrets, uploaded code and
+artifacts stay in the cluster, and the output refers to them. If a file cannot express a program
+exactly, the command says so and exits with 1.
 """
 
 

@@ -124,6 +124,10 @@ def _table(program: Program, computed: dict[str, Any]) -> dict[str, Any]:
     computed = computed | {
         "stop-after": has_stop_timeout and KINDS["time"].write(task.stop_within_s),
         "file": None,
+        "artifact": None,
+        "stored-artifact": {
+            name: f"{each.digest}/{each.file}".rstrip("/") for name, each in task.artifacts.items()
+        },
         "inline-file": list(map(_inline_file, task.files)),
     }
     table = {}

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from muster.control.cli.parser import UNITS_S, count, pair, seconds
-from muster_protocol.programs.records import GPU, REPLICAS_MAX, Health, Route
+from muster_protocol.programs.records import GPU, REPLICAS_MAX, Artifact, Health, Route
 from muster_protocol.types import MAIL_ADDRESS
 
 if TYPE_CHECKING:
@@ -174,6 +174,13 @@ def digest(text: str) -> str:
     return text
 
 
+def stored_artifact(text: str) -> tuple[str, Artifact]:
+    """`NAME=DIGEST`, or `NAME=DIGEST/FILE` for a single file."""
+    name, value = pair(text)
+    archive, _, file = value.partition("/")
+    return name, Artifact(digest=digest(archive), file=file)
+
+
 def retention(text: str) -> tuple[int, int]:
     """The numbers of hourly and daily snapshots, from `24h,7d`, one of the two, or `0`."""
     if text == "0":
@@ -233,6 +240,7 @@ KINDS: Final[Mapping[str, Kind]] = {
     "routes": Kind(route, [], "append", tuple, _route_texts),
     "files": Kind(unset=()),
     "digest": Kind(digest, ""),
+    "artifacts": Kind(stored_artifact, [], "append"),
     "count": Kind(count),
     "positive": Kind(positive, 0),
     "instances": Kind(instance_count),

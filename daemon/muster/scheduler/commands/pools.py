@@ -42,9 +42,11 @@ def pool_task(
 
         from muster.deps.bundle import locked
 
-        files["lock"] = locked(Path(path), None, args.python, context, more=[REQUIREMENT])
-    files["code"] = packing.zipped(path, packing.project_files(path))
-    for warning in packing.warnings(path):
+        files["lock"] = locked(
+            Path(path), None, args.python, context, more=[REQUIREMENT], without=args.artifact_paths
+        )
+    files["code"] = packing.zipped(path, packing.project_files(path, args.artifact_paths))
+    for warning in packing.warnings(path, args.artifact_paths):
         context.terminal.note(warning)
     variables = {pools.NAME_VARIABLE: name}
     if args.processes:

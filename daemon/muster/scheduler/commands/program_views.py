@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age
+from muster_protocol.programs.artifacts import all_artifacts
 from muster_protocol.programs.reasons import LOADS, cause_of, code_of
-from muster_protocol.units import short_duration
+from muster_protocol.units import format_size, short_duration
 
 if TYPE_CHECKING:
     from muster.control.cli.render import Terminal
@@ -37,6 +38,8 @@ _STATES: Final = {
     "stopped": "dim",
     "failed": "bad",
 }
+
+ARTIFACT_HEADINGS: Final = ("ARTIFACT", "SIZE", "DIGEST")
 
 NOTE_SHOWN: Final = 100
 """Characters of a note in a table. A longer one also stands whole below it."""
@@ -84,7 +87,7 @@ def programs(result: ProgramsResult) -> list[Block]:
 
 
 def with_members(result: ProgramsResult) -> list[Block]:
-    """As `programs`, with a line for each member of a group."""
+    """As `programs`, with a line for each member of a group, and for each artifact."""
     rows = [
         [
             each.name,
@@ -99,7 +102,17 @@ def with_members(result: ProgramsResult) -> list[Block]:
         for each in instance.members
     ]
     table = Table(["MEMBER", "STATE", "NODE", "RESTARTS", "IMAGE", "NOTE"], rows)
-    return [*programs(result), "", table] if rows else programs(result)
+    files = [each for row in result.programs if row.program for each in artifacts(row.program)]
+    blocks = [*programs(result), "", table] if rows else programs(result)
+    return [*blocks, "", Table([*ARTIFACT_HEADINGS], files)] if files else blocks
+
+
+def artifacts(program: Program) -> list[list[str]]:
+    """The rows below `ARTIFACT_HEADINGS`."""
+    return [
+        [name, format_size(program.task.blobs[each.digest]), each.digest[:12]]
+        for name, each in all_artifacts(program.task).items()
+    ]
 
 
 def programs_here(result: ProgramsResult) -> list[Block]:

@@ -128,7 +128,7 @@ def _noted(row: ProgramRow, instance: InstanceRow) -> Activity | None:
     total = size if instance.missing_bytes else 0  # else the sender has not begun, or verifies
     done = max(0, total - instance.missing_bytes)
     is_build = code_of(instance.reason) is Code.BUILDING  # each of its steps is worth a line
-    topic = re.sub(r"\d+ s", "", step.text) if is_build else step.kind
+    topic = re.sub(r"\d+ s|: \d+%", "", step.text) if is_build else step.kind
     text = step.text
     if step.kind == "copy" and is_in_image and not total:
         text = "updating and verifying its replica"

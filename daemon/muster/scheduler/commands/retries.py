@@ -18,7 +18,15 @@ if TYPE_CHECKING:
 
 
 def put(context: Context, *, replace: bool, restart: bool = False, **fields: Any) -> PutResult:
-    """Declare a program. `fields`: the other parameters of `programs.put`."""
+    """Declare a program. `fields`: the other parameters of `programs.put`, and the `blobs` that
+    have to be uploaded before it."""
+    blobs = fields.pop("blobs", ())
+    if blobs and not fields.get("dry_run"):
+        from muster.scheduler.commands.uploads import uploaded
+
+        put(context, replace=replace, dry_run=True, **fields)  # a refusal should cost no upload
+        with uploaded(context, fields["name"], blobs):
+            return put(context, replace=replace, restart=restart, **fields)
     result = _put(context, replace=replace, restart=restart, **fields)
     if result.outcome == "pulling":
         context.terminal.note(f"the hosts pull the images of {result.name}")

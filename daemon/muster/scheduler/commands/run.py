@@ -29,6 +29,7 @@ muster run --name web -- python3 -m http.server 8000 --bind 127.0.0.1 --director
 muster run --unit postgresql@15-main.service --address 192.0.2.100/24
 muster run --name shop --image registry.example.org/shop:7 --port http=8080
 muster run counter.py                                           # a Python agent
+muster run embed.py --artifact model=./weights                  # with large files
 muster run --deps --project . -- uvicorn web:app                # with Python dependencies
 muster run --pool . --name pool                                 # a Python process pool
 muster run --name wiki --data /srv/wiki -- /usr/local/bin/wiki  # with a volume
@@ -219,6 +220,7 @@ def _note_dropped(context: Context, program: Program, changes: list[str]) -> Non
         "replicas": program.replicas == 1 and not program.everywhere,
         "targets": not program.targets,
         "routes": not program.routes,
+        "artifacts": not program.task.artifacts,
         "needs": not program.task.needs,
     }
     if dropped := [f"--{option_of(field)}" for field in changes if is_unset.get(field)]:

@@ -77,7 +77,7 @@ def _history_view(history: HistoryResult) -> list[Block]:
     ]
     table = Table(["VERSION", "WHEN", "WHO", "PROGRAM", "CHANGED", "RESULT", "NOTE"], rows)
     remarks = [line for each in history.declarations for line in _remarks(each)]
-    return [table, *_images(history.declarations), *remarks]
+    return [table, *_images(history.declarations), *_artifacts(history.declarations), *remarks]
 
 
 def _images(declarations: list[DeclarationRow]) -> list[Block]:
@@ -91,6 +91,13 @@ def _images(declarations: list[DeclarationRow]) -> list[Block]:
         if "@" not in image
     ]
     return ["", Table(["VERSION", "IMAGE", "DIGEST"], rows)] if rows else []
+
+
+def _artifacts(declarations: list[DeclarationRow]) -> list[Block]:
+    rows = [
+        [str(each.number), *row] for each in declarations for row in views.artifacts(each.program)
+    ]
+    return ["", Table(["VERSION", *views.ARTIFACT_HEADINGS], rows)] if rows else []
 
 
 def _result(row: DeclarationRow, current: int) -> str:

@@ -25,7 +25,7 @@ from muster.scheduler.commands import retries
 from muster.scheduler.commands.progress import Activity, Reporter, activities, activity_of
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import LocalError
-from muster_protocol.programs.reasons import Code, code_of
+from muster_protocol.programs.reasons import FAILED_BUILDS, Code, code_of
 from muster_protocol.scheduler.progress_notes import step_of
 from muster_protocol.units import short_duration
 
@@ -177,7 +177,7 @@ def ask_hosts(context: Context, name: str) -> ExplainResult:
         context.terminal.note(f"{name}: {result.note}")
         return result
     for choice in result.choices:
-        if code_of(choice.reason) is Code.BUILD_FAILED:
+        if code_of(choice.reason) in FAILED_BUILDS:
             context.terminal.note(f"{name}: {choice.name} cannot take over: {choice.why_not}")
     return result
 

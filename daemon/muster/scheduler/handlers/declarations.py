@@ -27,6 +27,7 @@ from muster_protocol.control.visibility import HIDDEN, has_hidden_values
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs import declare, history, ingress, members, pools, rollouts, routes
 from muster_protocol.programs.addresses import check_address
+from muster_protocol.programs.artifacts import blobs_of
 from muster_protocol.programs.dependencies import stored_files, with_digests
 from muster_protocol.programs.host_ports import published_ports
 from muster_protocol.programs.images import DIGESTS_SINCE, containers
@@ -78,6 +79,7 @@ class DeclarationHandlers(LeaderHandlers):
         versions = Versions(self._node, records, name)
         while True:  # again if somebody else was faster
             before = await versions.read()
+            params, wanted = _with_blobs(versions, params, wanted)
             check_code(caller, before, params)
             await _check_kept(records, before, params)
             params, wanted = await self._with_kept_secrets(versions, params, wanted)
@@ -317,6 +319,7 @@ class DeclarationHandlers(LeaderHandlers):
             raise UsageError(f"the code does not match the declaration of {params.name}")
         await self._check_others(records, params.name, saved)
         saved = await claimed(records, versions, params.name, saved)
+        await versions.require_blobs(saved)
         await self._prepare_store(records)
         for digest, content in code.items():
             await records.write_if_absent(CODE + digest, content)
@@ -425,6 +428,15 @@ class DeclarationHandlers(LeaderHandlers):
             await versions.store(program, await versions.restored(program.number, caller))
 
 
+def _with_blobs(
+    versions: Versions, params: p.PutParams, wanted: Program
+) -> tuple[p.PutParams, Program]:
+    """The request and its declaration, with their `Task.blobs`. Errors: UsageError."""
+    blobs = blobs_of(wanted.task, (each.program for each in versions.history.values()))
+    sent = replace(params.program, task=replace(params.program.task, blobs=blobs))
+    return replace(params, program=sent), replace(wanted, task=replace(wanted.task, blobs=blobs))
+
+
 async def _check_kept(records: StoredRecords, before: Program | None, params: p.PutParams) -> None:
     """Errors: UsageError if the stop or the code that a request wants to keep does not exist."""
     if params.stays_stopped and before is not None and before.is_wanted:
@@ -445,6 +457,7 @@ async def _store_files(
     records: StoredRecords, versions: Versions, program: Program, params: p.PutParams
 ) -> None:
     """Store the program's token, and the code and the lock that came with a request."""
+    await versions.require_blobs(program)
     if program.task.may:
         await versions.store_token()
     for digest, content in stored_files(program.task, code=params.code, lock=params.lock).items():

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from muster.access.handlers.program_tokens import renew_program_token
 from muster.access.users import actor
 from muster.agents.handlers.agent_code import delete_unused_code
+from muster.blobs.durable.references import reference_conditions
 from muster.scheduler.handlers.unfinished_restores import refuse_unfinished_restore
 from muster.store.handlers.stored_records import NEW, StoredRecords, as_error
 from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE
@@ -66,6 +67,7 @@ class Versions:
         self._revision = NEW
         self._stored: dict[int, Declaration] = {}
         self._guards: tuple[Condition, ...] = ()
+        self._references: tuple[Condition, ...] = ()
         self.program: Program | None = None
         self.allocations: list[Allocation] = []
         self.rollout: Rollout | None = None
@@ -74,6 +76,7 @@ class Versions:
         """Read all records, again after a lost race. Returns the program's."""
         records = self._records
         self._guards = ()
+        self._references = ()
         entry = await records.read(PROGRAMS + self._name)
         self._revision = entry.revision if entry is not None else NEW
         self.program = DECODERS[PROGRAMS].decode(entry.value) if entry is not None else None
@@ -228,6 +231,11 @@ class Versions:
         entry = await self._records.read(key)
         self._guards = (Condition(key, "revision", "=", entry.revision if entry else NEW),)
 
+    async def require_blobs(self, program: Program) -> None:
+        """Let `store` fail if a blob is collected from now on. Errors: Refused if one is gone."""
+        if blobs := program.task.blobs:
+            self._references = await reference_conditions(self._records, self._name, blobs)
+
     async def store(self, program: Program, declaration: Declaration | None = None) -> bool:
         """Store the program, with its entry in the history if that changes. False if somebody else
         has changed the program since `read`."""
@@ -238,11 +246,12 @@ class Versions:
             condition = Condition(key, "revision", "=", self._revision)
             marks = (Put(guard.key, self._name.encode()) for guard in self._guards)
             changes = (Put(key, value), *self._history_changes(declaration), *marks)
-            result = await self._records.execute(Transaction((condition, *self._guards), changes))
+            guards = (*self._guards, *self._references)
+            result = await self._records.execute(Transaction((condition, *guards), changes))
             if isinstance(result, Transacted):
                 return result.succeeded
             # A full store still takes a small change of a program. Its history then lacks the user.
-            if self._guards or not (isinstance(result, Rejected) and result.is_full):
+            if guards or not (isinstance(result, Rejected) and result.is_full):
                 raise as_error(result, key)
         return await self._records.write(key, value, expected=self._revision)
 

@@ -49,6 +49,7 @@ from muster.worker.host.host_command import (
 )
 from muster.worker.instances import NOT_STARTED, PAYLOAD, CannotStart
 from muster.worker.leftovers import LABEL
+from muster_protocol.programs.artifacts import variable_of
 from muster_protocol.programs.exchange import RunInstance
 from muster_protocol.programs.reasons import Code, Reason
 from muster_protocol.programs.records import Health, Task
@@ -56,6 +57,8 @@ from muster_protocol.programs.wording import say
 
 SECRETS: Final = "/run/secrets"
 """As Podman and Docker have them."""
+
+ARTIFACTS: Final = "/run/muster-artifacts"
 
 TOKEN_MOUNT: Final = "/run/muster-token"  # noqa: S105 (a path)
 SOCKET_MOUNT: Final = "/run/muster-socket"
@@ -216,6 +219,10 @@ class Containers:
                 **({"MUSTER_SECRETS": SECRETS} if secrets else {}),
                 **(token_variables(TOKEN_MOUNT, f"{SOCKET_MOUNT}/{socket.name}") if token else {}),
             }
+            for key, artifact in run.task.artifacts.items():
+                files = self._commands.blob_files(run.name, run.task, artifact.digest)
+                more = (*more, f"--volume={files}:{ARTIFACTS}/{key}:ro")
+                variables[variable_of(key)] = str(Path(ARTIFACTS, key, artifact.file))
             lines, others = split_variables(variables)
             file.write(lines)
             file.flush()

@@ -21,10 +21,11 @@ from msgspec.structs import replace
 
 from muster.base.config.paths import SYSTEM_ENVIRONMENTS, SYSTEM_SOCKET, tokens_socket
 from muster.base.world import Clock
+from muster.worker.host.blob_files import BlobDirectory
 from muster.worker.host.environment_files import FILES, VENV, EnvironmentPaths, paths_of
 from muster.worker.host.gpus import VISIBLE_DEVICES
 from muster.worker.instances import CannotStart, not_allowed
-from muster_protocol.programs import crontab
+from muster_protocol.programs import artifacts, crontab
 from muster_protocol.programs.exchange import CheckProgram, RunInstance
 from muster_protocol.programs.records import Task
 
@@ -198,6 +199,15 @@ class Commands:
         assert task.deps is not None
         return paths_of(self.environments, self._account(task).uid, name, task.deps)
 
+    def blob_directory(self, name: str, task: Task, digest: str) -> BlobDirectory:
+        """Where a program has a blob. A container gets it as a mount. Errors: CannotStart."""
+        uid = os.geteuid() if task.container is not None else self._account(task).uid
+        return BlobDirectory(self.environments, uid, digest, name)
+
+    def blob_files(self, name: str, task: Task, digest: str) -> Path:
+        """The directory with the files of a blob. Errors: CannotStart."""
+        return self.blob_directory(name, task, digest).files
+
     def make(self, name: str, task: Task, argv: Sequence[str]) -> ProcessSpec:
         """A command in the environment of a task. `name`: the program's. Errors: CannotStart."""
         account = self._account(task)
@@ -217,6 +227,9 @@ class Commands:
             "MUSTER_NODE": self.node,
             **volume_variables(task, below=self.data_below),
         }
+        for key, artifact in task.artifacts.items():
+            path = self.blob_files(name, task, artifact.digest) / artifact.file
+            environment[artifacts.variable_of(key)] = str(path)
         directory = task.directory or account.directory
         if task.deps is not None:
             paths = self.environment_paths(name, task)

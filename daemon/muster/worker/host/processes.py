@@ -68,6 +68,9 @@ OUTPUT_BYTES_MAX: Final = 1_000
 FILES_LIMIT: Final = resource.getrlimit(resource.RLIMIT_NOFILE)
 """How many files this process may have open, and so may programs."""
 
+LINE_BYTES_MAX: Final = 65_536
+"""`follow` keeps so much of a line."""
+
 
 class RunningCommand:
     """A `RunningInstance`. `output`: what all its processes write."""
@@ -205,6 +208,24 @@ class Processes:
             stragglers_s = math.inf
         stream = trio.lowlevel.FdStream(output)
         return RunningCommand(command, tree, stream, self._clock, stragglers_s=stragglers_s)
+
+    async def follow(self, command: ProcessSpec, on_line: Callable[[str], object]) -> ExitStatus:
+        """Run a command to its end, and pass its newest line on. Errors: CannotStart."""
+        running = self.start(command)
+        output = b""
+        try:
+            async with running.output:
+                async for chunk in running.output:
+                    output = (output + chunk)[-LINE_BYTES_MAX:]
+                    line = output.removesuffix(b"\n").rpartition(b"\n")[2]
+                    on_line(line.decode(errors="replace"))
+        except BaseException:
+            running.kill()
+            raise
+        finally:
+            with trio.CancelScope(shield=True):
+                status = await running.wait()
+        return status
 
     async def run_short(
         self, command: ProcessSpec, *, timeout_s: float, bytes_max: int = OUTPUT_BYTES_MAX

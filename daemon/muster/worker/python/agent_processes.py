@@ -253,7 +253,9 @@ class AgentProcesses:
             theirs.close()
         ours.setblocking(False)
         process = AgentProcess(running, ours, memory, directory, command.account, task=task)
-        process.send(control.LoadCode(code, self._commands.node, str(directory)))
+        is_blob = code.digest in task.blobs
+        files = self._commands.blob_files(name, task, code.digest) if is_blob else directory
+        process.send(control.LoadCode(code, self._commands.node, str(files), is_blob))
         return process
 
     async def _supervise(self, key: bytes, process: AgentProcess) -> None:
@@ -281,13 +283,13 @@ class AgentProcesses:
             shutil.rmtree(process.directory.with_suffix(suffix), ignore_errors=True)
 
     def _key(self, name: str, task: Task, slot: str) -> bytes:
-        """Equal for instances that may share a process. A program with secret files or a token has
-        its own."""
+        """Equal for instances that may share a process. A program with secret files, a token or
+        blobs has its own."""
         instance_key = _instance_key(name, task, slot)
         return (
             instance_key
             if instance_key in self._isolated
-            else _instance_key(name if task.secrets or task.may else "", task)
+            else _instance_key(name if task.secrets or task.may or task.blobs else "", task)
         )
 
     async def _read_messages(self, process: AgentProcess) -> None:

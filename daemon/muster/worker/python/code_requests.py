@@ -24,15 +24,22 @@ class CodeRequests:
         self._clock = clock
         self._send = send
         self._logger = logger
-        self._waiting: dict[trio.MemorySendChannel[StoredCode], str] = {}
+        self._waiting: dict[trio.MemorySendChannel[StoredCode], CodeWanted] = {}
 
     async def fetch(self, digest: str) -> bytes | None:
         """The file with this digest; None if the store has none. Waits for a leader."""
+        return await self._ask(CodeWanted(digest))
+
+    async def has_blob(self, owner: str, digest: str) -> bool:
+        """Whether a version of this program names such a blob. Waits for a leader."""
+        return await self._ask(CodeWanted(digest, owner)) is not None
+
+    async def _ask(self, wanted: CodeWanted) -> bytes | None:
         sender, replies = trio.open_memory_channel[StoredCode](1)
-        self._waiting[sender] = digest
+        self._waiting[sender] = wanted
         try:
             while True:
-                self._send(CodeWanted(digest))
+                self._send(wanted)
                 with self._clock.move_on_after(RETRY_INTERVAL_S):
                     return (await replies.receive()).content
         finally:
@@ -47,7 +54,7 @@ class CodeRequests:
         if reply.error:
             self._logger.warning("code.unread", why=reply.error)
             return
-        for sender, digest in list(self._waiting.items()):
-            if digest == reply.digest:
+        for sender, wanted in list(self._waiting.items()):
+            if wanted == CodeWanted(reply.digest, reply.owner):
                 del self._waiting[sender]
                 sender.send_nowait(reply)

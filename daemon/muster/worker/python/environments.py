@@ -26,10 +26,11 @@ from muster.base.linux import memfd_create
 from muster.base.uv import PackageSources, package_sources, sources_of_developer
 from muster.entry_points import ENVIRONMENT_BUILD
 from muster.worker.environment_build import BuildOrder
-from muster.worker.host import environment_files
+from muster.worker.host import blob_files, environment_files
 from muster.worker.instances import CannotStart
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.errors import LocalError
+from muster_protocol.programs.dependencies import stored_files
 from muster_protocol.programs.loading import building
 from muster_protocol.programs.reasons import Code, Reason
 from muster_protocol.programs.records import Task
@@ -61,7 +62,6 @@ ABANDONED_AFTER_S: Final = 60.0
 RETENTION_S: Final = 7 * 86_400.0
 SWEEP_INTERVAL_S: Final = 3_600.0
 
-OUTPUT_BYTES_MAX: Final = 65_536
 REASON_PART_CHARS: Final = 125
 """A long reason keeps so much of its start and its end, to fit a renewal. The log has all of it."""
 
@@ -214,8 +214,14 @@ class Environments:
     async def _build(self, build: _Build, paths: EnvironmentPaths, name: str, task: Task) -> str:
         """Why the build has failed; "" if it has not. Errors: LocalError, OSError."""
         assert task.deps is not None
-        lock = await self._fetch(task.deps.lock)
-        code = await self._fetch(task.deps.project) if task.deps.project else b""
+        stored = {
+            digest: await self._fetch(digest)
+            for digest in (task.deps.lock, task.deps.project)
+            if digest in stored_files(task)
+        }
+        lock = stored.get(task.deps.lock, b"")
+        code = stored.get(task.deps.project, b"")
+        fetched = {each: str(self._commands.blob_files(name, task, each)) for each in task.blobs}
         if lock is None or code is None:
             return "the store has lost its files: declare it again"
         sources = await trio.to_thread.run_sync(host_sources, self._section, self._environ)
@@ -229,6 +235,8 @@ class Environments:
             project=str(paths.project or ""),
             code=code,
             options=sources.options,
+            fetched_lock=fetched.get(task.deps.lock, ""),
+            fetched_code=fetched.get(task.deps.project, ""),
         )
         cache = paths.cache / "uv"  # to clean it, uv deletes it
         variables = {**command.environment, **sources.variables, "UV_CACHE_DIR": str(cache)}
@@ -240,22 +248,15 @@ class Environments:
             return await self._follow(build, command)
 
     async def _follow(self, build: _Build, command: ProcessSpec) -> str:
-        running = self._processes.start(command)
-        output = b""
         line = ""
-        try:
-            async with running.output:
-                async for chunk in running.output:
-                    output = (output + chunk)[-OUTPUT_BYTES_MAX:]
-                    line = output.removesuffix(b"\n").rpartition(b"\n")[2].decode(errors="replace")
-                    is_step = line.startswith(("downloading ", "building "))
-                    build.step = line[: 2 * REASON_PART_CHARS] if is_step else ""
-        except BaseException:
-            running.kill()
-            raise
-        finally:
-            with trio.CancelScope(shield=True):
-                status = await running.wait()
+
+        def on_line(newest: str) -> None:
+            nonlocal line
+            line = newest
+            is_step = line.startswith(("downloading ", "building "))
+            build.step = line[: 2 * REASON_PART_CHARS] if is_step else ""
+
+        status = await self._processes.follow(command, on_line)
         if not status.code:
             return ""
         return line if line and status.code > 0 else f"the build ended with {status.how}"
@@ -276,11 +277,13 @@ class Environments:
             found = await trio.to_thread.run_sync(
                 environment_files.listed, self._commands.environments
             )
+            blobs = await trio.to_thread.run_sync(blob_files.listed, self._commands.environments)
         except OSError as error:
             self._logger.warning("environment.not-deleted", why=str(error))
             return
         for directory, digest in found.items():
             is_stored = bool(digest) and await self._fetch(digest) is not None
+            is_stored = is_stored or any(each.digest == digest for each in blobs)
             try:
                 async with self._directories:
                     await self._sweep_one(directory, is_stored=is_stored)

@@ -98,7 +98,11 @@ class Archives:
         check = CheckProgram(request.name, request.version, request.task, rules=request.rules)
         fit = await self._new_admission().check(check)
         assert fit is not None, "no other check is under way"
-        if fit.why_not and code_of(fit.reason) not in (Code.PULLING, Code.BUILDING):
+        if fit.why_not and code_of(fit.reason) not in (
+            Code.PULLING,
+            Code.BUILDING,
+            Code.FETCH_FAILED,
+        ):
             raise LocalError(fit.why_not)
         free_bytes, device = await trio.to_thread.run_sync(
             _free_space, paths[:1] if request.rules else paths

@@ -28,6 +28,7 @@ NOT_OF_A_MEMBER: Final = {
     "may": "may",
     "needs": "gpus",
     "deps": "deps",
+    "blobs": "blobs",
 }
 """Fields that would have no effect there, each with its option."""
 

@@ -7,6 +7,7 @@ from typing import Final
 from muster_protocol.access.rights import GRANTS_MAX, rights_of
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import GPU, GPUS_MAX, Program, Task
+from muster_protocol.programs.rules.artifacts import why_no_artifacts
 from muster_protocol.programs.rules.broken import broken_if, first_broken
 from muster_protocol.programs.rules.groups import why_member_only, why_no_group, why_no_owner
 from muster_protocol.programs.rules.routes import why_no_routes
@@ -23,7 +24,7 @@ AGENT_AS_JOB: Final = (
     "an agent runs all the time: plan its actions instead, or send a script with --deps"
 )
 
-LARGE_FILES: Final = "put large files into the image, into `data`, or on each host"
+LARGE_FILES: Final = "put large files into the image, into `data`, or into an `artifact`"
 
 
 def why_never(program: Program, size: int) -> str:
@@ -81,7 +82,7 @@ def why_never(program: Program, size: int) -> str:
         (program.retry and not task.once, "only a job can be repeated after its host died"),
         broken_if(_why_no_trial(program)),
         broken_if(_why_no_gpus(task) or why_no_targets(program)),
-        broken_if(_why_no_deps(task)),
+        broken_if(_why_no_deps(task) or why_no_artifacts(task)),
         broken_if(why_member_only(task) or why_no_owner(task)),
         broken_if(_why_no_grants(task)),
         broken_if(_why_too_large(task, size)),

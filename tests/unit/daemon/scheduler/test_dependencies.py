@@ -15,8 +15,17 @@ from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.dependencies import stored_files, with_digests
 from muster_protocol.programs.loading import building
 from muster_protocol.programs.reasons import Code, code_of
-from muster_protocol.programs.records import CODE, AgentCode, Dependencies, Program, Task
+from muster_protocol.programs.records import (
+    CODE,
+    AgentCode,
+    Artifact,
+    Dependencies,
+    Program,
+    StoredRecord,
+    Task,
+)
 from muster_protocol.programs.wording import say
+from muster_protocol.scheduler.checks import Checks
 from muster_protocol.scheduler.problems import problems_of_programs
 from muster_protocol.scheduler.stored import items
 from muster_protocol.types import Severity
@@ -131,3 +140,29 @@ def test_a_limited_deploy_sends_each_file_that_its_program_does_not_have(sent):
     check_code(caller, before, PutParams(name="app", program=before, **{sent: b"new"}))
     with pytest.raises(Refused, match="by its digest"):
         check_code(caller, before, PutParams(name="app", program=other, **{sent: b"new"}))
+
+
+DIGEST = "a" * 64
+MODEL = Task(command=("serve",), artifacts={"m": Artifact(digest=DIGEST)}, blobs={DIGEST: 9})
+
+
+@pytest.mark.parametrize("data", ["", "/srv/app"])
+async def test_only_eligible_hosts_fetch_an_artifact_once_its_owner_has_uploaded_it(data):
+    daemon = ProgramsDaemon()
+    task = msgspec.structs.replace(MODEL, data=data)
+    await daemon.record_blob("other", DIGEST, 9)
+    with pytest.raises(Refused, match="does not have blob"):
+        await put(daemon, task, lock=b"")
+    await daemon.record_blob("app", DIGEST, 9)
+    await put(daemon, task, lock=b"", on=("h0", "h1"))
+    daemon.run(25.0)
+    assert {host for host, _ in daemon.cluster.deps_checks} == {"h0", "h1"}
+
+
+def test_an_older_worker_is_never_asked_to_fetch_ahead():
+    """It would take the order for a build, and crash on a task without `deps`."""
+    stored = SimpleNamespace(programs={"app": StoredRecord(1, Program(task=MODEL))}, drains={})
+    for version, expected in [(5, []), (6, ["app"])]:
+        facts = SimpleNamespace(labels={}, gpus=())
+        renew = SimpleNamespace(version=version, facts=facts, load=None, is_leaving=False)
+        assert Checks().of(SimpleNamespace(node="0", renew=renew), "h0", stored) == expected

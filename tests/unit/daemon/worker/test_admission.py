@@ -61,6 +61,7 @@ def make_admission(tmp_path: Path, processes: Processes, clock: Clock) -> Admiss
         why_not_podman=no_image,
         why_not_agent=no_module,
         why_no_environment=AsyncMock(return_value=""),
+        why_no_blobs=AsyncMock(return_value=""),
         find_runner=lambda check: run if check.alike_since > 0 else None,
     )
 

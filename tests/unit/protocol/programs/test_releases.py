@@ -27,7 +27,7 @@ AGENT = AgentCode(module="shop", digest="1")
 
 ALLOWED = {
     Program: {"on_failure", "healthy_within_s"},
-    Task: {"command", "environment", "files", "secrets", "deps"},
+    Task: {"command", "environment", "files", "secrets", "deps", "artifacts", "blobs"},
     Container: {"digest", "resolve", "routed"},
     AgentCode: {"module", "kind", "digest", "lock"},
 }

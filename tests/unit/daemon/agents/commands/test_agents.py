@@ -7,7 +7,6 @@ import io
 import itertools
 import json
 import os
-import random
 import subprocess
 import sys
 import zipfile
@@ -216,7 +215,6 @@ def test_a_script_and_a_word_that_is_also_a_directory_are_programs(here: Path) -
     [
         ("bad.py", "import muster\ndef add(:\n", "bad.py, line 2: invalid syntax"),
         ("queue.py", "", "queue.py needs another name"),
-        ("large.py", "#" + "".join(map(chr, range(0x4E00, 0x9F00))) * 9, "its code has"),
     ],
 )
 def test_code_that_can_never_run_is_not_stored(here: Path, file: str, text: str, why: str) -> None:
@@ -229,7 +227,7 @@ def test_packing_stops_at_the_limit(here: Path) -> None:
     """A directory may have far more data than anybody could pack."""
     Path("site").mkdir()
     Path("site/agent.py").touch()
-    Path("site/data").write_bytes(random.Random(1).randbytes(2 * packing.BLOCK_BYTES))
+    Path("site/data").touch()
     os.truncate("site/data", 2**40)
     with pytest.raises(UsageError, match="data is its largest file"):
         packing.packed("site", "")

@@ -66,6 +66,8 @@ class Site:
         plain = {key: table[key] for key in table if key not in ("deps", "project")}
         fields = declared(name, from_table(plain), Mock(environ={"TZ": "Asia/Tokyo"}))
         program = fields["program"]
+        for blob in fields.pop("blobs", ()):
+            trio.run(self.model.record_blob, name, blob.digest, blob.size)
         if "deps" in table:
             program = replace(program, task=replace(program.task, deps=Dependencies()))
             fields = {"code": b"project", **fields, "lock": b"lock", "program": program}
@@ -125,7 +127,7 @@ def generated(rng, n):
             "user": "www", "env": {"A": text(), "a.b c": text(), "text": text()},
             "env-file": "a.env", "file": f"binary:{root}z", "stop-after": time(),
             "inline-file": [{"path": f"{root}a/b", "text": text()}],
-            "memory": one("200M", "1.1G"), "cpus": one(0.5, 2),
+            "memory": one("200M", "1.1G"), "cpus": one(0.5, 2), "artifact": {"my-model": "binary"},
         })  # fmt: skip
 
     def command():
@@ -212,7 +214,7 @@ def test_export_and_apply_change_nothing_for_generated_programs(site, seed):
     assert outcomes == dict.fromkeys(before, "unchanged") | {"new": "created"}
     for name, table in tables.items():  # that was only the plan, which waits for no program
         site.put(name, table)
-        used |= keys_of(table) & {"stored-code", "stored-deps", "stopped"}
+        used |= keys_of(table) & {"stored-code", "stored-deps", "stored-artifact", "stopped"}
     assert site.stored() == before
     assert {option.key for option in TABLE_OPTIONS} - used == set()
 
@@ -243,6 +245,7 @@ def test_a_marker_keeps_a_secret_while_another_changes_and_omitting_it_removes_i
         ("web", f'stored-deps = "{"a" * 64}"', "there is no stored code"),
         ("web", f'stored-code = "{"a" * 64}"', "needs a `module`"),
         ("web", f'deps = true\nstored-deps = "{"a" * 64}"', "to upload new code"),
+        ("web", 'stored-artifact.m = "a"', "is not a digest"),
         ("web", 'stored-code = "a"', "is not a digest"),
         ("web", 'inline-file = [{path = "a"}]', "either `text` or `base64`"),
         ("web", 'inline-file = [{path = "a", base64 = "!"}]', "inline-file: Invalid base64"),

@@ -1,0 +1,30 @@
+"""What the worker and its child exchange. After an upgrade, they are of different releases."""
+
+from __future__ import annotations
+
+import enum
+
+import msgspec
+
+
+class Order(msgspec.Struct, frozen=True, kw_only=True):
+    """Unpack a blob in the directory `stage`, then rename that to `target` for the user `uid`."""
+
+    socket: str
+    node: str
+    owner: str
+    digest: str
+    size: int
+    is_code: bool
+    stage: str
+    target: str
+    uid: int
+
+
+class Exit(enum.IntEnum):
+    """The child's exit codes."""
+
+    OK = 0
+    FAILED = 1
+    UNREACHABLE = 3
+    NO_SPACE = 4

@@ -1,0 +1,61 @@
+"""The directories in which this host has unpacked artifacts and large code.
+
+    blobs/UID-DIGEST-NAME/files/    one blob of the program NAME, for the user UID
+    blobs/.ANYTHING/                one that is being written or deleted
+
+They are beside the environments. Only the user can enter the outer directory. The files of an
+artifact belong to the worker, so the user cannot change them. A directory gets its name and its
+owner once it is verified and synced, and the worker never writes into it again.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+BLOBS: Final = "blobs"
+FILES: Final = "files"
+
+_NAME: Final = re.compile(r"(\d+)-([0-9a-f]{64})-(.+)")
+
+
+class BlobDirectory(msgspec.Struct, frozen=True):
+    """One blob of the program `owner`, for one user. `root`: the directory of the environments."""
+
+    root: Path
+    uid: int
+    digest: str
+    owner: str
+
+    @property
+    def path(self) -> Path:
+        return self.root / BLOBS / f"{self.uid}-{self.digest}-{self.owner}"
+
+    @property
+    def files(self) -> Path:
+        return self.path / FILES
+
+    def new_stage(self) -> Path:
+        """An unused path, for the time in which it is incomplete."""
+        return self.root / BLOBS / f".{os.urandom(8).hex()}"
+
+
+def _names(root: Path, pattern: str) -> list[str]:
+    """Unlike `Path.glob`, this never fails. A bad disk must fail the fetches, not the worker."""
+    return sorted(glob.glob(pattern, root_dir=root / BLOBS))  # noqa: PTH207
+
+
+def stages(root: Path) -> list[Path]:
+    """All incomplete directories. Blocks."""
+    return [root / BLOBS / name for name in _names(root, ".*")]
+
+
+def listed(root: Path) -> list[BlobDirectory]:
+    """All complete directories. Blocks."""
+    names = (_NAME.fullmatch(name) for name in _names(root, "*"))
+    return [BlobDirectory(root, int(name[1]), name[2], name[3]) for name in names if name]

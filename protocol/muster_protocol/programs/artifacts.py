@@ -1,0 +1,64 @@
+"""The large files of a program: its artifacts, and code that does not fit the store.
+
+Each is a durable blob that the program owns. A task names it by its digest, so it belongs to the
+version, and a rollback needs nothing else. An artifact is a tar archive; code and locks are the
+same zip files as in the store. Each host that may run the program unpacks them ahead of time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from muster_protocol.errors import UsageError
+from muster_protocol.programs.records import Artifact, Program, Task
+
+ARTIFACTS_MAX: Final = 32
+"""Of one program. One transaction has a condition for each."""
+
+CODE_BYTES_MAX: Final = 200 * 2**20
+"""The files of a program's code, or of its lock. The client packs them in memory."""
+
+STORED_CODE_BYTES_MAX: Final = 20_000_000
+"""The same for a zip file in the store. An agent unpacks that into a directory in memory."""
+
+
+def variable_of(name: str) -> str:
+    """The environment variable with the path of an artifact."""
+    return f"MUSTER_ARTIFACT_{name.upper().replace('-', '_')}"
+
+
+def all_artifacts(task: Task) -> dict[str, Artifact]:
+    """A program's artifacts by name. Those of a member are named MEMBER/NAME."""
+    found = dict(task.artifacts)
+    if any(member.artifacts for member in task.members):
+        for owner, member in zip(task.member_names, task.members, strict=True):
+            found |= {f"{owner}/{name}": each for name, each in member.artifacts.items()}
+    return found
+
+
+def named_digests(task: Task) -> dict[str, str]:
+    """The digests of all that may be a blob, each with its name in messages."""
+    names = {task.deps.project: "its code", task.deps.lock: "its lock"} if task.deps else {}
+    if task.agent is not None:
+        names[task.agent.digest] = "its code"
+    names |= {each.digest: f"the artifact {name}" for name, each in all_artifacts(task).items()}
+    return {digest: name for digest, name in names.items() if digest}
+
+
+def needs_preparation(task: Task) -> bool:
+    """Whether a host has to fetch or install something before it can run this."""
+    return task.deps is not None or bool(task.blobs)
+
+
+def blobs_of(task: Task, retained: Iterable[Program]) -> dict[str, int]:
+    """`Task.blobs` for a declaration. One from `muster export` names the blobs of a retained
+    version only by their digests. Errors: UsageError."""
+    sizes = dict(task.blobs)
+    for program in retained:
+        sizes |= program.task.blobs
+    for name, artifact in all_artifacts(task).items():
+        if artifact.digest not in sizes:
+            reason = f"this program has no stored artifact {artifact.digest[:12]}"
+            raise UsageError(f"{reason}: name the files of {name} as `artifact`")
+    return {digest: sizes[digest] for digest in sorted(named_digests(task)) if digest in sizes}
