@@ -57,6 +57,7 @@ nav:
       - GPUs: docs/programs/gpus.md
       - Jobs: docs/programs/jobs.md
       - Containers: docs/programs/containers.md
+      - Artifacts: docs/programs/artifacts.md
       - Groups: docs/programs/groups.md
       - Exec: docs/programs/exec.md
       - Compose files: docs/programs/compose-files.md

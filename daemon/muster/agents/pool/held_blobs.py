@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import trio
-from muster_protocol.blobs.messages import BlobRef
 
 from muster.base.world import Clock
 from muster.client._blobs import Blobs, Hold
+from muster_protocol.blobs.messages import BlobRef
 from muster_protocol.errors import MusterError, UsageError
 
 POLL_INTERVAL_S: Final = 2.0

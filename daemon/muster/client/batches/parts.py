@@ -11,9 +11,8 @@ from collections.abc import Sequence
 from typing import Final
 from weakref import WeakValueDictionary
 
-from muster_protocol.blobs.layout import Buffer
-
 from muster_protocol.agents.batches import HEAD_BYTES_MAX, REF_BYTES
+from muster_protocol.blobs.layout import Buffer
 
 SAMPLE_BYTES: Final = 4_096
 """So many bytes find the candidate for a full comparison, which is faster than any hash."""

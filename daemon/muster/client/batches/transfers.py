@@ -13,14 +13,13 @@ from collections.abc import Callable, Collection
 from typing import Final, TypeVar
 from weakref import WeakKeyDictionary
 
-from muster_protocol.blobs.layout import Buffer
-from muster_protocol.blobs.messages import BlobRef
-
 from muster.client._blob_channel import BlobMissing, ChannelBroken, NoSpace
 from muster.client._blobs import Hold
 from muster.client.batches.link import Link, is_passing
 from muster.client.batches.parts import Part
 from muster_protocol.agents.batches import BLOB_LEASE_S, check_owner
+from muster_protocol.blobs.layout import Buffer
+from muster_protocol.blobs.messages import BlobRef
 from muster_protocol.errors import MusterError
 
 T = TypeVar("T")
