@@ -105,7 +105,7 @@ def nodes(tmp_path_factory):
     project = str(tmp_path_factory.mktemp("project"))
     directory = tmp_path_factory.mktemp("pool")
     with LocalCluster(directory, 3, network=fresh_network(), has_api=True) as cluster:
-        options = "--name pool --processes 1 --on n2,n3 --may use:nothing"
+        options = "--name pool --processes 1 --on n2,n3 --may use:nothing --stop-after 60s"
         muster(with_workers(cluster), "run", "--pool", project, *options.split())
         yield cluster.nodes
 
@@ -153,6 +153,7 @@ def test_a_put_value_reaches_each_host_once_and_goes_with_its_handle(nodes, pool
         assert [*changed] == [1, 1]
     assert max(written(nodes) - before) < 30 * MB
     assert transient_bytes(*nodes) in (40 * MB, 60 * MB)
+    pool.submit(lambda cycle: cycle.append(cycle), [handle]).result()
     del handle
     wait_until_empty(nodes)
 
@@ -186,6 +187,29 @@ def test_a_long_map_reads_its_inputs_as_its_results_are_read(pool, monkeypatch):
     assert [next(results)[0] for _ in range(20)] == [*range(20, 40)]
     with pytest.raises(LookupError, match="the last input"):
         next(results)
+
+
+def test_an_error_in_the_block_ends_an_endless_map(pool, monkeypatch):
+    monkeypatch.setattr(flow, "HELD_BYTES_MAX", MB)
+    results = pool.map(len, iter(lambda: os.urandom(MB), None))
+    with pytest.raises(LookupError), pool:
+        raise LookupError
+    with pytest.raises(CancelledError):
+        list(results)
+
+
+def test_a_pool_that_stops_delivers_the_result_of_its_last_call(nodes, pool, tmp_path):
+    gate = gated(tmp_path)
+    future = pool.submit(lambda: gate() and bytes(50 * MB))
+    pid_at(tmp_path)
+    with nodes[0].client(IN_TIME_S) as client:
+        client.programs.stop("pool")
+    try:
+        wait_for(lambda: "stop" in muster(nodes[0], "ps"), IN_TIME_S, "it does not stop")
+        (tmp_path / "open").touch()
+        assert len(future.result(IN_TIME_S)) == 50 * MB
+    finally:
+        muster(nodes[0], "start", "pool")
 
 
 def test_cancel_all_frees_the_pool_and_spares_other_executors(nodes, pool, tmp_path):

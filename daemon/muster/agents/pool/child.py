@@ -7,10 +7,13 @@ reason why a blob is lost. Large values go straight to the blob server, and the 
 
 from __future__ import annotations
 
+import gc
 import os
+import select
 import socket
 import sys
 import time
+import weakref
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -38,6 +41,13 @@ LENGTH_BYTES: Final = 4
 NICENESS: Final = 5
 """A pool fills all cores, and its leases must still be renewed in time."""
 
+MAPPINGS_MAX: Final = 128
+"""Each takes a descriptor. If the functions keep so many inputs, further small ones are copied."""
+
+IDLE_AFTER_S: Final = 1.0
+GARBAGE_BYTES_MAX: Final = 256 * 1024 * 1024
+"""A garbage collection may take 0.1 s. So a busy process waits until it can free this much."""
+
 
 class BlobRequest(msgspec.Struct, frozen=True):
     """Asks the parent to hold this blob, if any. It replies with the path and the token for the
@@ -59,9 +69,12 @@ class _Parent:
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
         self._incoming = connection.makefile("rb")
+        self._poll = select.poll()
+        self._poll.register(connection, select.POLLIN)
         self._owner = queue_name(os.environ[NAME_VARIABLE])
         self._blobs = Blobs()
         self._retries = Retries()
+        self._mappings = weakref.WeakKeyDictionary[object, BlobRef]()
         self.held = set[BlobRef]()
         """The inputs that the parent holds for this chunk."""
 
@@ -75,7 +88,19 @@ class _Parent:
 
     def read(self, ref: BlobRef) -> Buffer:
         check_owner(ref, self._owner)
-        return self._transfer(lambda: self._blobs.get(ref), ref.size, ref)
+        map_small = len(self._mappings) < MAPPINGS_MAX
+        view = self._transfer(lambda: self._blobs.get(ref, map_small=map_small), ref.size, ref)
+        if not isinstance(view.obj, bytearray):
+            self._mappings[view.obj] = ref
+        return view
+
+    def collect_garbage(self) -> None:
+        """An input in a reference cycle would keep its file for as long as this process idles."""
+        if self._mappings:
+            size = sum(ref.size for ref in {*self._mappings.values()})
+            is_due = size > GARBAGE_BYTES_MAX or len(self._mappings) >= MAPPINGS_MAX
+            if is_due or not self._poll.poll(1000 * IDLE_AFTER_S):
+                gc.collect()
 
     def write(self, content: Buffer) -> BlobRef:
         hold = self._transfer(lambda: self._blobs.put(self._owner, [content]), len(content))
@@ -133,3 +158,4 @@ def main() -> None:
                 parent.send(f"on {node}: {lost}")
             else:
                 parent.send(time.monotonic() - began_at)
+            parent.collect_garbage()

@@ -85,6 +85,7 @@ class Pool(ServiceAgent):
                 for _ in range(processes):
                     runner = Runner(nursery, self._directory, environ, blobs)
                     consumers.start_soon(self._consume, runner)
+            await blobs.wait_until_fetched(self._clock)
             self._is_drained.set()
 
     async def drain(self) -> None:

@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import trio
-from muster_protocol.blobs.messages import BlobRef
 
 from muster.base.world import Clock
 from muster.client._blobs import Blobs, Hold
+from muster_protocol.blobs.messages import BlobRef
 from muster_protocol.errors import MusterError, UsageError
 
 POLL_INTERVAL_S: Final = 2.0
@@ -19,6 +19,9 @@ POLL_INTERVAL_S: Final = 2.0
 
 POLL_INTERVAL_MIN_S: Final = 0.1
 """The same while new blobs arrive."""
+
+FETCH_TIMEOUT_S: Final = 30.0
+"""How long a host that stops waits for executors: 2 GiB take 20 s on a gigabit network."""
 
 
 class HeldBlobs:
@@ -40,6 +43,13 @@ class HeldBlobs:
                 self._has_grown.set()
             self._holds[ref.id] = hold
             self._jobs[ref.id] = job, is_input
+
+    async def wait_until_fetched(self, clock: Clock) -> None:
+        """Results end with this process, and their calls would then run again."""
+        with clock.move_on_after(FETCH_TIMEOUT_S):
+            while not all(is_input for _, is_input in self._jobs.values()):
+                self._has_grown.set()
+                await clock.sleep(POLL_INTERVAL_MIN_S)
 
     async def release_unused(self, clock: Clock, call: Callable[..., Awaitable[Any]]) -> None:
         """Runs for ever. `call` calls the queue."""

@@ -1,9 +1,9 @@
 """The executor of a real pool.
 
 One thread uploads inputs and puts jobs, and another one waits for their results and downloads them.
-Both run only while calls are open.
-So an idle executor costs nothing, and the interpreter waits for open futures at its exit, as with
-the executors of the standard library. Each request is idempotent, and is retried without a limit.
+Both run only while calls are open. So an idle executor costs nothing, and the interpreter waits for
+open futures at its exit, as with the executors of the standard library. Each request is idempotent,
+and is retried without a limit.
 """
 
 from __future__ import annotations
@@ -141,6 +141,10 @@ class PoolExecutor(PicklingExecutor):
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         if isinstance(error, KeyboardInterrupt):  # it would reach local processes, too
             self._break(error)
+        if error is not None:  # or the rest of a long `map` would fill the memory
+            with self._changed:
+                for flow in self._flows:
+                    flow.finish(cancel=True)
         self.shutdown()
 
     @property

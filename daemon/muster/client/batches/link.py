@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import threading
+from collections.abc import Iterator
 from typing import Any, Final, Protocol
 
 from muster.client._blobs import Blobs
@@ -34,19 +37,37 @@ class ClientLink:
 
     def __init__(self, target: Target) -> None:
         self._client = BaseClient(target)
+        self._lock = threading.Lock()
+        self._requests = 0
+        """In flight. A client must not be closed while another thread takes a connection."""
         self.blobs = Blobs(target)
 
     def call(self, agent: str, action: str, timeout_s: float, **params: Any) -> Any:
-        return self._client.agent(agent).call(action, timeout_s=timeout_s, **params)
+        with self._in_use():
+            return self._client.agent(agent).call(action, timeout_s=timeout_s, **params)
 
     def check_runs(self, name: str) -> None:
-        for row in self._client.call("programs.list", name=name).programs:
+        with self._in_use():
+            rows = self._client.call("programs.list", name=name).programs
+        for row in rows:
             if row.program is not None and not row.program.is_wanted:
                 raise Conflict(f"{name} is stopped: muster start {name}")
 
     def close(self) -> None:
-        self._client.close()
+        with self._lock:
+            if not self._requests:
+                self._client.close()
         self.blobs.close()
+
+    @contextlib.contextmanager
+    def _in_use(self) -> Iterator[None]:
+        with self._lock:
+            self._requests += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._requests -= 1
 
 
 def is_passing(error: MusterError) -> bool:

@@ -17,6 +17,7 @@ from muster.agents.pool.queue import PoolQueue
 from muster.client.batches.backlog import LOSSES_MAX, Backlog, Call, Function, chunk_of
 from muster.client.batches.flow import HELD_BYTES_MAX, Flow
 from muster.client.batches.pickling import run_chunk, unpickled
+from muster.client.batches.transfers import Transfers
 from muster.testing import Cluster, simulate
 from muster.testing.executor import InlineExecutor, MemoryBlobs
 from muster_protocol.agents.batches import BLOB_LEASE_S, ChunkResult, Collected, Returned
@@ -87,6 +88,11 @@ def test_a_put_value_brings_no_bytecode_to_another_python():
     chunk = chunk_of(pool.calls, "", MemoryBlobs().write, takes_blobs=True)
     chunk = type(chunk)("", "3.99", chunk.functions, chunk.calls)
     assert isinstance(unpickled(next(run_chunk(chunk, "n1")))[1], muster.UsageError)
+
+
+def test_an_executor_reads_no_blob_of_another_owner():
+    with pytest.raises(muster.UsageError, match=r"not one of pool\.queue"):
+        Transfers(None, "pool.queue", "e").download(LONGEST_REF)
 
 
 def test_a_call_whose_data_is_always_lost_fails():
