@@ -141,13 +141,13 @@ class Blobs:
             connection.channel.send(Keep(ref))
             return Hold(connection, connection.channel.expect(Held))
 
-    def get(self, ref: BlobRef) -> memoryview:
+    def get(self, ref: BlobRef, *, map_small: bool = False) -> memoryview:
         """The content. The caller may change it, which nobody else sees. A mapped blob stays on
         this host for as long as any view of it does."""
         with self._connection() as connection:
             assert self.target is not None
             channel = connection.channel
-            as_file = ref.size >= MAPPED_BYTES_MIN and not self.target.is_remote
+            as_file = (map_small or ref.size >= MAPPED_BYTES_MIN) and not self.target.is_remote
             channel.send(Get(ref, as_file))
             if not as_file:
                 channel.expect(Ready)
