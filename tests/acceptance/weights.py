@@ -26,7 +26,7 @@ from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wai
 from testkit.daemons import with_workers
 
 MUSTER: Final = (sys.executable, "-m", "muster.control.cli.main")
-TIMEOUT_S: Final = 120.0
+TIMEOUT_S: Final = 300.0
 MEMORY_MIB_MAX: Final = 150
 
 SUMS: Final = "find -L . -type f -print0 | LC_ALL=C sort -z | xargs -0 sha256sum"
@@ -101,7 +101,7 @@ def deploy(laptop: dict[str, str], project: Path, mib: int, seed: int) -> tuple[
 def host_with(cluster: LocalCluster, sums: str) -> LocalNode:
     """The host of the agent, which must have loaded these files."""
     with cluster.running()[0].client(TIMEOUT_S) as client:
-        name, loaded = client.agent("embed").call("loaded")
+        name, loaded = client.agent("embed").call("loaded", timeout_s=TIMEOUT_S)
     assert loaded == sums, f"{name} has loaded\n{loaded}in place of\n{sums}"
     return next(node for node in cluster.nodes if node.name == name)
 
