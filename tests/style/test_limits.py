@@ -16,6 +16,7 @@ from muster.control.cli.parser import Parser
 from muster.runtime.queue import Queue
 from muster_protocol import limits
 from muster_protocol.membership.config import MembershipConfig
+from muster_protocol.programs import artifacts
 from muster_protocol.programs.records import DIRECTORIES_MAX, DataRules, Health, frozen_fraction_max
 from muster_protocol.store import leases, reserve
 
