@@ -23,6 +23,7 @@ import trio
 from muster.agents.handlers.calls import AgentHandlers
 from muster.agents.handlers.states import StateHandlers
 from muster.backups.handlers.backups import BackupHandlers
+from muster.blobs.handlers.durable import DurableHandlers
 from muster.context import ClusterIdentity
 from muster.control.requests import Caller, failure_of, handler_of
 from muster.scheduler.handlers.declarations import DeclarationHandlers
@@ -201,6 +202,7 @@ class ProgramsDaemon:
             DeclarationHandlers(self.node, audit),
             BackupHandlers(self.node, audit),
             DataHandlers(self.node, audit),
+            DurableHandlers(self.node, audit),
             AgentHandlers(self.node, audit),
             StateHandlers(self.node, audit),
         )

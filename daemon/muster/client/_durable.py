@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, Literal, Self, TypeVar
 
 from muster.client import errors
-from muster.client._blob_channel import PIECE_BYTES, BlobMissing, Channel, NoSpace
-from muster.client._blobs import BlobsUnavailable, open_channel
+from muster.client._blob_channel import PIECE_BYTES, BlobMissing, BlobsUnavailable, Channel, NoSpace
+from muster.client._blobs import open_channel
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.blobs.durable.messages import Download, Upload
 from muster_protocol.blobs.durable.records import ALL_OWNERS, BLOB_BYTES_MAX, BlobFile, Content

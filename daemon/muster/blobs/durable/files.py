@@ -17,13 +17,11 @@ from typing import Final
 
 from muster.base.atomic_files import sync_directory
 from muster.blobs.space import Space, write_all
+from muster.blobs.writeback import STEP_BYTES
 from muster.client._blob_channel import PIECE_BYTES, BlobMissing
 from muster_protocol.blobs.durable.copies import headroom
 from muster_protocol.blobs.durable.records import BlobFile, file_named
 from muster_protocol.blobs.layout import Buffer
-
-FLUSH_BYTES: Final = 8 * 2**20
-"""A sync of the journal may have to wait for so much: 80 ms on a disk that writes 100 MB/s."""
 
 DAMAGED: Final = "~damaged"
 
@@ -77,7 +75,7 @@ class BlobFiles:
             digest.update(piece)
             write_all(descriptor, piece)
             unflushed += len(piece)
-            if unflushed >= FLUSH_BYTES:
+            if unflushed >= STEP_BYTES:
                 os.fdatasync(descriptor)
                 unflushed = 0
         if digest.hexdigest() != file.sha256:
