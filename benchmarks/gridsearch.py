@@ -33,7 +33,7 @@ def read_cell(text: str) -> str:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--cells", nargs="+", type=read_cell, default=("24",))
+    parser.add_argument("--cells", nargs="+", type=read_cell, default=("14",))
     add_options(parser, list(SIDES), rounds=3, seconds=None)
     add_record_option(parser)
     arguments = parse(parser)

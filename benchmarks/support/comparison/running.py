@@ -90,7 +90,8 @@ def run(comparison: Comparison, arguments: argparse.Namespace) -> int:
         if arguments.inside is None:
             return _start_isolated(list(peers.values()))
         require_only_loopback()
-        with recording(comparison.name, arguments, round_s=arguments.seconds) as record:
+        round_s = arguments.seconds if arguments.is_timed else None
+        with recording(comparison.name, arguments, round_s=round_s) as record:
             _compare(comparison, peers, arguments, record)
     except MusterError as error:
         print(f"bench {comparison.name}: {error}", file=sys.stderr)
