@@ -77,16 +77,29 @@ os.kill(os.getpid(), 9)
 """
 
 AGENT = """
-import asyncio, signal, muster
+import asyncio, signal, msgspec, muster
 
-def doubled(data):
-    return data * 2
+class Base(msgspec.Struct, kw_only=True, tag=True):
+    notes: list[str] = []
+
+class Batch(Base):
+    data: bytes
+    parent: "Batch | None" = None
+
+    def __post_init__(self):
+        self.notes = self.notes or [Batch.__name__]
+
+def doubled(batch):
+    assert batch == Batch(batch.data) and msgspec.to_builtins(batch)["type"] == "Batch"
+    return Batch(batch.data * 2)
 
 class Trainer(muster.Agent):
     @muster.action
     async def train(self, name: str) -> int:
         with self.cluster.executor(name) as pool:
-            return len(await asyncio.wrap_future(pool.submit(doubled, bytes(10**6))))
+            batch = await asyncio.wrap_future(pool.submit(doubled, Batch(bytes(10**6))))
+        assert type(batch) is Batch
+        return len(batch.data)
 
     @muster.action(timeout_s=1, retries=0)
     async def hang(self) -> None:

@@ -25,6 +25,7 @@ from typing import Any, Final, ForwardRef, Protocol
 from weakref import WeakKeyDictionary
 
 import cloudpickle
+import msgspec
 
 from muster.base.introspection import annotations_of
 from muster.client._blobs import BlobsUnavailable
@@ -167,6 +168,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
             case type() as kind, (_, _, _, _, _, set_state):
                 self.classes.append(kind)
                 _IS_OURS.setdefault(kind, True)
+                if issubclass(kind, msgspec.Struct):
+                    reduced = _with_fields(kind, reduced)
                 return (*reduced[:-1], functools.partial(_fill_class, set_state))
         return reduced
 
@@ -196,6 +199,31 @@ def _stays_in_band(buffers: list[memoryview], buffer: pickle.PickleBuffer) -> bo
 def _kept_generator(data: bytes) -> object:
     """This process's copy of a generator. `data` ends with its id, which unpickling ignores."""
     return _loads(data)
+
+
+def _with_fields(kind: type[msgspec.Struct], reduced: tuple[Any, ...]) -> tuple[Any, ...]:
+    """cloudpickle makes an empty class and then sets its attributes, but a struct gets its fields
+    and options only when it is made."""
+    make, (meta, name, bases, namespace, *tracking), *rest = reduced
+    # `msgspec.structs.fields` would evaluate the annotations, whose names the pool lacks.
+    encoded = dict(zip(kind.__struct_fields__, kind.__struct_encode_fields__, strict=True))
+    defaults = dict(zip(reversed(encoded), reversed(kind.__struct_defaults__), strict=False))
+    fields = [each for each in annotations_of(kind) if each in encoded]
+    namespace = {**namespace, "__annotations__": dict.fromkeys(fields, object)}
+    for each in fields:
+        default: Any = defaults.get(each, msgspec.NODEFAULT)
+        is_factory = type(default).__module__ == "msgspec._core" and hasattr(default, "factory")
+        given = {"default_factory": default.factory} if is_factory else {"default": default}
+        namespace[each] = _Reduced(
+            functools.partial(msgspec.field, name=encoded[each], **given), ()
+        )
+    if "__post_init__" in vars(kind):  # the method itself may refer to the class
+        namespace["__post_init__"] = operator.methodcaller("__post_init__")
+    config = kind.__struct_config__
+    options = {key: getattr(config, key) for key in dir(config) if not key.startswith("_")}
+    options["kw_only"] = any(each not in kind.__match_args__ for each in fields)
+    arguments = functools.partial(meta, **options), name, bases, namespace, *tracking
+    return make, arguments, *rest
 
 
 def _fill_class(set_state: Callable[[type, object], object], kind: type, state: object) -> None:
