@@ -22,8 +22,7 @@ from typing import Any, Final
 
 import msgspec
 
-from muster.client._blob_channel import NoSpace
-from muster.client._blobs import BlobsUnavailable
+from muster.client._blob_channel import BlobsUnavailable, NoSpace
 from muster.client.batches.backlog import Backlog, Call, chunk_of
 from muster.client.batches.futures import PicklingExecutor, resolve
 from muster.client.batches.link import Link, is_passing

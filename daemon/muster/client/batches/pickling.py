@@ -28,7 +28,7 @@ import cloudpickle
 import msgspec
 
 from muster.base.introspection import annotations_of
-from muster.client._blobs import BlobsUnavailable
+from muster.client._blob_channel import BlobsUnavailable
 from muster.client.batches.generators import (
     GENERATORS_MAX,
     GeneratorIds,
