@@ -97,7 +97,7 @@ class _Parent:
     def collect_garbage(self) -> None:
         """An input in a reference cycle would keep its file for as long as this process idles."""
         if self._mappings:
-            size = sum(ref.size for ref in {*self._mappings.values()})
+            size = sum(ref.size for ref in dict.fromkeys(self._mappings.values()))
             is_due = size > GARBAGE_BYTES_MAX or len(self._mappings) >= MAPPINGS_MAX
             if is_due or not self._poll.poll(1000 * IDLE_AFTER_S):
                 gc.collect()
