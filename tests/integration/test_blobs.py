@@ -95,11 +95,14 @@ def test_an_id_gives_no_right_and_a_revoked_token_loses_its_blobs(nodes):
 
 
 HALF_A_PUT = """
-import sys, muster
+import os, sys, muster
 from muster.client._blobs import open_channel
 from muster_protocol.blobs.messages import Put, Ready
 blobs = muster.Client(sys.argv[1])._blobs
 hold = blobs.put("shop", [bytes(1000)])
+if not os.fork():
+    sys.stdin.read()
+    os._exit(0)
 channel = open_channel(blobs.target)
 channel.send(Put("shop", 5000))
 channel.expect(Ready)
@@ -107,12 +110,12 @@ input()
 """
 
 
-def test_a_killed_client_leaves_no_file(nodes):
+def test_a_killed_client_leaves_no_file_although_its_child_lives(nodes):
     command = [sys.executable, "-c", HALF_A_PUT, str(nodes[2].socket)]
     with subprocess.Popen(command, stdin=subprocess.PIPE) as client:
         wait_for(lambda: transient_bytes(nodes[2]) == 6000, IN_TIME_S, "nothing is reserved")
         client.kill()
-    wait_until_empty(nodes[2:])
+        wait_until_empty(nodes[2:])
 
 
 def test_a_killed_server_is_replaced(nodes):

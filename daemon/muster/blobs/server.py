@@ -1,6 +1,6 @@
 """The blob server: the process that stores and moves the bytes of blobs, beside musterd.
 
-It listens nowhere, and has no secret of the cluster. The daemon authenticates each client and each
+It listens nowhere, and needs no secret. The daemon authenticates each client and each
 peer, and hands their sockets over (`service`). The server ends when the daemon does.
 """
 

@@ -38,6 +38,9 @@ DIMENSIONS_MAX: Final = 64
 EMPTY_LISTS_MAX: Final = 65_536
 """An array of shape (10**9, 0) has no bytes, but would fill the memory as nested lists."""
 
+IN_PLACE_BYTES_MIN: Final = 16 * 1024**2
+"""A smaller array gets its own memory, so that it does not keep a large blob alive."""
+
 _SOURCES: Final = {"b": "b", "i": "iu", "u": "iu", "f": "iuf", "c": "iuf"}
 """For each `dtype.kind`, the kinds of plain values that it takes."""
 
@@ -117,7 +120,8 @@ def unpack(kind: Any, value: Any) -> Any:
         except msgspec.ValidationError as error:
             raise ValueError(f"Malformed array: {str(error).replace(' - at ', ' at ')}") from None
         flat = numpy.frombuffer(packed.data, numpy.dtype(packed.dtype).newbyteorder("<"))
-        value = flat.reshape(packed.shape).astype(packed.dtype, copy=packed.data.readonly)
+        is_copied = packed.data.readonly or flat.nbytes < IN_PLACE_BYTES_MIN
+        value = flat.reshape(packed.shape).astype(packed.dtype, copy=is_copied)
     elif not isinstance(value, numpy.ndarray):
         return _from_numbers(kind, value)
     if value.dtype.name not in _dtypes(kind):

@@ -87,7 +87,7 @@ class ChunkStore:
         self._progress = 0
         """As `CallOutcome.progress`."""
         self.size = 0
-        """The bytes that are held or reserved. A value counts as one chunk at least."""
+        """The bytes that are held or reserved. See `_weight`."""
 
     def __contains__(self, key: Key) -> bool:
         return key in self._held
@@ -106,7 +106,7 @@ class ChunkStore:
         """Make space for an argument, or keep it. Returns the agent's name, or a deferral."""
         if key in self._held:
             self._touch(self._held[key], now)
-        elif self._make_space(min(max(size, CHUNK_BYTES), self._bytes_max), now):
+        elif self._make_space(_weight(size), now):
             self._add(key, _Upload(size, now))
         else:
             return self._deferred()
@@ -129,11 +129,12 @@ class ChunkStore:
         self._touch(held, now)
         return held.data
 
-    def release(self, key: Key, *, now: float) -> None:
-        """The caller has its reply. That stays for a retry, as far as there is space."""
+    def release(self, key: Key) -> None:
+        """The caller has its reply. That stays for a retry, unless it exceeds its weight."""
         if isinstance(held := self._held.get(key), _Reply):
             held.is_fetched = True
-            self._make_space(0, now)
+            if held.size > LARGE_CALL_BYTES_MAX:
+                self._remove(key)
 
     def _touch(self, held: _Held, now: float) -> None:
         held.used_at = now
@@ -186,7 +187,7 @@ class ChunkStore:
         as_blob: bool = False,
     ) -> Ticket:
         """Hold an encoded reply for its download."""
-        self._make_space(len(data), now)
+        self._make_space(_weight(len(data)), now)
         self._add((agent, id_), _Reply(data, action, now, read_only=read_only))
         return Ticket(id_, len(data), b"") if as_blob else chunks.ticket_for(id_, data.plain())
 
@@ -227,15 +228,20 @@ class ChunkStore:
 
     def _add(self, key: tuple[str, str], held: _Held) -> None:
         self._held[key] = held
-        self.size += max(held.size, CHUNK_BYTES)
+        self.size += _weight(held.size)
 
     def _remove(self, key: tuple[str, str]) -> None:
-        self.size -= max(self._held.pop(key).size, CHUNK_BYTES)
+        self.size -= _weight(self._held.pop(key).size)
         self._progress += 1
 
     def _deferred(self) -> CallOutcome:
         reason = "the agent's process holds too many large arguments and answers"
         return CallOutcome(self._progress, "busy", reason, is_forgotten=True)
+
+
+def _weight(size: int) -> int:
+    """What a value counts as. With its full size, one abandoned reply could hold up all callers."""
+    return min(max(size, CHUNK_BYTES), LARGE_CALL_BYTES_MAX)
 
 
 def missing(facts: Missing) -> CallOutcome:

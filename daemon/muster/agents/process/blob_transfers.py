@@ -71,7 +71,7 @@ class BlobTransfers:
         now = self._clock.now()
         if call.action == chunks.RELEASE:
             self._shared.pop(key, None)
-            self._store.release(key, now=now)
+            self._store.release(key)
             return CallOutcome()
         if call.action == chunks.SHARE:
             _check_owner(transfer.owner, call.agent)

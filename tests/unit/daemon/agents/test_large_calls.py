@@ -228,3 +228,11 @@ def test_a_stalled_upload_gives_way_and_an_unfetched_reply_holds_up_only_its_act
     store.keep("a", "large", "3" * 32, Payload(DATA), now=STALLED_S)
     assert store.deferral("large", now=STALLED_S).progress is not None
     assert store.deferral("small", now=STALLED_S) is None
+
+
+def test_one_abandoned_reply_of_any_size_holds_up_no_caller():
+    store = ChunkStore()
+    store.keep("a", "large", "1" * 32, Payload(b"", [DATA] * 1000), now=0.0, as_blob=True)
+    assert store.deferral("large", now=1.0) is None
+    store.release(("a", "1" * 32))
+    assert store.size == 0

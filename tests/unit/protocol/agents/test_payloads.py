@@ -10,6 +10,7 @@ import pytest
 from numpy.typing import NDArray
 
 from muster_protocol.agents import payloads, values
+from muster_protocol.agents.arrays import IN_PLACE_BYTES_MIN
 from muster_protocol.agents.payloads import DETACHED_BYTES_MIN, Payload
 from muster_protocol.errors import RemoteError
 
@@ -42,10 +43,12 @@ def test_blobs_and_chunks_carry_the_plain_value(seed):
 
 
 def test_a_typed_array_uses_the_blob_in_place_and_an_untyped_one_has_bytes():
-    blob = as_blob(payloads.encoded({"odd": LARGE.view("uint8")[1:], "x": LARGE}, "it"))
+    sent = np.arange(IN_PLACE_BYTES_MIN // 8)
+    blob = as_blob(payloads.encoded({"odd": LARGE.view("uint8")[1:], "x": sent}, "it"))
     kind = dict[str, NDArray]
-    array = values.convert(Payload.of_blob(blob).decoded(kind), kind)["x"]
-    assert np.array_equal(array, LARGE)
+    small, array = values.convert(Payload.of_blob(blob).decoded(kind), kind).values()
+    assert small.flags.owndata
+    assert np.array_equal(array, sent)
     assert np.shares_memory(array, np.frombuffer(blob, "uint8"))
     assert (array.flags.writeable, array.flags.aligned) == (True, True)
     assert type(Payload.of_blob(blob).decoded(dict[str, Any])["x"]["data"]) is bytes
