@@ -12,9 +12,9 @@ joblib has no entry points for backends, so importing this module registers it.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 import joblib
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
@@ -43,7 +43,9 @@ class _PoolBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
             raise UsageError(
                 'the backend "muster" needs pool="NAME", or pool=cluster.executor(...)'
             )
-        self._executor = pool._sibling()  # joblib must cancel only its own calls
+        self._pool = pool
+        self._executors = WeakKeyDictionary[Any, PicklingExecutor]()
+        """One for each `Parallel`: they share this backend, but fail separately."""
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:
@@ -51,20 +53,22 @@ class _PoolBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         if n_jobs is not None and n_jobs > 0:
             return n_jobs
         # With 1, joblib would run the calls in this process.
-        return max(2, self._executor._max_workers + 1 + (n_jobs or -1))
+        return max(2, self._pool._max_workers + 1 + (n_jobs or -1))
 
     def configure(self, n_jobs: int | None = -1, parallel: object = None, **_options: Any) -> int:
         self.parallel = parallel
         count = self.effective_n_jobs(n_jobs)
-        self._executor._jobs_max = None if n_jobs in (None, -1) else count
+        executor = self._executors[parallel] = self._pool._sibling()
+        executor._jobs_max = None if n_jobs in (None, -1) else count
         return count
 
-    def submit(self, func: Any, callback: Callable[[Future[Any]], object]) -> Future[Any]:
+    def submit(self, func: Any, callback: Any) -> Future[Any]:
         """`func`: a batch. joblib expects each error in the callback, and else waits for ever."""
         try:
-            self._share_arguments(func)
-            batch = self._executor._prepared(func, calls_max=1)
-            future = self._executor._submit(batch, (), {})
+            executor = self._executors[callback.parallel]
+            self._share_arguments(func, executor)
+            batch = executor._prepared(func, calls_max=1)
+            future = executor._submit(batch, (), {})
         except Exception as error:  # noqa: BLE001 (the user's classes; the future gets it)
             future = Future[Any]()
             future.set_exception(error)
@@ -77,19 +81,21 @@ class _PoolBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         return out.result()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:  # noqa: ARG002 (it stays ready)
-        self._executor.cancel_all()
+        for parallel, executor in [*self._executors.items()]:
+            if parallel._aborting:
+                executor.cancel_all()
 
     def terminate(self) -> None:
         self.reset_batch_stats()
 
-    def _share_arguments(self, batch: Any) -> None:
+    def _share_arguments(self, batch: Any, executor: PicklingExecutor) -> None:
         """Pickle each long argument on its own, so that the executor recognises it in the next
         batch. By itself, it recognises only the memory of contiguous arrays."""
         handles: dict[int, object] = {}
 
         def shared(value: object) -> object:
             if id(value) not in handles:
-                handles[id(value)] = self._executor.put(value) if _is_long(value) else value
+                handles[id(value)] = executor.put(value) if _is_long(value) else value
             return handles[id(value)]
 
         batch.items = [

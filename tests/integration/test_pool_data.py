@@ -27,8 +27,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("pool-data")]
 MB = 10**6
 
 LIBRARIES = """
-import os
-import dask, dask.array, joblib, numpy as np, pandas as pd, pytest
+import os, time
+import dask, dask.array, dask.bag, joblib, numpy as np, pandas as pd, pytest
 from sklearn.datasets import load_iris
 from sklearn.ensemble import RandomForestClassifier
 from sklearn.model_selection import GridSearchCV
@@ -45,6 +45,11 @@ a = dask.array.from_array(X, chunks=(5_000, 100))
 assert np.isclose((a - a.mean()).std().compute(scheduler=pool), X.std())
 with dask.config.set(num_workers=1):
     assert dask.base.get_scheduler(scheduler=pool).args[1] == 2
+bag = dask.bag.range(20, npartitions=2)
+with pytest.raises(muster.UsageError, match="shuffle.method"):
+    bag.groupby(bool).compute(scheduler=pool)
+with dask.config.set({"dataframe.shuffle.method": "tasks"}):
+    assert len(dict(bag.groupby(bool).compute(scheduler=pool))[True]) == 19
 
 def scores():
     search = GridSearchCV(GaussianNB(), {"var_smoothing": [1e-9, 1, 9]}, cv=2)
@@ -52,10 +57,12 @@ def scores():
 
 expected = scores()
 with joblib.parallel_config(backend="muster", pool="pool"):
+    other = joblib.Parallel(return_as="generator")(map(joblib.delayed(time.sleep), [0.1] * 40))
     with pytest.raises(ZeroDivisionError):
         joblib.Parallel()(joblib.delayed(divmod)(1, n - 9) for n in range(99))
     with pytest.raises(TypeError, match="cannot pickle"):
         joblib.Parallel()(map(joblib.delayed(id), [*range(99), (n for n in "")]))
+    assert len([*other]) == 40
     assert scores() == expected
     assert joblib.Parallel()([joblib.delayed(os.getenv)("MUSTER_POOL")]) == ["pool"]
 """

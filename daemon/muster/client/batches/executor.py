@@ -159,7 +159,11 @@ class PoolExecutor(PicklingExecutor):
         return self._backlog.processes
 
     def _sibling(self) -> PoolExecutor:
-        return type(self)(self._link, self._name, self._main)
+        self.connect()
+        other = type(self)(self._link, self._name, self._main)
+        other._code, other._project = self._code, self._project  # so it need not connect
+        other._receive(Collected(processes=self._backlog.processes, has_blobs=self._has_blobs))
+        return other
 
     def _ask_size(self) -> int:
         reply = self._link.call(self._queue, "collect", CALL_S, executor="nobody", fetched=[])

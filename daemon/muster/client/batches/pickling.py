@@ -62,6 +62,11 @@ NO_BYTECODE: Final = (
     "main script cannot travel: move them to a module of the pool"
 )
 
+NO_DISK_SHUFFLE: Final = (
+    "Dask would shuffle through one host's disk, and lose the rows of the others: call "
+    'dask.config.set({"dataframe.shuffle.method": "tasks"}) before you build the graph'
+)
+
 PROTOCOL: Final = 5
 """Of pickle. Each supported version of Python reads it."""
 
@@ -149,12 +154,19 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
             self.codes.append(value.__code__)
         elif isinstance(value, self._generator_classes):
             return self._reduce_generator(value)
+        elif type(value).__module__ == "partd.file":
+            raise UsageError(NO_DISK_SHUFFLE)
+        elif type(value) is getattr(sys.modules.get("numpy"), "memmap", None):
+            return _reduce_memmap(value)
         if isinstance(value, CodeType):
             if self._python != PYTHON:
                 raise UsageError(NO_BYTECODE)
             return marshal.loads, (marshal.dumps(value),)
         if isinstance(value, ForwardRef):  # from Python 3.14 on, it holds all globals of its module
             return ForwardRef, (value.__forward_arg__,)
+        return self._reduce_definition(value)
+
+    def _reduce_definition(self, value: object) -> Any:
         try:
             reduced = super().reducer_override(value)
         except NameError:  # cloudpickle has evaluated an annotation that only type checkers know
@@ -199,6 +211,14 @@ def _stays_in_band(buffers: list[memoryview], buffer: pickle.PickleBuffer) -> bo
 def _kept_generator(data: bytes) -> object:
     """This process's copy of a generator. `data` ends with its id, which unpickling ignores."""
     return _loads(data)
+
+
+def _reduce_memmap(array: Any) -> Any:
+    """Writes to a copy would not reach the file, so they must fail."""
+    if array.mode not in ("r+", "w+"):
+        return NotImplemented
+    numpy = sys.modules["numpy"]
+    return numpy.broadcast_to, (numpy.asarray(array), array.shape)  # a read-only view
 
 
 def _with_fields(kind: type[msgspec.Struct], reduced: tuple[Any, ...]) -> tuple[Any, ...]:

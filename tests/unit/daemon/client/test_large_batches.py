@@ -95,6 +95,12 @@ def test_an_executor_reads_no_blob_of_another_owner():
         Transfers(None, "pool.queue", "e").download(LONGEST_REF)
 
 
+def test_a_write_to_a_memmap_fails_instead_of_getting_lost(tmp_path):
+    output = np.memmap(tmp_path / "output", mode="w+", shape=9)
+    assert InlineExecutor().submit(np.sum, output).result() == 0
+    assert "read-only" in str(InlineExecutor().submit(np.copyto, output[::2], 1).exception())
+
+
 def test_a_call_whose_data_is_always_lost_fails():
     backlog = Backlog("e")
     backlog.waiting.append(Call(Future(), Function("f", b""), b""))
