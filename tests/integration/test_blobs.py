@@ -118,6 +118,19 @@ def test_a_killed_client_leaves_no_file_although_its_child_lives(nodes):
         wait_until_empty(nodes[2:])
 
 
+KEEPS_ALL = """
+import resource, sys, muster
+resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
+blobs = muster.Client(sys.argv[1])._blobs
+hold = blobs.put("shop", [b"tea"])
+print(b"".join([blobs.get(hold.ref, map_small=True) for _ in range(200)]).count(b"tea"))
+"""
+
+
+def test_a_client_keeps_more_values_than_it_may_open_files(nodes):
+    assert subprocess.check_output([sys.executable, "-c", KEEPS_ALL, nodes[2].socket]) == b"200\n"
+
+
 def test_a_killed_server_is_replaced(nodes):
     source, other = (node.client()._blobs for node in nodes[:2])
     lost = source.put("shop", [b"tea"])

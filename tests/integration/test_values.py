@@ -118,6 +118,16 @@ def check_earlier_release(node, directory):
     muster(node, "run", str(file), "--on", "n1", "--env", f"PYTHONPATH={earlier['PYTHONPATH']}")
     with node.client(IN_TIME_S) as client, pytest.raises(UsageError, match="an earlier release"):
         client.agent("old").call("add", data=ARRAY)
+    without_blobs = releases.environment(releases.unpack("9e03eb2e", directory / "chunks"))
+    path = f"PYTHONPATH={without_blobs['PYTHONPATH']}"
+    muster(
+        node, "run", str(directory / "model.py"), "--name", "chunked", "--on", "n1", "--env", path
+    )
+    with node.client(IN_TIME_S) as client:
+        assert client.agent("chunked").call("double", x=ARRAY)["data"] == (2 * ARRAY).tobytes()
+        with pytest.raises(UsageError, match="an earlier release"):
+            client.agent("chunked").call("double", x=np.tile(ARRAY, 20))
+    subprocess.run([sys.executable, "-c", script], env=os.environ | without_blobs, check=True)
 
 
 BLOBS = """

@@ -28,7 +28,8 @@ _WRITE_AND_WAIT: Final = 7
 def may_stay_dirty(size: int) -> bool:
     """Whether the host can take so many more dirty bytes before the kernel begins its writeback."""
     try:
-        pages = dict(line.split() for line in Path("/proc/vmstat").read_text().splitlines())
+        lines = Path("/proc/vmstat").read_text(encoding="ascii").splitlines()
+        pages = dict(line.split() for line in lines)
         dirty = int(pages["nr_dirty"]) * mmap.PAGESIZE
         threshold = int(pages["nr_dirty_background_threshold"]) * mmap.PAGESIZE
     except (OSError, KeyError):  # a sandbox hides these numbers

@@ -18,7 +18,13 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from muster.client import calls
-from muster.client._blob_channel import SILENCE_TIMEOUT_S, BlobsUnavailable, Channel, ChannelBroken
+from muster.client._blob_channel import (
+    SILENCE_TIMEOUT_S,
+    BlobMissing,
+    BlobsUnavailable,
+    Channel,
+    ChannelBroken,
+)
 from muster.client.errors import BadRequest, RequestError, error_of
 from muster.client.target import Target
 from muster_protocol.blobs.layout import Buffer
@@ -172,7 +178,11 @@ class Blobs:
             hold = Hold(connection, channel.expect(Held))
             descriptor = channel.receive_descriptor()
         try:
+            if descriptor > os.sysconf("SC_OPEN_MAX") // 2:  # all lower ones are in use
+                return _copy_of(descriptor, ref.size)
             mapping = mmap.mmap(descriptor, ref.size, access=mmap.ACCESS_COPY)
+        except OSError as error:
+            raise BlobMissing(f"the value cannot be mapped: {error}") from error
         finally:
             os.close(descriptor)
         weakref.finalize(mapping, hold.release).atexit = False
@@ -224,3 +234,8 @@ class Blobs:
             finally:
                 connection.in_use.release()
                 connection.send_releases()
+
+
+def _copy_of(descriptor: int, size: int) -> memoryview:
+    with mmap.mmap(descriptor, size, access=mmap.ACCESS_READ) as mapping:
+        return memoryview(bytearray(mapping))
