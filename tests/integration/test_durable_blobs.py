@@ -235,7 +235,7 @@ def test_an_upload_is_refused_at_once_if_too_few_disks_have_space(make_cluster):
         with pytest.raises(NoSpace, match=r"needs 20 MiB on 2 hosts, but n2 has [\d.]+ MiB"):
             blobs.upload("model", content_of([DATA]), lambda: pytest.fail("it was sent"))
         (cluster.nodes[2].directory / "state/filler").unlink()
-        with blobs_at(cluster.nodes[1]) as full, pytest.raises(NoSpace, match="20 MiB, and n2 has"):
-            upload(full, "model")
-        assert upload(blobs, "model")
+        with blobs_at(cluster.nodes[1]) as full:  # it passes the bytes on
+            assert upload(full, "model")
+        assert download(blobs, "model") == DATA
         assert [len(files_of("model", node)) for node in cluster.nodes] == [1, 0, 1]

@@ -103,7 +103,7 @@ class DurableBlobs:
                 fields = {"size": content.size, "lease": self.pin(owner)}
                 prepared = self._ask("blobs.prepare", owner, content.sha256, **fields)
                 if not prepared.nodes:
-                    self._send(prepared.file, chunks, progress)
+                    self._send(Upload(prepared.file, prepared.candidates), chunks, progress)
                     was_sent = True
                 self._replicate(prepared.file, progress)
             except _RETRIED:
@@ -126,11 +126,12 @@ class DurableBlobs:
                 failure = error
         raise failure
 
-    def _send(self, file: BlobFile, chunks: Chunks, progress: OnProgress) -> None:
+    def _send(self, request: Upload, chunks: Chunks, progress: OnProgress) -> None:
+        file = request.file
         digest = hashlib.sha256()
         done = 0
         with self._channel() as channel:
-            channel.send(Upload(file))
+            channel.send(request)
             channel.expect(Ready)
             for chunk in chunks():
                 digest.update(chunk)

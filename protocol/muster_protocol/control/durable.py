@@ -49,13 +49,15 @@ class PinItem(Result, frozen=True, kw_only=True):
 
 class CopiesResult(Result, frozen=True, kw_only=True):
     """The hosts with a copy. `is_complete`: they are enough for a version to refer to the blob.
-    `copied_bytes`: how far the slowest further copy is."""
+    `copied_bytes`: how far the slowest further copy is. `candidates`: the hosts that can take the
+    first copy, the best first."""
 
     schema: str = "muster.blob-copies/1"
     file: BlobFile
     nodes: list[NodeId]
     is_complete: bool = False
     copied_bytes: int = 0
+    candidates: tuple[NodeId, ...] = ()
 
 
 class BlobRow(Result, frozen=True, kw_only=True):

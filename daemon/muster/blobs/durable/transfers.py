@@ -25,12 +25,25 @@ class DurableTransfers:
         self._peers = peers
         self._files = BlobFiles(space.directory)
         self.of_clients: Requests = {Upload: self._upload, Download: self._download}
-        self.of_peers: Requests = {Download: self._send_copy}
+        self.of_peers: Requests = {Upload: self._store, Download: self._send_copy}
         self.of_daemon: Requests = {Replicate: self._replicate, Verify: self._verify}
 
     def _upload(self, session: Session, request: Upload) -> None:
         file = request.file
         session.check("deploy", file.owner)
+        if not request.candidates or self._start.node in request.candidates:
+            self._store(session, request)
+            return
+        # If either connection breaks, both end, and the client starts again.
+        with self._peers.connect(request.candidates[0]) as peer:
+            peer.send(request)
+            session.channel.send(peer.expect(Ready))
+            for piece in session.channel.receive_bytes(file.size):
+                peer.send_bytes(piece)
+            session.channel.send(peer.expect(Ready))
+
+    def _store(self, session: Session, request: Upload) -> None:
+        file = request.file
         with self._files.reserve(file, self._space) as descriptor:
             session.channel.send(Ready())
             pieces = session.channel.receive_bytes(file.size)

@@ -69,7 +69,8 @@ class DurableHandlers(Handlers[DurableHandlerContext]):
             raise UsageError(f"{file} has {file.size} bytes, not {params.size}")
         survey = await self._surveys.take()
         survey.check_capacity(file)
-        return d.CopiesResult(file=file, nodes=survey.copies(file))
+        candidates = tuple(survey.candidates(file))
+        return d.CopiesResult(file=file, nodes=survey.copies(file), candidates=candidates)
 
     async def blobs_replicate(self, params: d.BlobParams, _caller: Caller) -> d.CopiesResult:
         record, revision = await self._record(params)

@@ -133,7 +133,7 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
         if any(node in self.drained for node in copies):
             awaited = 0  # an operator waits for the drain
         targets: list[NodeId] = []
-        for node in self._candidates(file):
+        for node in self.candidates(file):
             counted = len(copies) if node in self.drained else staying
             if counted + awaited + len(targets) < self.wanted:
                 targets.append(node)
@@ -141,7 +141,7 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
 
     def check_capacity(self, file: BlobFile) -> None:
         """Errors: Refused if too few hosts can store this blob."""
-        possible = len(self.copies(file)) + len(self._candidates(file))
+        possible = len(self.copies(file)) + len(self.candidates(file))
         if possible >= self.required:
             return
         free = min((self._free(node, file) for node in self._lacking(file)), default=None)
@@ -159,7 +159,7 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
         excluded = (*self.copies(file), self.electorate.witness)
         return [node for node in self.reports if node not in excluded]
 
-    def _candidates(self, file: BlobFile) -> list[NodeId]:
+    def candidates(self, file: BlobFile) -> list[NodeId]:
         """The hosts that can take a copy, the best first. Voters are preferred, because
         maintenance stops only a minority of them. Rendezvous hashing spreads the blobs, and lets
         two nodes choose alike."""

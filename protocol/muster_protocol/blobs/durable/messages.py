@@ -13,9 +13,11 @@ from muster_protocol.types import HexId
 
 
 class Upload(Message, frozen=True):
-    """Store the first copy on this host."""
+    """Store the first copy on this host. If there are `candidates` and it is none of them, pass
+    the bytes on to the first."""
 
     file: BlobFile
+    candidates: tuple[HexId, ...] = ()
 
 
 class Download(Message, frozen=True):
