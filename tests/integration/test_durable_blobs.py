@@ -177,7 +177,7 @@ def test_an_upload_heals_a_blob_whose_copies_are_all_damaged(nodes):
 def test_a_drain_returns_when_other_hosts_have_the_copies(nodes):
     with blobs_at(nodes[0]) as blobs:
         upload(blobs, "drained")
-        muster(nodes[1], "drain", "n1")
+        assert "fewer" not in muster(nodes[1], "drain", "n1")
         assert len(files_of("drained", *nodes[1:])) == 2
         muster(nodes[1], "undrain", "n1")
 
@@ -239,3 +239,4 @@ def test_an_upload_is_refused_at_once_if_too_few_disks_have_space(make_cluster):
             assert upload(full, "model")
         assert download(blobs, "model") == DATA
         assert [len(files_of("model", node)) for node in cluster.nodes] == [1, 0, 1]
+        assert "fewer than 2 copies" in muster(cluster.nodes[0], "drain", "n1")

@@ -40,6 +40,11 @@ def until_blobs_copied(context: Context, host: str) -> None:
         if wanted > 1:
             raise waiting.NotDone(reason, hint)
         context.terminal.note(reason)
+    elif names := ", ".join(sorted({row.program for row in rows if len(row.hosts) <= wanted})):
+        context.terminal.note(
+            f"without {host}, the code or artifacts of {names} have fewer than {wanted} copies: "
+            "a lasting drain replaces them once another host runs and has the space"
+        )
 
 
 def _blobs_on(context: Context, host: str) -> tuple[list[BlobRow], int]:
