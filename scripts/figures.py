@@ -247,6 +247,27 @@ def rates(records: Records, *names: str, only: Sequence[str] = ()) -> str:
     return table("per second | muster | other system | muster ÷ other (range) | rounds", rows)
 
 
+def blobs(records: Records) -> str:
+    figures = records["blobs"].samples["echo"]["muster"]
+    rows = {
+        "seconds": "time of the call, s",
+        "growth_mib": "largest growth of a daemon, MiB",
+        "put_max_ms": "slowest write to the store, ms",
+    }
+    head = f"{records['blobs'].options['mib']:,} MiB there and back | median (range)"
+    return table(head, [[what, with_range(figures[name])] for name, what in rows.items()])
+
+
+def grid_search(records: Records) -> str:
+    rows = []
+    for case, sides in records["gridsearch"].samples.items():
+        ours, theirs = (
+            [ms / 1000 for ms in sides[side]["latency_ms"]] for side in ("muster", "joblib")
+        )
+        rows.append([case, number(median(ours)), number(median(theirs)), ratio(ours, theirs)])
+    return table("candidates | pool, s | joblib's default, s | pool ÷ joblib (range)", rows)
+
+
 def route_changes(records: Records) -> str:
     changes = records["routes"].samples["changes"]
     rows = ([change, *spread(got["seconds"])] for change, got in changes.items())
@@ -345,6 +366,8 @@ BLOCKS: Final[Mapping[str, Callable[[Records], str]]] = {
     "writes": lambda records: rates(records, "etcd"),
     "calls": lambda records: rates(records, "calls"),
     "arrays": lambda records: rates(records, "arrays"),
+    "blobs": blobs,
+    "gridsearch": grid_search,
     "jobs": lambda records: rates(records, "jobs"),
     "python": lambda records: rates(records, "calls", "arrays", "jobs"),
     "headlines": lambda records: rates(records, "etcd", "calls", "jobs", only=HEADLINES),

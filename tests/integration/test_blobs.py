@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import random
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -14,6 +16,7 @@ from msgspec.structs import replace
 
 from integration.conftest import fresh_network
 from muster import Client, Forbidden
+from muster.base.config.paths import tokens_socket
 from muster.client._blob_channel import PIECE_BYTES, BlobMissing
 from muster.client._blobs import MAPPED_BYTES_MIN
 from muster.node.commands.local_cluster import LocalCluster, wait_for
@@ -92,6 +95,31 @@ def test_an_id_gives_no_right_and_a_revoked_token_loses_its_blobs(nodes):
     with pytest.raises((Forbidden, BlobMissing)):
         blobs.get(own.ref)
     secret.release()
+
+
+ROUND_TRIP = """
+import muster, os
+blobs, data = muster.Client()._blobs, os.urandom(20_000_000)
+hold = blobs.put("shop", [data])
+print(blobs.get(hold.ref).tobytes() == data)
+"""
+
+
+@pytest.mark.root
+@pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("podman"), reason="needs root and Podman")
+def test_a_container_needs_only_the_socket_for_tokens(nodes, tmp_path):
+    trees = ("/usr", "/lib", "/lib64", sys.base_prefix, sys.prefix, str(Path(__file__).parents[2]))
+    (tmp_path / "root").mkdir()
+    command = [
+        *("podman", "--runtime=runc", "run", "--rm", "--network=none", "--cap-drop=all"),
+        *("--ulimit=nofile=1024:1024", "--ulimit=nproc=1024:1024"),
+        *(f"--volume={tree}:{tree}:ro" for tree in dict.fromkeys(trees) if os.path.exists(tree)),
+        f"--volume={tokens_socket(str(nodes[0].socket))}:/sock",
+        "--env=MUSTER_SOCKET=/sock",
+        f"--env=MUSTER_TOKEN={new_token(nodes[0], 'container', 'use', 'shop')}",
+        *("--rootfs", tmp_path / "root", sys.executable, "-c", ROUND_TRIP),
+    ]
+    assert subprocess.check_output(command) == b"True\n"
 
 
 HALF_A_PUT = """

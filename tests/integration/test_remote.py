@@ -209,6 +209,12 @@ def test_ssh_shares_one_login_and_leaves_a_frozen_host(cluster, sshd):
     refused = commandline.muster("status", "--socket", f"ssh://{first.name}:1")
     assert (refused.code, "Connection refused" in refused.stderr) == (3, True)
 
+    data = os.urandom(20_000_000)
+    with muster.Client(address) as sender, muster.Client(f"ssh://{second.name}") as reader:
+        hold = sender._blobs.put("shop", [data])
+        assert reader._blobs.get(hold.ref).tobytes() == data
+        hold.release()
+
     with muster.Client(f"{address},ssh://{second.name}") as client:
         used = next(node for node in cluster.nodes if node.name == client.call("whoami").node)
         used.signal(signal.SIGSTOP)

@@ -28,7 +28,7 @@ _WRITE_AND_WAIT: Final = 7
 def may_stay_dirty(size: int) -> bool:
     """Whether the host can take so many more dirty bytes before the kernel begins its writeback."""
     try:
-        lines = Path("/proc/vmstat").read_text(encoding="ascii").splitlines()
+        lines = Path("/proc/vmstat").read_text(encoding="ascii").strip().split("\n")
         pages = dict(line.split() for line in lines)
         dirty = int(pages["nr_dirty"]) * mmap.PAGESIZE
         threshold = int(pages["nr_dirty_background_threshold"]) * mmap.PAGESIZE

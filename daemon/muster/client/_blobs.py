@@ -178,7 +178,7 @@ class Blobs:
             hold = Hold(connection, channel.expect(Held))
             descriptor = channel.receive_descriptor()
         try:
-            if descriptor > os.sysconf("SC_OPEN_MAX") // 2:  # all lower ones are in use
+            if _are_descriptors_short(descriptor):
                 return _copy_of(descriptor, ref.size)
             mapping = mmap.mmap(descriptor, ref.size, access=mmap.ACCESS_COPY)
         except OSError as error:
@@ -234,6 +234,12 @@ class Blobs:
             finally:
                 connection.in_use.release()
                 connection.send_releases()
+
+
+def _are_descriptors_short(descriptor: int) -> bool:
+    """Whether half of them are in use. A new one gets the lowest free number."""
+    os.close(lowest_free := os.dup(descriptor))
+    return lowest_free > os.sysconf("SC_OPEN_MAX") // 2
 
 
 def _copy_of(descriptor: int, size: int) -> memoryview:
