@@ -94,7 +94,7 @@ nav:
       - Examples: examples/README.md
       - Web shop: examples/webshop/README.md
       - Chat: examples/chat/README.md
-      - examples/dask-cluster/README.md
+      - Dask: examples/dask-cluster/README.md
   - Operate:
       - Install: docs/operating/install.md
       - Ansible: docs/operating/ansible.md
