@@ -55,9 +55,10 @@ class Uploads:
     def artifacts(self, args: argparse.Namespace) -> dict[str, Artifact]:
         """The artifacts of a program or a member. This reads all files. Errors: UsageError."""
         stored = getattr(args, "stored_artifact", ())
-        if reason := why_no_names([name for name, _ in (*args.artifact, *stored)]):
+        paths = dict(args.artifact)  # the parser has warned of a repeated name
+        if reason := why_no_names([*paths, *dict(stored)]):
             raise UsageError(reason)
-        found = {name: self._read(name, path) for name, path in args.artifact}
+        found = {name: self._read(name, path) for name, path in paths.items()}
         return found | dict(stored)
 
     def _read(self, name: str, path: str) -> Artifact:

@@ -85,6 +85,8 @@ class Fetches:
         self._logger = logger
         self._fetches: dict[BlobDirectory, _Fetch] = {}
         self._in_use: list[BlobDirectory] = []
+        self._found_at: dict[BlobDirectory, float] = {}
+        """When a check has last needed each complete directory."""
         self._limiter = trio.CapacityLimiter(FETCHES_MAX)
         self._directories = trio.Lock()
         """Held to look for a directory, and to take one away."""
@@ -117,6 +119,8 @@ class Fetches:
                         fetch = self._start(directory, version, task)
                     fetch.checked = self._clock.now()
                     missing.append((fetch, what))
+                else:
+                    self._found_at[directory] = self._clock.now()
         with self._clock.move_on_after(REPLY_TIMEOUT_S):
             for fetch, _ in missing:
                 await fetch.is_done.wait()
@@ -185,7 +189,7 @@ class Fetches:
             await self._remove(directory.path)  # somebody may have deleted only its files
             while code := await self._attempt(fetch, order):
                 await self._remove(Path(order.stage))
-                if code == Exit.NO_SPACE and await self._evict(order.owner, task):
+                if code == Exit.NO_SPACE and await self._evict(order, task):
                     continue
                 self._logger.warning("files.not-fetched", name=order.owner, why=fetch.step)
                 if code != Exit.UNREACHABLE or waited_s >= GRACE_S:
@@ -229,12 +233,21 @@ class Fetches:
             if not await self._has_blob(directory.owner, directory.digest):
                 await self._delete(directory)
 
-    async def _evict(self, name: str, task: Task) -> bool:
-        """Delete a directory that only another version of a program needs. False if it has none."""
-        for directory in await self._unused():
-            if directory.owner == name and directory.digest not in task.blobs:
-                return await self._delete(directory)
-        return False
+    async def _evict(self, order: Order, task: Task) -> bool:
+        """Delete a directory that only another version of this program needs, unless even all of
+        them are too small. The version that serves elsewhere was checked last, so it goes last."""
+        own = (each for each in await self._unused() if each.owner == order.owner)
+        idle = [each for each in own if each.digest not in task.blobs]
+        try:
+            if (
+                not idle
+                or await trio.to_thread.run_sync(blob_files.space_without, idle) < order.size
+            ):
+                return False
+        except OSError as error:
+            self._logger.warning("files.not-deleted", why=str(error))
+            return False
+        return await self._delete(min(idle, key=lambda each: self._found_at.get(each, 0.0)))
 
     async def _unused(self) -> list[BlobDirectory]:
         found = await trio.to_thread.run_sync(blob_files.listed, self._commands.environments)
@@ -250,6 +263,7 @@ class Fetches:
         except OSError as error:
             self._logger.warning("files.not-deleted", why=str(error))
             return False
+        self._found_at.pop(directory, None)
         await self._remove(stage)
         self._logger.info("files.deleted", name=directory.owner, path=str(directory.path))
         return True

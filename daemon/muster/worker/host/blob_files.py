@@ -13,10 +13,13 @@ from __future__ import annotations
 import glob
 import os
 import re
+import shutil
 from pathlib import Path
 from typing import Final
 
 import msgspec
+
+from muster_protocol.limits import BLOB_RESERVE_BYTES
 
 BLOBS: Final = "blobs"
 FILES: Final = "files"
@@ -53,6 +56,12 @@ def _names(root: Path, pattern: str) -> list[str]:
 def stages(root: Path) -> list[Path]:
     """All incomplete directories. Blocks."""
     return [root / BLOBS / name for name in _names(root, ".*")]
+
+
+def space_without(directories: list[BlobDirectory]) -> int:
+    """The bytes that a blob could take if these were deleted. Blocks. Errors: OSError."""
+    blocks = sum(path.lstat().st_blocks for each in directories for path in each.path.rglob("*"))
+    return shutil.disk_usage(directories[0].root).free + 512 * blocks - BLOB_RESERVE_BYTES
 
 
 def listed(root: Path) -> list[BlobDirectory]:

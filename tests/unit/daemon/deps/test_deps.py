@@ -337,6 +337,8 @@ def test_directories_that_are_not_sent_are_named(environ, app):
     assert named == [".settings,", "data,", "loop,"]
     (app / ".musterignore").write_text("data\nloop\n.settings\n")
     assert not notes(environ)
+    (app / ".musterignore").write_text("!data")
+    assert "data/large" in files(declare(environ, command="app")["code"])
 
 
 @pytest.mark.parametrize("option", ["--index-url ", "-i ", "--extra-index-url="])
@@ -427,7 +429,7 @@ def test_a_script_may_have_a_bom_but_may_not_be_utf_16(environ, app):
 @pytest.mark.parametrize(
     "create",
     [
-        lambda path: path.write_bytes(random.Random(1).randbytes(200_000)),
+        lambda path: path.write_bytes(random.Random(1).randbytes(600_000)),
         lambda path: path.symlink_to("nowhere"),
         os.mkfifo,
     ],

@@ -1,0 +1,111 @@
+"""What a host reports while it lacks a blob, and when it deletes one."""
+
+from __future__ import annotations
+
+import os
+import pwd
+from unittest.mock import AsyncMock, Mock
+
+import msgspec
+import pytest
+import trio
+
+from muster.base.world import TrioClock
+from muster.worker.artifacts.fetches import Fetches
+from muster.worker.artifacts.orders import Exit, Order
+from muster.worker.host.blob_files import listed
+from muster.worker.host.host_command import Accounts, Commands
+from muster.worker.instances import ExitStatus, OrderedInstance
+from muster_protocol.programs.exchange import RunInstance
+from muster_protocol.programs.reasons import Code, code_of
+from muster_protocol.programs.records import Artifact, Task
+
+
+def task_of(digit, size=1):
+    return Task(artifacts={"m": Artifact(digest=digit * 64)}, blobs={digit * 64: size})
+
+
+class Host:
+    """Its disk holds two blobs."""
+
+    def __init__(self, root):
+        self.root = root
+        self.has_copy = True
+        self.has_blob = AsyncMock(return_value=True)
+        accounts = Accounts([pwd.getpwuid(os.geteuid()).pw_name])
+        commands = Commands(accounts, node="n1", environ={}, secrets=root / "s", environments=root)
+        self.fetches = Fetches(
+            commands, self, has_blob=self.has_blob, socket="", clock=TrioClock(), logger=Mock()
+        )
+
+    async def follow(self, command, on_line):
+        if not self.has_copy or len(self.digits()) == 2:
+            on_line("no space" if self.has_copy else "no copy")
+            return ExitStatus(Exit.NO_SPACE if self.has_copy else Exit.UNREACHABLE)
+        order = msgspec.json.decode(command.argv[-1], type=Order)
+        await trio.to_thread.run_sync(os.makedirs, f"{order.target}/files")
+        return ExitStatus(Exit.OK)
+
+    def digits(self):
+        return "".join(each.digest[0] for each in listed(self.root))
+
+    async def check(self, digit, name="app"):
+        return await self.fetches.check(name, int(digit), task_of(digit))
+
+    def running(self, digit):
+        instance = OrderedInstance(RunInstance("app", "0", 1, 1, task_of(digit), {}), print)
+        return self.fetches.held_by(instance, print)
+
+
+@pytest.fixture
+async def host(tmp_path, nursery, monkeypatch):
+    """Without threads, for which the clock would not wait."""
+    inline = AsyncMock(side_effect=lambda function, *args: function(*args))
+    monkeypatch.setattr(trio.to_thread, "run_sync", inline)
+    made = Host(tmp_path)
+    await nursery.start(made.fetches.run)
+    return made
+
+
+async def test_an_unreachable_blob_is_a_refusal_only_after_a_while_and_is_retried(
+    host, autojump_clock
+):
+    host.has_copy = False
+    assert code_of(await host.check("1")) is Code.BUILDING
+    await trio.sleep(40)
+    assert str(await host.check("1")) == "it cannot fetch the artifact m: no copy"
+    host.has_copy = True
+    await trio.sleep(30)
+    assert host.digits() == "1"
+
+
+async def test_a_full_host_gives_up_only_idle_versions_of_the_same_program(host, autojump_clock):
+    async with host.running("1"):
+        assert not await host.check("2")
+        assert not await host.check("3")
+        assert code_of(await host.check("4", "other")) is Code.FETCH_FAILED
+        assert host.digits() == "13"
+
+
+async def test_a_full_standby_host_keeps_the_serving_version_as_long_as_it_can(
+    host, autojump_clock
+):
+    for digit in "121":
+        await trio.sleep(1)
+        await host.check(digit)
+    assert await host.fetches.check("app", 9, task_of("9", size=2**60))
+    assert host.digits() == "12"
+    await host.check("3")
+    assert host.digits() == "13"
+
+
+async def test_files_stay_while_a_version_names_them_or_an_instance_runs(host, autojump_clock):
+    await host.check("2")
+    async with host.running("1"):
+        await trio.sleep(100)
+        assert host.digits() == "12"
+        host.has_blob.return_value = False
+        await trio.sleep(20)
+        assert host.digits() == "1"
+    await trio.sleep(20)
+    assert not list(host.root.glob("blobs/*"))
