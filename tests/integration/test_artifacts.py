@@ -94,6 +94,8 @@ def test_a_pool_has_large_code_without_its_artifact(node):
     text = "__import__('m1999').N, __import__('muster').artifact('w').read_text()"
     with node.client(IN_TIME_S) as client, client.executor("crunch") as pool:
         assert pool.submit(eval, text).result() == (1999, "tea")
+        assert pool.submit(os.system, "rm m0.py").result() == 0
+    assert any((each / "files/m0.py").exists() for each in unpacked(node, "crunch"))
     assert sum((each / "files/words.txt").exists() for each in unpacked(node, "crunch")) == 1
     Path("export.toml").write_text(muster(node, "export", "crunch"))
     assert '"changed"' not in muster(node, "apply", "export.toml", "--json")
@@ -138,6 +140,7 @@ def test_only_its_user_reads_an_artifact_and_a_limited_deploy_replaces_it(node, 
     path = shell("a", "echo $MUSTER_ARTIFACT_OWN")
     assert "Permission denied" in shell("b", f"cat {path}", code=1)
     shell("a", f"chmod +w {path} || touch {path} || touch {path}.new || rm -f {path}", code=1)
+    shell("a", f"mv {Path(path).parent} {Path(path).parent}.old", code=1)
 
     token = muster(node, "token", "create", "ci", "--role", "deploy", "--only", "site", "--json")
     Path("own.txt").write_text("new")

@@ -190,8 +190,8 @@ def test_any_user_of_a_container_reads_an_artifact_and_not_even_root_writes(work
     more = {"artifacts": {"m": Artifact(digest=digest, file="w.bin")}, "blobs": {digest: 1}}
     leader = worker.lead()
     leader.order(run(7, "cat $MUSTER_ARTIFACT_M", user="1000", **more))
-    worker.wrote("shop", "weights")
     leader.state(7, Phase.ENDED)
+    worker.wrote("shop", "weights")
     leader.order(run(8, "echo >/run/muster-artifacts/m/w.bin", **more))
     leader.state(8, Phase.ENDED)
     assert "Read-only file system" in str(worker.output("shop"))

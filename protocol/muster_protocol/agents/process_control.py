@@ -33,8 +33,8 @@ class LoadCode(msgspec.Struct, frozen=True, array_like=True, tag=1):
     code: AgentCode
     node: str
     directory: str
-    is_unpacked: bool = False
-    """The code is a blob, which the worker has unpacked in `directory`."""
+    fetched: str = ""
+    """If the code is a blob: the directory in which the worker has unpacked it."""
 
 
 class CheckAgent(msgspec.Struct, frozen=True, array_like=True, tag=2):

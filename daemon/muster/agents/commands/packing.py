@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.artifacts import CODE_BYTES_MAX
 from muster_protocol.programs.records import AgentCode
 from muster_protocol.text import NotUtf8, decode_text
 from muster_protocol.units import short_size
@@ -174,6 +173,8 @@ def zipped(path: str, files: dict[str, str], *, with_modes: bool = False) -> byt
 
 def _check_size(path: str, files: dict[str, str]) -> None:
     """Errors: UsageError if these files are too large for code."""
+    from muster_protocol.programs.artifacts import CODE_BYTES_MAX
+
     for file in files.values():
         if os.path.exists(file) and not (os.path.isfile(file) or os.path.isdir(file)):
             raise UsageError(f"{file} is not a regular file: list it in .musterignore")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import importlib
 import io
+import shutil
 import sys
 import traceback
 import zipfile
@@ -14,8 +15,10 @@ from typing import Final
 import muster_protocol
 from muster.runtime.agent import Agent
 from muster_protocol.errors import LocalError, UsageError
+from muster_protocol.limits import BLOB_RESERVE_BYTES
 from muster_protocol.programs.artifacts import STORED_CODE_BYTES_MAX
 from muster_protocol.programs.records import AgentCode
+from muster_protocol.units import format_size
 
 OUR_DIRECTORIES: Final = (str(Path(__file__).parents[2]), *muster_protocol.__path__)
 """The files of muster, in which no author of an agent searches for an error."""
@@ -34,6 +37,20 @@ def unpack(content: bytes, directory: Path) -> None:
             archive.extractall(directory)
     except (zipfile.BadZipFile, OSError) as error:
         raise CannotLoad(f"its code cannot be unpacked: {error}") from error
+
+
+def copy(fetched: Path, directory: Path) -> None:
+    """Copy large code, so that changes to its files end with this process. Errors: CannotLoad."""
+    try:
+        size = sum(512 * path.stat().st_blocks for path in fetched.rglob("*"))
+        if size > (free := max(0, shutil.disk_usage(directory).free - BLOB_RESERVE_BYTES)):
+            raise CannotLoad(
+                f"its code needs {format_size(size)}, and {format_size(free)} are left"
+            )
+        for path in fetched.iterdir():  # `directory` keeps its mode
+            (shutil.copytree if path.is_dir() else shutil.copy)(path, directory / path.name)
+    except OSError as error:
+        raise CannotLoad(f"its code cannot be copied: {error}") from error
 
 
 def load(code: AgentCode) -> type[Agent]:

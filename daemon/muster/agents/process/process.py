@@ -127,7 +127,9 @@ class Process:
         longest_s = ACTION_TIMEOUT_S
         self._code = code
         try:
-            if code.digest and not message.is_unpacked:
+            if message.fetched:
+                loading.copy(Path(message.fetched), directory)
+            elif code.digest:
                 fetched = await self._agents.ask(link.Fetch(code.digest), code.digest)
                 assert isinstance(fetched, link.Fetched)
                 if fetched.content is None:

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age
-from muster_protocol.programs.artifacts import all_artifacts
 from muster_protocol.programs.reasons import LOADS, cause_of, code_of
 from muster_protocol.units import format_size, short_duration
 
@@ -109,6 +108,8 @@ def with_members(result: ProgramsResult) -> list[Block]:
 
 def artifacts(program: Program) -> list[list[str]]:
     """The rows below `ARTIFACT_HEADINGS`."""
+    from muster_protocol.programs.artifacts import all_artifacts
+
     return [
         [name, format_size(program.task.blobs[each.digest]), each.digest[:12]]
         for name, each in all_artifacts(program.task).items()

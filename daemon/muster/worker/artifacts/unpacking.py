@@ -6,9 +6,11 @@ directories, below a directory that nobody else can enter yet.
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import shutil
+import struct
 import tarfile
 import tempfile
 import zipfile
@@ -45,16 +47,27 @@ def unpack(order: Order, blob: IO[bytes], *, report: Callable[[str], object]) ->
         writer = _Writer(Space(stage.parent, order.node), reservation.fileno(), report)
         writer.expect(order.size)
         if order.is_code:
-            _unzip(blob, writer, stage, order.uid)
+            _unzip(blob, writer, stage)
         else:
             _untar(blob, writer, stage)
         libc.syncfs(reservation.fileno())
 
 
 def publish(order: Order) -> None:
-    """Give the stage to its user, once the blob is verified. Errors: OSError."""
-    os.chown(order.stage, order.uid, -1)
+    """Let its user enter the stage, once the blob is verified. Errors: OSError."""
+    try:
+        os.setxattr(order.stage, "system.posix_acl_access", _acl(order.uid))
+    except OSError as error:
+        if error.errno != errno.EOPNOTSUPP:
+            raise
+        os.chown(order.stage, order.uid, -1)  # this file system has no ACLs
     Path(order.stage).rename(order.target)
+
+
+def _acl(uid: int) -> bytes:
+    """`u::rwx,u:UID:r-x,g::-,m::r-x,o::-` for the kernel: a version, then tag, rights and id."""
+    entries = (0x01, 7, 0), (0x02, 5, uid), (0x04, 0, 0), (0x10, 5, 0), (0x20, 0, 0)
+    return struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
 
 
 def _untar(blob: IO[bytes], writer: _Writer, stage: Path) -> None:
@@ -66,8 +79,7 @@ def _untar(blob: IO[bytes], writer: _Writer, stage: Path) -> None:
             writer.add(_place(stage, member.name), archive.extractfile(member), mode)
 
 
-def _unzip(blob: IO[bytes], writer: _Writer, stage: Path, uid: int) -> None:
-    """Code belongs to its user, like that from the store. So Python can cache its bytecode."""
+def _unzip(blob: IO[bytes], writer: _Writer, stage: Path) -> None:
     packed = stage / "packed"
     writer.add(packed, blob, 0o600)
     with zipfile.ZipFile(packed) as archive:
@@ -80,8 +92,6 @@ def _unzip(blob: IO[bytes], writer: _Writer, stage: Path, uid: int) -> None:
             with archive.open(member) as file:
                 writer.add(_place(stage, member.filename), None if member.is_dir() else file, mode)
     packed.unlink()
-    for path in stage.rglob("*"):
-        os.chown(path, uid, -1)
 
 
 def _place(stage: Path, name: str) -> Path:

@@ -1,11 +1,11 @@
 """The directories in which this host has unpacked artifacts and large code.
 
     blobs/UID-DIGEST-NAME/files/    one blob of the program NAME, for the user UID
-    blobs/.ANYTHING/                one that is being written or deleted
+    blobs/.ANYTHING/                one that is being written or deleted, or the copy of one process
 
-They are beside the environments. Only the user can enter the outer directory. The files of an
-artifact belong to the worker, so the user cannot change them. A directory gets its name and its
-owner once it is verified and synced, and the worker never writes into it again.
+They are beside the environments. Only the user can enter the outer directory. The files
+belong to the worker, so the user cannot change them. A directory gets its name
+once it is verified and synced, and the worker never writes into it again.
 """
 
 from __future__ import annotations

@@ -70,6 +70,8 @@ class AgentProcesses:
         self._processes = processes
         self._clock = clock
         self._directory = directory
+        self._large_code: dict[Path, Path] = {}
+        """Where a process copies code that is too large for its directory in memory."""
         self._numbers = itertools.count(1)
         self._running: dict[bytes, list[AgentProcess]] = {}
         """By `_key`, the newest last."""
@@ -224,8 +226,14 @@ class AgentProcesses:
         command = self._commands.make(name, task, ())
         assert code is not None
         directory = self._directory / str(next(self._numbers))
-        directory.mkdir(mode=0o700)
-        os.chown(directory, command.account.uid, command.account.gid)
+        files = directory
+        fetched = ""
+        if code.digest in task.blobs:
+            blob = self._commands.blob_directory(name, task, code.digest)
+            files = blob.new_stage()
+            fetched = str(blob.files)
+        files.mkdir(mode=0o700)
+        os.chown(files, command.account.uid, command.account.gid)
         secrets = {"MUSTER_SECRETS": str(directory.with_suffix(SECRETS))} if task.secrets else {}
         if task.may:
             secrets |= token_variables(directory.with_suffix(TOKEN), self._commands.tokens_socket)
@@ -253,9 +261,9 @@ class AgentProcesses:
             theirs.close()
         ours.setblocking(False)
         process = AgentProcess(running, ours, memory, directory, command.account, task=task)
-        is_blob = code.digest in task.blobs
-        files = self._commands.blob_files(name, task, code.digest) if is_blob else directory
-        process.send(control.LoadCode(code, self._commands.node, str(files), is_blob))
+        if fetched:
+            self._large_code[directory] = files
+        process.send(control.LoadCode(code, self._commands.node, str(files), fetched))
         return process
 
     async def _supervise(self, key: bytes, process: AgentProcess) -> None:
@@ -281,6 +289,8 @@ class AgentProcesses:
             self._unconnected.remove(process)
         for suffix in ("", SECRETS, TOKEN):
             shutil.rmtree(process.directory.with_suffix(suffix), ignore_errors=True)
+        if files := self._large_code.pop(process.directory, None):  # or the next worker does
+            await trio.to_thread.run_sync(lambda: shutil.rmtree(files, ignore_errors=True))
 
     def _key(self, name: str, task: Task, slot: str) -> bytes:
         """Equal for instances that may share a process. A program with secret files, a token or
