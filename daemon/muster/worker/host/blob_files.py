@@ -1,11 +1,11 @@
 """The directories in which this host has unpacked artifacts and large code.
 
     blobs/UID-DIGEST-NAME/files/    one blob of the program NAME, for the user UID
-    blobs/.ANYTHING/                one that is being written or deleted
+    blobs/.ANYTHING/                one that is being written or deleted, or the copy of one process
 
-They are beside the environments. Only the user can enter the outer directory. The files of an
-artifact belong to the worker, so the user cannot change them. A directory gets its name and its
-owner once it is verified and synced, and the worker never writes into it again.
+They are beside the environments. Only the user can enter the outer directory. The files
+belong to the worker, so the user cannot change them. A directory gets its name
+once it is verified and synced, and the worker never writes into it again.
 """
 
 from __future__ import annotations
@@ -13,10 +13,13 @@ from __future__ import annotations
 import glob
 import os
 import re
+import shutil
 from pathlib import Path
 from typing import Final
 
 import msgspec
+
+from muster_protocol.limits import BLOB_RESERVE_BYTES
 
 BLOBS: Final = "blobs"
 FILES: Final = "files"
@@ -53,6 +56,12 @@ def _names(root: Path, pattern: str) -> list[str]:
 def stages(root: Path) -> list[Path]:
     """All incomplete directories. Blocks."""
     return [root / BLOBS / name for name in _names(root, ".*")]
+
+
+def space_without(directories: list[BlobDirectory]) -> int:
+    """The bytes that a blob could take if these were deleted. Blocks. Errors: OSError."""
+    blocks = sum(path.lstat().st_blocks for each in directories for path in each.path.rglob("*"))
+    return shutil.disk_usage(directories[0].root).free + 512 * blocks - BLOB_RESERVE_BYTES
 
 
 def listed(root: Path) -> list[BlobDirectory]:
