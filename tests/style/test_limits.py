@@ -288,7 +288,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
                                    protocol("agents.jobs:ERROR_BYTES_MAX")],
         "key of an agent or an entry": [protocol("programs.agent_names:KEY_BYTES_MAX")],
         "code": [artifacts.CODE_BYTES_MAX],
-        "artifacts of a program": [artifacts.ARTIFACTS_MAX, daemon("client._durable:BLOB_BYTES_MAX")],
+        "artifacts of a program": [artifacts.ARTIFACTS_MAX,
+                                   daemon("client._durable:BLOB_BYTES_MAX")],
         "import of the code": [protocol("programs.records:IMPORT_TIMEOUT_S")],
         "failed import is tried again": [daemon("worker.python.agent_checks:RETRY_INTERVAL_S")],
         "processes of restarted agents with the same code": [
