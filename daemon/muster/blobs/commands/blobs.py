@@ -69,6 +69,7 @@ def _note(row: BlobRow) -> str:
         return "the upload is not complete"
     notes = {
         "failed its last check on": row.failed,
+        "has a copy again on": [host for host in row.failed if host in row.hosts],
         "unreachable on": row.absent,
         "to be copied to": row.targets,
     }
