@@ -128,6 +128,7 @@ def copy_of(ports: Ports) -> FakeNode:
         bus=ports.bus,
         expiring_tokens=ports.expiring_tokens,
         process_tokens=ports.process_tokens,
+        blob_problems=ports.blob_problems,
         dns_fault=ports.dns_fault,
         refused_reload=ports.refused_reload,
         members=ports.members,

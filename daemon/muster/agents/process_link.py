@@ -135,7 +135,7 @@ class AgentProcessLink:
         self._recent_calls = services.recent
         self.rights = ProcessRights()
         """Replaced with each scope that the worker sends."""
-        self._blob_token = node.entropy.token_bytes(32).hex()
+        self._blob_token = ""
         self._sender = sender
         self._nursery = nursery
         self._clock = self._node.clock
@@ -412,6 +412,7 @@ class AgentProcessLink:
     def _begin(self, message: link.Begin) -> None:
         self._line.supports_cancel = message.supports_cancel
         if message.supports_cancel:
+            self._blob_token = self._blob_token or self._node.entropy.token_bytes(32).hex()
             self._node.process_tokens[self._blob_token] = lambda: self.rights
             self._sender.add(link.Begin(True, self._node.blob_socket(), self._blob_token))
 

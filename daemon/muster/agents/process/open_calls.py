@@ -59,12 +59,12 @@ class _OpenCall(msgspec.Struct):
     action: str
     above: tuple[bytes, ...]
     takes_chunks: bool
-    takes_blobs: bool
-    """These five as in `AgentCall`."""
+    """These four as in `AgentCall`."""
     is_abandoned: bool = False
     """The caller waits no longer."""
     is_done: bool = False
     """An action with side effects has ended. A save that fails after that cannot undo them."""
+    takes_blobs: bool = False
 
 
 class OpenCalls:
@@ -100,7 +100,13 @@ class OpenCalls:
         """Add a call that is not open. Returns the number of its request."""
         self.opened += 1
         self._calls[self.opened] = _OpenCall(
-            id_, [caller], call.agent, call.action, call.above, call.takes_chunks, call.takes_blobs
+            id_,
+            [caller],
+            call.agent,
+            call.action,
+            call.above,
+            call.takes_chunks,
+            takes_blobs=call.takes_blobs,
         )
         self._requests[id_.session, id_.request] = self.opened
         return self.opened
