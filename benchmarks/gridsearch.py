@@ -1,4 +1,4 @@
-"""scikit-learn's GridSearchCV on a pool, beside joblib's default backend.
+"""GridSearchCV on a pool, beside joblib's default backend.
 
 Run by `make bench NAME=gridsearch`, as root, with the pool of the benchmark `map`. A cell is the
 number of candidates. Each fits five decision trees on 20 MB. A turn is one whole search with

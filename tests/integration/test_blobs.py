@@ -97,6 +97,22 @@ def test_an_id_gives_no_right_and_a_revoked_token_loses_its_blobs(nodes):
     secret.release()
 
 
+def test_a_file_is_reused_only_when_no_reader_maps_it(nodes):
+    """Some readers lose their connection, and with it their hold, but keep their mapping."""
+    rng = random.Random(0)
+    source, other = (node.client()._blobs for node in nodes[:2])
+    kept = []
+    for _ in range(60):
+        data = rng.randbytes(rng.randrange(PIECE_BYTES, 3 * PIECE_BYTES))
+        hold = source.put("shop", [data])
+        content = other.get(hold.ref, map_small=True)
+        assert (content.tobytes(), content.obj.size()) == (data, len(data))
+        if rng.random() < 0.2:
+            kept.append((content, data))
+            other._connections[0].channel.close()
+    assert all(content.tobytes() == data for content, data in kept)
+
+
 ROUND_TRIP = """
 import muster, os
 blobs, data = muster.Client()._blobs, os.urandom(20_000_000)

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from muster.client._blob_channel import PIECE_BYTES, BlobMissing, Channel, broken
@@ -45,6 +46,7 @@ class SealedChannel(Channel):
         super().__init__(sock)
         self.opened_at = time.monotonic()
         self._cipher = AESGCM(key)
+        self._algorithm = algorithms.AES(key)
         self._sent = _nonces(b"dial" if has_dialed else b"serv")
         self._received = _nonces(b"serv" if has_dialed else b"dial")
         self._buffer = memoryview(bytearray(PIECE_BYTES + TAG_BYTES))
@@ -73,6 +75,21 @@ class SealedChannel(Channel):
                 raise broken("the other host has sent another size")
             size -= len(piece)
             yield piece
+
+    def receive_into(self, content: memoryview) -> None:
+        while content:
+            sealed = self._buffer[: self._read_length(len(self._buffer))]
+            if not 0 < (size := len(sealed) - TAG_BYTES) <= len(content):
+                raise broken("the other host has sent another size")
+            self.read_into(sealed)
+            mode = modes.GCM(next(self._received), bytes(sealed[size:]))
+            decryptor = Cipher(self._algorithm, mode).decryptor()
+            decryptor.update_into(sealed[:size], content)
+            try:
+                decryptor.finalize()
+            except InvalidTag:
+                raise broken("bytes were changed on the way") from None
+            content = content[size:]
 
 
 class Peers:

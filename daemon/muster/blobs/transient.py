@@ -10,18 +10,15 @@ import collections
 import contextlib
 import os
 import sys
-import tempfile
 import threading
 import time
-from collections.abc import Iterable, Iterator
 
 from muster.blobs.peers import Peers
+from muster.blobs.scratch_files import SPARE_S, ScratchFile, ScratchFiles
 from muster.blobs.session import Requests, Session
-from muster.blobs.space import Space, write_all
-from muster.blobs.writeback import FLUSH_AFTER_S, STEP_BYTES, flush_step, may_stay_dirty
+from muster.blobs.space import Space
 from muster.client._blob_channel import BlobMissing, error_of, failure_of
 from muster_protocol.blobs import messages as m
-from muster_protocol.blobs.layout import Buffer
 from muster_protocol.errors import MusterError
 
 
@@ -30,18 +27,10 @@ class _Blob:
         self.ref = ref
         self.users = 0
         """Holds, and requests in progress. The blob ends with the last one."""
-        self.descriptor = -1
-        """Read-only."""
-        self.written = 0
-        self.flushed = 0
-        self.flush_at = time.monotonic() + FLUSH_AFTER_S
+        self.file: ScratchFile | None = None
         self.is_settled = threading.Event()
         self.failure: m.Failed | None = m.Failed("failed", "see the log of musterd")
         """Once it is settled: None if it is complete."""
-
-    def flush_step(self) -> None:
-        flush_step(self.descriptor, self.flushed)
-        self.flushed += STEP_BYTES
 
 
 class TransientBlobs:
@@ -50,7 +39,7 @@ class TransientBlobs:
     def __init__(self, start: m.Start, space: Space, peers: Peers) -> None:
         self._node = start.node
         self._host = start.name
-        self._space = space
+        self._files = ScratchFiles(space)
         self._peers = peers
         self._lock = threading.RLock()
         self._blobs: dict[m.BlobRef, _Blob] = {}
@@ -72,15 +61,10 @@ class TransientBlobs:
         blob = _Blob(m.BlobRef(os.urandom(16).hex(), request.size, self._node, request.owner))
         with contextlib.ExitStack() as stack:
             self._use(blob, stack)
-            with self._create(blob) as descriptor:
-                session.channel.send(m.Ready())
-                pieces = session.channel.receive_bytes(request.size)
-                try:
-                    _fill(blob, descriptor, pieces)
-                except OSError:
-                    for _ in pieces:  # the client reads the error after it has sent all
-                        pass
-                    raise
+            file = self._create(blob)
+            session.channel.send(m.Ready())
+            file.receive(session.channel)
+            blob.failure = None
             blob.is_settled.set()
             session.channel.send(m.Held(blob.ref, session.hold(stack)))
 
@@ -91,26 +75,27 @@ class TransientBlobs:
 
     def _get(self, session: Session, request: m.Get) -> None:
         with contextlib.ExitStack() as stack:
-            blob = self._fetch(session, request.ref, stack)
+            file = self._fetch(session, request.ref, stack)
             if request.as_file:
-                session.channel.send(m.Held(blob.ref, session.hold(stack)), blob.descriptor)
+                with file.for_reader() as descriptor:
+                    session.channel.send(m.Held(request.ref, session.hold(stack)), descriptor)
             else:
                 session.channel.send(m.Ready())
-                session.channel.send_file(blob.descriptor, blob.ref.size)
+                file.send(session.channel)
 
     def _serve_pull(self, session: Session, request: m.Pull) -> None:
         with contextlib.ExitStack() as stack:
             with self._lock:
                 blob = self._blobs.get(request.ref)
-                if blob is None or blob.failure is not None:
+                if blob is None or blob.file is None or blob.failure is not None:
                     raise self._missing()
                 self._use(blob, stack)
             session.channel.send(m.Ready())
-            session.channel.send_file(blob.descriptor, blob.ref.size)
+            blob.file.send(session.channel)
 
     # --- blobs of other hosts -----------------------------------------------------------------
 
-    def _fetch(self, session: Session, ref: m.BlobRef, stack: contextlib.ExitStack) -> _Blob:
+    def _fetch(self, session: Session, ref: m.BlobRef, stack: contextlib.ExitStack) -> ScratchFile:
         """Wait until the blob is here. All who ask meanwhile share one transfer."""
         session.check("use", ref.owner)
         with self._lock:
@@ -124,17 +109,24 @@ class TransientBlobs:
                 self._use(blob, pulling)
                 threading.Thread(target=self._pull, args=(blob, pulling), daemon=True).start()
         while not blob.is_settled.wait(m.PROGRESS_INTERVAL_S):
-            session.channel.send(m.Progress(blob.written))
+            session.channel.send(m.Progress(blob.file.written if blob.file else 0))
         if blob.failure is not None:
             raise error_of(blob.failure)
-        return blob
+        assert blob.file is not None
+        return blob.file
 
     def _pull(self, blob: _Blob, use: contextlib.ExitStack) -> None:
+        def check_wanted() -> None:
+            if blob.users == 1:
+                raise BlobMissing("the transfer was given up, because nobody waited for it")
+
         try:
-            with self._create(blob) as descriptor, self._peers.connect(blob.ref.node) as peer:
+            file = self._create(blob)
+            with self._peers.connect(blob.ref.node) as peer:
                 peer.send(m.Pull(blob.ref))
                 peer.expect(m.Ready)
-                _fill(blob, descriptor, _while_wanted(blob, peer.receive_bytes(blob.ref.size)))
+                file.receive(peer, check_wanted)
+            blob.failure = None
         except MusterError as error:
             blob.failure = failure_of(error)
         except OSError as error:
@@ -150,38 +142,39 @@ class TransientBlobs:
 
     # --- files --------------------------------------------------------------------------------
 
-    @contextlib.contextmanager
-    def _create(self, blob: _Blob) -> Iterator[int]:
-        """Reserve the blob's file, and yield a descriptor for writing. A program must leave as much
-        space as it has already, so its many values take half of the disk at most."""
-        program = _program(blob)
-        with tempfile.TemporaryFile(dir=self._space.directory, buffering=0) as file:
-            with self._lock:
-                self._space.reserve(file.fileno(), blob.ref.size, leave=self._bytes_of[program])
-                blob.descriptor = os.open(f"/proc/self/fd/{file.fileno()}", os.O_RDONLY)
-                self._bytes_of[program] += blob.ref.size
-            yield file.fileno()
+    def _create(self, blob: _Blob) -> ScratchFile:
+        """Reserve the blob's file. A program must leave as much space as it has already, so its
+        many values take half of the disk at most."""
+        with self._lock:
+            blob.file = self._files.take(blob.ref.size, leave=self._bytes_of[_program(blob)])
+            self._bytes_of[_program(blob)] += blob.ref.size
+        return blob.file
 
     def keep_flushing(self) -> None:
         """The work of a thread."""
         while True:
-            time.sleep(FLUSH_AFTER_S / 4)
+            time.sleep(SPARE_S)
+            self._files.close_spare(time.monotonic())
             self.flush_old(time.monotonic())
 
     def flush_old(self, now: float) -> None:
         """Write out the blobs that the kernel would soon write at once."""
         for blob in list(self._blobs.values()):
-            with contextlib.ExitStack() as stack:
-                with self._lock:
-                    if not blob.users or blob.failure or now < blob.flush_at:
-                        continue
-                    self._use(blob, stack)
-                try:
-                    while blob.flushed < blob.written and blob.users > 1:
-                        blob.flush_step()
-                except OSError as error:  # its pages may be lost, so its sender must resend it
-                    sys.stderr.write(f"the blob server drops a blob: {error}\n")
-                    self._forget(blob)
+            file = blob.file
+            if file and not blob.failure and file.is_old(now) and file.flushed < file.size:
+                self._flush(blob, file)
+
+    def _flush(self, blob: _Blob, file: ScratchFile) -> None:
+        with contextlib.ExitStack() as stack:
+            with self._lock:
+                if not blob.users:
+                    return
+                self._use(blob, stack)
+            try:
+                file.flush(lambda: blob.users > 1)
+            except OSError as error:  # its pages may be lost, so its sender must resend it
+                sys.stderr.write(f"the blob server drops a blob: {error}\n")
+                self._forget(blob)
 
     def _use(self, blob: _Blob, stack: contextlib.ExitStack) -> None:
         with self._lock:
@@ -195,10 +188,10 @@ class TransientBlobs:
             if blob.users:
                 return
             self._forget(blob)
-            if blob.descriptor < 0:
+            if blob.file is None:
                 return
             self._bytes_of -= collections.Counter({_program(blob): blob.ref.size})
-        os.close(blob.descriptor)  # this frees the pages, which takes a while
+        self._files.give_back(blob.file)
 
     def _forget(self, blob: _Blob) -> None:
         with self._lock:
@@ -208,23 +201,3 @@ class TransientBlobs:
 
 def _program(blob: _Blob) -> str:
     return blob.ref.owner.partition("/")[0]
-
-
-def _fill(blob: _Blob, descriptor: int, pieces: Iterable[Buffer]) -> None:
-    for piece in pieces:
-        write_all(descriptor, piece)
-        blob.written += len(piece)
-        if blob.written % STEP_BYTES >= len(piece) and blob.written < blob.ref.size:
-            continue
-        if time.monotonic() >= blob.flush_at or not may_stay_dirty(blob.ref.size - blob.written):
-            while blob.flushed + STEP_BYTES <= blob.written:
-                blob.flush_step()
-            os.fdatasync(descriptor)  # the disk's own cache must not fill up either
-    blob.failure = None
-
-
-def _while_wanted(blob: _Blob, pieces: Iterable[Buffer]) -> Iterator[Buffer]:
-    for piece in pieces:
-        if blob.users == 1:
-            raise BlobMissing("the transfer was given up, because nobody waited for it")
-        yield piece

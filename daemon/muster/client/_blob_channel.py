@@ -139,6 +139,10 @@ class Channel:
             self.read_into(buffer[:left])
             yield buffer[:left]
 
+    def receive_into(self, content: memoryview) -> None:
+        """Fill this with content. Its size is that of all the rest, or of whole pieces."""
+        self.read_into(content)
+
     def send_file(self, descriptor: int, size: int) -> None:
         """As `send_bytes`, from the beginning of a file. Threads may share the descriptor."""
         buffer = memoryview(bytearray(PIECE_BYTES))

@@ -130,10 +130,10 @@ class ChunkStore:
         return held.data
 
     def release(self, key: Key) -> None:
-        """The caller has its reply. That stays for a retry, unless it exceeds its weight."""
+        """The caller has its reply. That of a change stays for a retry, if it is not too large."""
         if isinstance(held := self._held.get(key), _Reply):
             held.is_fetched = True
-            if held.size > LARGE_CALL_BYTES_MAX:
+            if held.read_only or held.size > LARGE_CALL_BYTES_MAX:
                 self._remove(key)
 
     def _touch(self, held: _Held, now: float) -> None:

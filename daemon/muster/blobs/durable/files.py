@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
+from muster.base import large_files
 from muster.base.atomic_files import sync_directory
 from muster.blobs.space import Space, write_all
 from muster.blobs.writeback import STEP_BYTES
@@ -54,7 +55,7 @@ class BlobFiles:
 
     def remove(self, file: BlobFile) -> None:
         for suffix in ("", DAMAGED):
-            self._path(file, suffix).unlink(missing_ok=True)
+            large_files.remove(self._path(file, suffix))
 
     @contextlib.contextmanager
     def reserve(self, file: BlobFile, space: Space) -> Iterator[int]:
@@ -65,6 +66,8 @@ class BlobFiles:
                 space.reserve(descriptor, file.size, leave=headroom(file.owner, self._names()))
             yield descriptor
         finally:
+            with contextlib.suppress(OSError):  # closing it frees the rest of a failed upload
+                large_files.shrink(descriptor)
             os.close(descriptor)
 
     def fill(self, file: BlobFile, descriptor: int, pieces: Iterable[Buffer]) -> None:
@@ -88,7 +91,7 @@ class BlobFiles:
         finally:
             os.close(directory)
         self.sync()
-        self._path(file, DAMAGED).unlink(missing_ok=True)
+        large_files.remove(self._path(file, DAMAGED))
 
     def sync(self) -> None:
         """Make the names of the files durable, and that of their directory."""

@@ -34,7 +34,8 @@ from muster_protocol.programs.records import Task
 from muster_protocol.programs.wording import say
 
 if TYPE_CHECKING:
-    from muster.base.logs import Logger
+    from muster.base.large_files import remove_tree
+from muster.base.logs import Logger
     from muster.base.world import Clock
     from muster.worker.host.processes import Processes
 
@@ -271,6 +272,6 @@ class Fetches:
     async def _remove(self, path: Path) -> None:
         try:
             with contextlib.suppress(FileNotFoundError), trio.CancelScope(shield=True):
-                await trio.to_thread.run_sync(shutil.rmtree, path)
+                await trio.to_thread.run_sync(remove_tree, path)
         except OSError as error:
             self._logger.warning("files.not-deleted", why=str(error))

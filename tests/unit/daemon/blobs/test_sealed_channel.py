@@ -1,5 +1,6 @@
 """What an observer sees between two blob servers, and what happens if bytes change there."""
 
+import functools
 import random
 import socket
 
@@ -21,21 +22,29 @@ def on_the_wire():
         return bytearray(theirs.recv(10_000))
 
 
-def received(wire, *, has_dialed=True):
+@pytest.fixture(params=[False, True], ids=["in pieces", "in place"])
+def received(request):
+    return functools.partial(receive, in_place=request.param)
+
+
+def receive(wire, *, in_place, has_dialed=True):
     ours, theirs = socket.socketpair()
     with theirs:
         theirs.sendall(wire)
     with ours:
         channel = SealedChannel(ours, KEY, has_dialed=has_dialed)
+        if in_place:
+            channel.receive_into(content := memoryview(bytearray(2 * len(PIECE))))
+            return bytes(content)
         return b"".join(map(bytes, channel.receive_bytes(2 * len(PIECE))))
 
 
-def test_the_content_is_encrypted():
+def test_the_content_is_encrypted(received):
     assert b"secret" not in on_the_wire()
     assert received(on_the_wire()) == 2 * PIECE
 
 
-def test_any_flipped_bit_ends_the_transfer():
+def test_any_flipped_bit_ends_the_transfer(received):
     rng = random.Random(0)
     for index in range(0, len(on_the_wire()), 3):
         wire = on_the_wire()
@@ -44,7 +53,7 @@ def test_any_flipped_bit_ends_the_transfer():
             received(wire)
 
 
-def test_a_repeated_or_reflected_frame_ends_the_transfer():
+def test_a_repeated_or_reflected_frame_ends_the_transfer(received):
     wire = on_the_wire()
     with pytest.raises(ChannelBroken, match="changed on the way"):
         received(2 * wire[: len(wire) // 2])

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from muster.blobs import transient, writeback
+from muster.blobs import scratch_files, transient, writeback
 from muster.blobs.session import Session
 from muster.blobs.space import Space
 from muster.client._blob_channel import PIECE_BYTES, Channel
@@ -25,15 +25,15 @@ def put(tmp_path, monkeypatch):
         writeback.flush_step(descriptor, offset)
         offsets.append(offset)
 
-    monkeypatch.setattr(transient, "STEP_BYTES", PIECE_BYTES)
-    monkeypatch.setattr(transient, "flush_step", flush_step)
+    monkeypatch.setattr(scratch_files, "STEP_BYTES", PIECE_BYTES)
+    monkeypatch.setattr(scratch_files, "flush_step", flush_step)
     blobs = transient.TransientBlobs(Start("id", "n1", ""), Space(tmp_path, "n1"), None)
     client, server = map(Channel, socket.socketpair())
     thread = threading.Thread(target=Session(server, ADMIN).serve, args=(blobs.of_clients, "n1"))
     thread.start()
 
     def run(*, may_stay_dirty):
-        monkeypatch.setattr(transient, "may_stay_dirty", lambda _: may_stay_dirty)
+        monkeypatch.setattr(scratch_files, "may_stay_dirty", lambda _: may_stay_dirty)
         client.send(Put("shop", SIZE))
         client.expect(Ready)
         client.send_bytes(bytes(SIZE))
@@ -43,6 +43,7 @@ def put(tmp_path, monkeypatch):
     yield run
     client.close()
     thread.join()
+    blobs._files.close_spare(float("inf"))
 
 
 def test_it_is_flushed_as_it_arrives_if_the_host_has_many_dirty_pages(put):
@@ -52,7 +53,7 @@ def test_it_is_flushed_as_it_arrives_if_the_host_has_many_dirty_pages(put):
 
 
 def test_otherwise_it_is_flushed_only_when_it_is_old(put, monkeypatch):
-    monkeypatch.setattr(transient, "FLUSH_AFTER_S", 1000.0)
+    monkeypatch.setattr(scratch_files, "FLUSH_AFTER_S", 1000.0)
     blobs, offsets = put(may_stay_dirty=True)
     blobs.flush_old(time.monotonic())
     assert not offsets
