@@ -52,8 +52,8 @@ def remove(path: Path) -> None:
 
 
 def remove_tree(top: Path) -> None:
-    """As `shutil.rmtree`, for a tree that no other user can change. Errors: OSError."""
-    for directory, _, names in os.walk(top):
+    """As `shutil.rmtree`, which also follows no link that appears meanwhile. Errors: OSError."""
+    for _, _, names, directory in os.fwalk(top):
         for name in names:
-            remove(Path(directory, name))
+            remove(Path(f"/proc/self/fd/{directory}", name))
     shutil.rmtree(top)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
@@ -19,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 
+from muster.base.large_files import remove_tree
 from muster.entry_points import BLOB_FETCH
 from muster.worker.artifacts.orders import Exit, Order
 from muster.worker.host import blob_files
@@ -34,8 +34,7 @@ from muster_protocol.programs.records import Task
 from muster_protocol.programs.wording import say
 
 if TYPE_CHECKING:
-    from muster.base.large_files import remove_tree
-from muster.base.logs import Logger
+    from muster.base.logs import Logger
     from muster.base.world import Clock
     from muster.worker.host.processes import Processes
 
