@@ -83,9 +83,11 @@ class ScratchFile:
             raise
 
     def _limit_dirty_pages(self) -> None:
-        if self.is_old(time.monotonic()) or not may_stay_dirty(self.size - self.written):
+        if self.flushed:  # only the last step is dirty
+            os.fdatasync(self.descriptor)
+            self.flushed = self.written
+        elif self.is_old(time.monotonic()) or not may_stay_dirty(self.size - self.written):
             self.flush(lambda: True)
-            os.fdatasync(self.descriptor)  # the disk's own cache must not fill up either
 
     def is_old(self, now: float) -> bool:
         """Whether it is time to `flush` it."""

@@ -7,12 +7,10 @@ burst, and a leader whose sync takes too long steps down. So the server gets the
 
 from __future__ import annotations
 
-import ctypes
 import mmap
+import os
 from pathlib import Path
 from typing import Final
-
-from muster.base import libc
 
 STEP_BYTES: Final = 8 * 1024**2
 """A sync of the journal may have to wait for so much: 80 ms on a disk that writes 100 MB/s."""
@@ -21,8 +19,6 @@ FLUSH_AFTER_S: Final = 10.0
 
 DIRTY_BYTES_MAX: Final = 1024**3
 """A disk of 50 MB/s writes so much between `FLUSH_AFTER_S` and the kernel's 30 s."""
-
-_WRITE_AND_WAIT: Final = 7
 
 
 def may_stay_dirty(size: int) -> bool:
@@ -38,6 +34,6 @@ def may_stay_dirty(size: int) -> bool:
 
 
 def flush_step(descriptor: int, offset: int) -> None:
-    """Write `STEP_BYTES` of a file to the disk. Errors: OSError."""
-    step = ctypes.c_int64(offset), ctypes.c_int64(STEP_BYTES)
-    libc.sync_file_range(descriptor, *step, _WRITE_AND_WAIT)
+    """Sync `STEP_BYTES` of a file, by writing the same bytes again. `sync_file_range` would leave
+    them in the disk's own cache, for the journal's next sync to wait for. Errors: OSError."""
+    os.pwritev(descriptor, [os.pread(descriptor, STEP_BYTES, offset)], offset, os.RWF_DSYNC)

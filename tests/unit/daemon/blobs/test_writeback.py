@@ -1,5 +1,6 @@
 """A transient blob never leaves the kernel a large burst to write."""
 
+import os
 import socket
 import threading
 import time
@@ -25,6 +26,10 @@ def put(tmp_path, monkeypatch):
         writeback.flush_step(descriptor, offset)
         offsets.append(offset)
 
+    def fdatasync(descriptor):
+        offsets.append(os.lseek(descriptor, 0, os.SEEK_CUR) - PIECE_BYTES)
+
+    monkeypatch.setattr(os, "fdatasync", fdatasync)
     monkeypatch.setattr(scratch_files, "STEP_BYTES", PIECE_BYTES)
     monkeypatch.setattr(scratch_files, "flush_step", flush_step)
     blobs = transient.TransientBlobs(Start("id", "n1", ""), Space(tmp_path, "n1"), None)
