@@ -44,7 +44,7 @@ BLOB_BYTES_MAX: Final = 2 * 1024**3 + 1024**2
 """A transient blob: an array of 2 GiB, with what describes it. Both ends have it in memory."""
 
 BLOB_RESERVE_BYTES: Final = 512 * 1024**2
-"""Blobs leave so much disk space free: enough for the journal and two Raft snapshots."""
+"""Blobs leave so much disk space free: twice the next Raft snapshot of a full store."""
 
 DEPTH_MAX: Final = 200
 """Lists and maps inside each other, in any value of a user. That is twice MongoDB's limit. Readers

@@ -95,6 +95,7 @@ def recording(
             option: value
             for option, value in vars(arguments).items()
             if option not in ("record", "inside", "dir", "logs", "is_timed")
+            and (option != "seconds" or getattr(arguments, "is_timed", True))
         },
     )
     try:
