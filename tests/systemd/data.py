@@ -43,6 +43,7 @@ DIRECTORY: Final = "/srv/beat"
 ALLOWED: Final = f"""\
 [worker]
 units = ["beat.service"]
+users = ["nobody"]
 data = ["{DIRECTORY}"]
 """
 
@@ -72,6 +73,7 @@ def data(report: Report, hosts: Sequence[Container], first: Path, second: Path) 
     """Run all steps. Errors: Failed."""
     step = report.step
     step("two hosts, and a service with a watchdog", lambda: found(hosts, first))
+    step("an artifact reaches the other host, through both sandboxes", lambda: artifact(hosts))
     step("muster run --unit --data", lambda: run(hosts[0]))
     step(f"{SNAPSHOTS} snapshots: the watchdog does not notice", lambda: watch(hosts))
     step("systemctl stop of the service in a freeze", lambda: stop_unit(hosts))
@@ -80,6 +82,14 @@ def data(report: Report, hosts: Sequence[Container], first: Path, second: Path) 
     step("systemctl stop of the worker in a freeze: nothing is lost", lambda: stop_worker(hosts))
     for host in hosts:
         step(f"power off {host.name}", host.power_off)
+
+
+def artifact(hosts: Sequence[Container]) -> None:
+    first, other = hosts
+    digest = first.run("head -c 50M /dev/urandom | tee /root/weights | sha256sum").split()[0]
+    options = f"--name sum --user nobody --on {other.name} --artifact w=/root/weights"
+    output = first.run(f"muster run --once {options} -- sh -c 'sha256sum $MUSTER_ARTIFACT_W'")
+    expect(digest in output, f"the job printed: {output}")
 
 
 def found(hosts: Sequence[Container], package: Path) -> None:
