@@ -96,7 +96,8 @@ def test_a_silent_first_host_costs_only_its_head_start(daemons, client, monkeypa
     assert client.call("whoami").node == "b"
 
 
-def test_a_refused_token_is_not_tried_at_other_hosts(daemons):
+def test_a_refused_token_is_not_tried_at_other_hosts(daemons, monkeypatch):
+    monkeypatch.setattr(hosts, "PROBE_INTERVAL_S", 60.0)  # a probe would count as a connection
     daemons[0].greeting = Failure(0, Code.PERMISSION, "wrong", details={UNAUTHENTICATED: True})
     with pytest.raises(muster.Forbidden, match="wrong"):
         muster.Client(ADDRESSES, token="wrong").status()
