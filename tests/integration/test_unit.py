@@ -91,9 +91,11 @@ def test_the_unit_hands_over_the_secret_or_says_that_there_is_none() -> None:
     assert f" --config {SYSTEM_CONFIG}\n" in text
 
 
-def test_no_socket_starts_a_daemon() -> None:
-    """Somebody may have stopped it. The only socket starts commands of a daemon that runs."""
-    (socket,) = (ROOT / "systemd").glob("*.socket")
+@pytest.mark.parametrize(
+    "socket", sorted((ROOT / "systemd").glob("*.socket")), ids=lambda p: p.name
+)
+def test_no_socket_starts_a_daemon(socket: Path) -> None:
+    """Somebody may have stopped it. A socket only starts processes for a daemon that runs."""
     settings = socket.read_text().splitlines()
     assert {"PartOf=musterd.service", "Accept=yes"} <= set(settings)
     assert "[Install]" not in settings
