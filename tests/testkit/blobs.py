@@ -1,4 +1,4 @@
-"""What a node's blob server holds, as the kernel reports it."""
+"""Asks the kernel which files a node's blob server holds."""
 
 from __future__ import annotations
 

@@ -240,7 +240,7 @@ class ChunkStore:
 
 
 def _weight(size: int) -> int:
-    """What a value counts as. With its full size, one abandoned reply could hold up all callers."""
+    """Cap the size that a value counts for, so that one abandoned reply blocks no caller."""
     return min(max(size, CHUNK_BYTES), LARGE_CALL_BYTES_MAX)
 
 

@@ -14,7 +14,7 @@ from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import Artifact, Program, Task
 
 ARTIFACTS_MAX: Final = 32
-"""Of one program. One transaction has a condition for each."""
+"""A program may have so many, because its transaction needs a condition for each."""
 
 CODE_BYTES_MAX: Final = 200 * 2**20
 """The files of a program's code, or of its lock. The client packs them in memory."""

@@ -1,4 +1,4 @@
-"""What the worker and its child exchange. After an upgrade, they are of different releases."""
+"""The worker and its child exchange these messages. After an upgrade, their releases differ."""
 
 from __future__ import annotations
 

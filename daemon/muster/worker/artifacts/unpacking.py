@@ -111,7 +111,7 @@ class _Writer:
         self._done = 0
         self._reserved = 0
         self._credit = 0
-        """What may be written before the next step."""
+        """The writer may add so many bytes before the next step."""
         self._file = reservation
         self._has_new_files = False
 

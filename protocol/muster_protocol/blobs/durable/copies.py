@@ -60,7 +60,7 @@ class HostRequest(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class HostReport(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What one host has, by the names of the files."""
+    """A host reports its copies, by the names of their files."""
 
     free_bytes: int
     """The space that further blobs may take."""

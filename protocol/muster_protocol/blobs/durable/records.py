@@ -1,4 +1,4 @@
-"""What the store knows about durable blobs.
+"""The store keeps a record of each durable blob.
 
     blobs/OWNER/SHA256   `BlobRecord`
     blob-pins/LEASE      the program whose blobs are not collected while this lease lasts; "": all

@@ -1,4 +1,4 @@
-"""What an observer sees between two blob servers, and what happens if bytes change there."""
+"""Blob servers encrypt their traffic, and end a transfer whose bytes were changed."""
 
 import functools
 import random
