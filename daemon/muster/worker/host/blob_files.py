@@ -50,7 +50,7 @@ class BlobDirectory(msgspec.Struct, frozen=True):
 
 def _names(root: Path, pattern: str) -> list[str]:
     """Unlike `Path.glob`, this never fails. A bad disk must fail the fetches, not the worker."""
-    return sorted(glob.glob(pattern, root_dir=root / BLOBS))  # noqa: PTH207 (names, not paths)
+    return sorted(glob.glob(pattern, root_dir=root / BLOBS))  # noqa: PTH207 (it never fails)
 
 
 def stages(root: Path) -> list[Path]:
