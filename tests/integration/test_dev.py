@@ -205,6 +205,14 @@ def test_a_cluster_starts_again_with_its_network_and_its_edited_settings(
         muster("dev", "stop", "--dir", str(directory))
 
 
+def test_a_detached_cluster_outlives_a_closed_pipe(tmp_path: Path, network: str) -> None:
+    command = [sys.executable, "-m", "muster.control.cli.main", "dev", "--detach", "-n", "1"]
+    command += ["--dir", str(tmp_path), "--network", network]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        process.stdout.close()
+    assert muster("dev", "stop", "--dir", str(tmp_path)).code == 0
+
+
 def test_a_detached_start_that_fails_says_why(tmp_path: Path, network: str) -> None:
     command = [sys.executable, "-m", "muster.control.cli.main", "dev", "--detach", "-n", "1"]
     command += ["--dir", str(tmp_path), "--network", network]

@@ -139,7 +139,8 @@ def _start(cluster: LocalCluster) -> None:
 def _detach(run_cluster: Callable[[Callable[[], None]], int], directory: Path) -> int:
     """Run the cluster in a child process with a session of its own. Both processes return: the
     child when its cluster has ended, and this one when the cluster is up, or with the child's exit
-    code. Until then, the child writes to our output."""
+    code. We print the child's first lines, so that a closed pipe cannot stop the cluster."""
+    output = os.memfd_create("output")
     reading, writing = os.pipe()
     child = os.fork()
     if child == 0:
@@ -152,15 +153,20 @@ def _detach(run_cluster: Callable[[Callable[[], None]], int], directory: Path) -
 
         os.close(reading)
         os.setsid()
+        os.dup2(output, sys.stdout.fileno())
         return run_cluster(when_up)
     os.close(writing)
     try:
-        if os.read(reading, 2):
-            return 0
+        is_up = bool(os.read(reading, 2))
     except KeyboardInterrupt:  # a start that is given up leaves nothing running
         os.kill(child, signal.SIGTERM)
         os.waitpid(child, 0)
         raise
+    with open(output, encoding=sys.stdout.encoding) as lines:
+        lines.seek(0)
+        sys.stdout.write(lines.read())
+    if is_up:
+        return 0
     _, status = os.waitpid(child, 0)
     return max(1, os.waitstatus_to_exitcode(status))
 
