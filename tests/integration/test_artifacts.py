@@ -91,6 +91,7 @@ def test_the_guide_works_and_its_agent_is_exported_and_restored(node):
 def test_a_pool_has_large_code_without_its_artifact(node):
     large_project("crunch")
     muster(node, "run", "--pool", "crunch", "--processes", "1", "--artifact", "w=crunch/words.txt")
+    assert "--replace" in muster(node, "run", "--pool", "crunch", "--artifact", "w=unread", code=8)
     text = "__import__('m1999').N, __import__('muster').artifact('w').read_text()"
     with node.client(IN_TIME_S) as client, client.executor("crunch") as pool:
         assert pool.submit(eval, text).result() == (1999, "tea")

@@ -10,7 +10,7 @@ from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Misused, values_of
 from muster.scheduler.commands import program_views as views
 from muster.scheduler.commands.declaring import add_options, declared, from_table, warn_of_zone
-from muster_protocol.errors import UsageError
+from muster_protocol.errors import MusterError, UsageError
 from muster_protocol.programs.options import RUN_OPTIONS, option_of
 
 if TYPE_CHECKING:
@@ -37,6 +37,8 @@ muster run --name backup --cron '0 3 * * *' -- /usr/local/bin/backup
 muster run --name import --once -- /usr/local/bin/import        # a one-off job
 muster run --name backup --replace --cron '0 4 * * *' -- /usr/local/bin/backup
 """
+
+REPLACE_HINT = "muster explain {name} shows it; --replace changes it"
 
 RUN_HELP = """
 The command shows its progress, and returns when the program is healthy. If the program fails,
@@ -73,10 +75,24 @@ def _run(args: argparse.Namespace, context: Context) -> int:
         reason = packing.why_no_code(args.command)
         raise UsageError(reason or "give the program a name: muster run --name NAME -- COMMAND")
     _refuse_late_options(args, context)
+    if args.artifact and not args.replace:
+        _refuse_existing(name, context)
     fields = declared(name, args, context)  # this may read a secret from the input
     refuse_input(context)
     warn_of_zone(name, args, context)
     return _declare(args, context, with_pull(fields) if args.pull else fields)
+
+
+def _refuse_existing(name: str, context: Context) -> None:
+    """Report a forgotten `--replace` before gigabytes are read. Errors: Conflict."""
+    from muster.client.errors import Conflict
+
+    try:
+        exists = context.client.programs.get(name) is not None
+    except MusterError:  # the deployment itself retries, or reports the error
+        return
+    if exists:
+        raise Conflict(f"there is a program {name!r} already", REPLACE_HINT.format(name=name))
 
 
 def _names_agent(args: argparse.Namespace) -> bool:
@@ -193,7 +209,7 @@ def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any])
     try:
         result = retries.put(context, replace=args.replace, restart=restart, **fields)
     except Conflict as error:
-        error.hint = f"muster explain {name} shows it; --replace changes it"
+        error.hint = REPLACE_HINT.format(name=name)
         raise
     for queue, declaration in queues.items():
         stored = retries.put(context, replace=True, **declaration)
