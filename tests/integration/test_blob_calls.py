@@ -25,6 +25,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.thorough]
 
 MODEL = """
 import msgspec, muster, numpy as np
+from collections.abc import AsyncIterator
 from numpy.typing import NDArray
 
 class Count(msgspec.Struct):
@@ -50,6 +51,13 @@ class Model(muster.Agent):
     @muster.action(read_only=True)
     def read(self, size: int) -> bytes:
         return bytes(size)
+
+    @muster.action(timeout_s=600.0)
+    async def batches(self, count: int, size: int) -> AsyncIterator[NDArray[np.int64]]:
+        reused = np.arange(size // 8)
+        for _ in range(count):
+            yield reused
+            reused += 1
 
     @muster.action(read_only=True)
     async def token(self) -> str:
@@ -88,6 +96,9 @@ def test_a_call_is_done_once_although_hosts_fail_in_mid_transfer(make_cluster, t
 
     before = bytes_read_by_daemons(cluster)
     assert np.array_equal(asyncio.run(from_afar()), -array)
+    with first.client(IN_TIME_S) as client:
+        batches = client.agent("model", timeout_s=IN_TIME_S).stream(kind.batches, 2, SIZE)
+        assert [np.array_equal(each, array + n) for n, each in enumerate(batches)] == [True, True]
     assert bytes_read_by_daemons(cluster) - before < SIZE / 4
     wait_for(lambda: not transient_bytes(*cluster.nodes), IN_TIME_S, "a blob is left")
     (host,) = filter(server_of, cluster.nodes[1:])

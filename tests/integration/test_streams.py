@@ -40,6 +40,11 @@ class Source(muster.Agent):
         yield "two"
 
     @muster.action(read_only=True)
+    async def large(self, gate: str) -> AsyncIterator[str]:
+        yield "first"
+        yield "x" * 2**21
+
+    @muster.action(read_only=True)
     async def count(self) -> AsyncIterator[tuple[str, int]]:
         for number in range(1500):
             yield self.current.node, number
@@ -87,6 +92,7 @@ def test_the_async_client_streams_and_can_be_cancelled(node, gate, backend):
                         scope.cancel()
             wait_for(gate.exists, IN_TIME_S, "the action goes on")
             assert [item async for item in source.stream("talk", gate=str(gate))] == ["one", "two"]
+            assert [len(item) async for item in source.stream("large", gate="")] == [5, 2**21]
 
     anyio.run(main, backend=backend)
 
@@ -123,5 +129,7 @@ def test_curl_gets_lines_as_they_come(node, gate):
     assert list(curl()) == [{"value": "one"}, {"value": "two"}, {"done": True}]
     _, last = curl("streams/source/1/talk", fails=True)
     assert last["error"]["message"] == "no more"
+    _, last = curl("streams/source/large")
+    assert "an item of large has" in last["error"]["message"]
     assert next(curl("agents/source/talk"))["hint"] == "POST /v1/streams/source/talk"
     assert next(curl("streams/other/talk"))["code"] == "permission"

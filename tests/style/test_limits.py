@@ -296,7 +296,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             daemon("worker.python.agent_processes:RESTARTED_MAX")],
         "parameters of a call, or its result": [limits.BLOB_BYTES_MAX - 2**20],  # for names
         "parameters or result over HTTP or with `muster call --all`": [limits.CALL_BYTES_MAX],
-        "one item of a stream": [protocol("agents.streams:ITEM_BYTES_MAX")],
+        "one item of a stream": [
+            limits.BLOB_BYTES_MAX - 2**20, protocol("agents.streams:ITEM_BYTES_MAX")],
         "unread items of a stream": [
             protocol("agents.streams:BUFFER_ITEMS"), protocol("agents.streams:BUFFER_BYTES")],
         "pause of a stream's reader": [

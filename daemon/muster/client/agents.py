@@ -134,6 +134,8 @@ class AsyncAgentOf(_OneAgent, AsyncCalls):
     """A handle to one agent, as `AsyncClient.agent` returns it. Calls from several tasks run
     concurrently."""
 
+    _takes_blobs = True
+
     async def _call(
         self, action: str, params: dict[str, Any], *, timeout_s: float | None = None
     ) -> Any:
@@ -159,7 +161,7 @@ class AsyncAgentOf(_OneAgent, AsyncCalls):
         def send(step: Step) -> Any:
             fields = _fields(step, self._wait_s(timeout_s)) | options
             return self._client._change(
-                "programs.call", takes_chunks=True, takes_blobs=True, **fields
+                "programs.call", takes_chunks=True, takes_blobs=self._takes_blobs, **fields
             )
 
         return send

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from muster.client._steps import Outcome, Step
 from muster.client.errors import AnswerLost, BadRequest, Unknown
 from muster.client.large_calls import ChunkedCall, arguments
-from muster_protocol.agents import streams, traces
+from muster_protocol.agents import chunks, streams, traces
 from muster_protocol.agents.method_calls import Called
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import MusterError
@@ -50,6 +50,7 @@ class StreamedCall:
         self._trace_id = traces.trace_id(trace_id, f"{session}-1")
         """That of the opening call (`link.trace_of`). Each pull has another one."""
         self._agent = agent
+        self._blobs = blobs
         self._called = called
         self._answer = answer
         self._now = now
@@ -64,7 +65,9 @@ class StreamedCall:
                 step = self._pull()
                 with self._requesting():
                     outcome = send(step) if step else self._opening.run(send)
-                yield from self._unpack(outcome)
+                    if transfer := self._transfer(outcome):
+                        outcome = transfer.run(send)
+                yield from self._unpack(outcome, is_large=transfer is not None)
         finally:
             if step := self._pull(leaves=True):
                 with contextlib.suppress(MusterError):
@@ -79,7 +82,9 @@ class StreamedCall:
                 step = self._pull()
                 with self._requesting():
                     outcome = await (send(step) if step else self._opening.run_async(send))
-                for item in self._unpack(outcome):
+                    if transfer := self._transfer(outcome):
+                        outcome = await transfer.run_async(send)
+                for item in self._unpack(outcome, is_large=transfer is not None):
                     yield item
         finally:
             if step := self._pull(leaves=True):
@@ -93,6 +98,14 @@ class StreamedCall:
             return None
         return Step(self._reader.agent, streams.PULL, encode(pull))
 
+    def _transfer(self, outcome: Outcome) -> ChunkedCall | None:
+        """The transfer of a large item, if the outcome of a pull announces one."""
+        if not chunks.is_large_reply(outcome.refusal, outcome.value):
+            return None
+        transfer = ChunkedCall(self._reader.agent, streams.PULL, b"", blobs=self._blobs)
+        transfer.known_outcome = outcome
+        return transfer
+
     @contextlib.contextmanager
     def _requesting(self) -> Iterator[None]:
         """The error of a pull may say that nothing was done, but the action has begun."""
@@ -100,16 +113,20 @@ class StreamedCall:
             yield
         except MusterError as error:
             self._has_failed = True
-            if self._reader.count:
+            if self._reader.is_open:
                 raise self._broken(str(error)) from error
             raise
 
-    def _unpack(self, outcome: Outcome) -> Iterator[Any]:
+    def _unpack(self, outcome: Outcome, *, is_large: bool) -> Iterator[Any]:
+        if is_large:
+            self._reader.take_large()
+            yield self._called.typed_item(outcome.value)
+            return
         self._has_failed = bool(outcome.refusal)
         if outcome.refusal == streams.ITEMS_LOST:
             lost = AnswerLost(f"{self._agent} {self._called.name} {outcome.why}")
             raise traces.attach(lost, self._trace_id, ())
-        if self._reader.count and outcome.refusal in _UNANSWERED:
+        if self._reader.is_open and outcome.refusal in _UNANSWERED:
             raise self._broken(outcome.why)
         # An earlier release has no code for an unknown action, and only names it in the text.
         if outcome.refusal == "usage" and streams.OPEN in outcome.why:

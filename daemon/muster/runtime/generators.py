@@ -11,15 +11,18 @@ from typing import Any
 import trio
 
 from muster.runtime.asyncio_actions import in_trio
-from muster_protocol.agents import values
+from muster_protocol.agents import payloads
+from muster_protocol.agents.payloads import Payload
 from muster_protocol.agents.streams import ITEM_BYTES_MAX
 from muster_protocol.base.wire.framing import CannotEncode
 from muster_protocol.errors import Refused, UsageError
+from muster_protocol.limits import BLOB_BYTES_MAX
 
 
 class Outlet:
     """Takes the items of one call. This one drops them: a planned action has no caller."""
 
+    item_bytes_max = BLOB_BYTES_MAX
     error: Exception | None = None
     """The error of the last try, unless that was cancelled."""
 
@@ -27,7 +30,7 @@ class Outlet:
         """As `StreamBuffer.begin_try`."""
         return True
 
-    async def put(self, _item: bytes, /) -> None:
+    async def put(self, _item: bytes | Payload, /) -> None:
         """Take an encoded item, once there is space for it."""
         await trio.lowlevel.checkpoint()
 
@@ -57,7 +60,7 @@ def as_coroutine(method: Callable[..., AsyncGenerator[Any]]) -> Callable[..., An
         try:
             async with aclosing(method(agent, **params)) as items:
                 async for item in items:
-                    await in_trio(outlet.put, _encoded(item, name))
+                    await in_trio(outlet.put, _encoded(item, name, outlet.item_bytes_max))
         except Exception as raised:
             outlet.error = raised
             raise
@@ -65,12 +68,12 @@ def as_coroutine(method: Callable[..., AsyncGenerator[Any]]) -> Callable[..., An
     return drain
 
 
-def _encoded(item: Any, action: str) -> bytes:
+def _encoded(item: Any, action: str, bytes_max: int) -> bytes | Payload:
     try:
-        data = values.encoded(item, f"an item of {action}", around=2)
+        data = payloads.encoded(item, f"an item of {action}", around=2)
     except CannotEncode as error:  # it is not the caller's mistake
         raise Refused("failed", str(error)) from None
-    if len(data) > ITEM_BYTES_MAX:
-        reason = f"an item of {action} has {len(data)} bytes, and {ITEM_BYTES_MAX} fit"
+    if len(data) > bytes_max:
+        reason = f"an item of {action} has {len(data)} bytes, and {bytes_max} fit"
         raise Refused("too-large", reason)
-    return data
+    return Payload(data) if isinstance(data, bytes) and len(data) > ITEM_BYTES_MAX else data

@@ -36,6 +36,7 @@ from muster.runtime.host import AgentHost
 from muster.runtime.mailbox import Mailbox, is_refused
 from muster.runtime.resources import loaded
 from muster_protocol.agents.method_calls import Async, AsyncCalls, Called, P, Plain, R, Yields
+from muster_protocol.agents.payloads import Payload
 from muster_protocol.agents.streams import why_wrong_kind
 from muster_protocol.agents.values import as_sent
 from muster_protocol.effects import Effect, Emit, Notify, Persist
@@ -269,8 +270,8 @@ class _Collected(Outlet):
     async def begin_try(self) -> bool:
         return not self.items
 
-    async def put(self, item: bytes, /) -> None:
-        self.items.append(msgspec.msgpack.decode(item))
+    async def put(self, item: bytes | Payload, /) -> None:
+        self.items.append(item if isinstance(item, Payload) else msgspec.msgpack.decode(item))
 
 
 class _Host(AgentHost):

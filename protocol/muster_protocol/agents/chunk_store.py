@@ -136,6 +136,11 @@ class ChunkStore:
             if held.read_only or held.size > LARGE_CALL_BYTES_MAX:
                 self._remove(key)
 
+    def discard(self, key: Key) -> None:
+        """Drop a value, if it is here."""
+        if key in self._held:
+            self._remove(key)
+
     def _touch(self, held: _Held, now: float) -> None:
         held.used_at = now
         self._progress += 1

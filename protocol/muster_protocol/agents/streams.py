@@ -16,6 +16,9 @@ random id, so a pull cannot reach one that a late duplicate of the call has open
 **A full buffer** pauses the action while it has a caller, and drops all items if that has left. So
 a caller that only lost its connection goes on, or gets an error, but never misses an item.
 
+**A large item** is the large reply to a pull (`agents.chunks`), without a batch. The opening call
+gets an empty batch in its place, so that the caller knows the stream before the transfer begins.
+
 Rejected: pushing items, which needs a new kind of message and flow control on each hop.
 """
 
@@ -27,6 +30,7 @@ from typing import Any, Final
 import msgspec
 
 from muster_protocol.agents.link import OUTCOMES, AgentCall, CallOutcome, CallReply, Ending
+from muster_protocol.agents.payloads import Payload
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import RemoteError
 from muster_protocol.limits import CHUNK_BYTES
@@ -42,7 +46,10 @@ YIELDS: Final = "muster.yields"
 """The value of the refusal of an ordinary call, if its action is a generator."""
 
 ITEM_BYTES_MAX: Final = CHUNK_BYTES
-"""One item, and all items of a batch, must fit a frame."""
+"""The items of a batch must fit a frame. A larger item needs a caller that takes blobs."""
+
+TRANSFER_BYTES_PER_S_MIN: Final = 2**20
+"""A caller cannot pull while it fetches a large item. It gets the time for that at this rate."""
 
 BUFFER_ITEMS: Final = 1_024
 BUFFER_BYTES: Final = 256 * 1024
@@ -116,7 +123,7 @@ class StreamBuffer:
         self.id = id_
         self._instance = instance
         self._items_max = items_max
-        self._items = collections.deque[bytes]()
+        self._items = collections.deque[bytes | Payload]()
         self.size = 0
         """The bytes of the items in memory."""
         self._freed = 0
@@ -126,7 +133,8 @@ class StreamBuffer:
         self._ending: Ending | None = None
         self.has_caller = True
         """Somebody is expected to pull: the caller has neither left, nor been sent the end."""
-        self.pulled_at = now
+        self.idle_since = now
+        """The time of the last pull, or the time by which its large item must have arrived."""
 
     @property
     def _count(self) -> int:
@@ -135,6 +143,11 @@ class StreamBuffer:
     @property
     def _is_full(self) -> bool:
         return len(self._items) >= self._items_max or self.size >= BUFFER_BYTES
+
+    @property
+    def has_large_item(self) -> bool:
+        """Only the last item can be large, because it fills the buffer."""
+        return bool(self._items) and isinstance(self._items[-1], Payload)
 
     @property
     def has_ended(self) -> bool:
@@ -158,7 +171,7 @@ class StreamBuffer:
         self._has_begun = True
         return not self._count
 
-    def put(self, item: bytes) -> bool:
+    def put(self, item: bytes | Payload) -> bool:
         """Take an encoded item. False: the action must wait, and offer it again."""
         if self._is_full and self.has_caller:
             return False
@@ -177,18 +190,21 @@ class StreamBuffer:
         """The caller has left."""
         self.has_caller = False
 
-    def pull(self, after: int, *, now: float) -> Ending | None:
+    def pull(self, after: int, *, now: float) -> Ending | Payload | None:
         """The reply to a pull, or with 0 to the opening call. None: ask again after a change."""
         if not self._has_dropped and self._freed <= after <= self._count:
             self._free(after)
             self.has_caller = True
-            self.pulled_at = now
+            self.idle_since = now
+            if self._items and isinstance(large := self._items[0], Payload):
+                self.idle_since += len(large) / TRANSFER_BYTES_PER_S_MIN
+                return large
             return self._next()
         return self._lost() if self._is_saved else broken("its unread items were dropped")
 
     def _next(self) -> Ending | None:
         if self._items or (self._is_saved and self._has_begun):
-            return self._batch()
+            return self.batch()
         if self._ending is None:
             return None
         self.has_caller = False
@@ -198,12 +214,13 @@ class StreamBuffer:
             return broken("the agent has stopped")
         return self._ending
 
-    def _batch(self) -> CallReply:
+    def batch(self) -> CallReply:
+        """The next items that fit a frame. It is empty before a large item."""
         items = []
         size = 0
         for item in self._items:
             size += len(item)
-            if size > ITEM_BYTES_MAX:
+            if isinstance(item, Payload) or size > ITEM_BYTES_MAX:
                 break
             items.append(msgspec.Raw(item))
         is_last = self._is_saved and len(items) == len(self._items)
@@ -235,6 +252,11 @@ class StreamReader:
         self._items = collections.deque[Any]()
         self._received_at = 0.0
 
+    @property
+    def is_open(self) -> bool:
+        """The first batch has come, so the action has begun."""
+        return bool(self._id)
+
     def request(self, *, leaves: bool = False) -> Pull | None:
         """The next request. None: the opening call, which is never sent after a batch has come."""
         return Pull(self._id, self.count, leaves) if self._id else None
@@ -253,6 +275,10 @@ class StreamReader:
         self._items = collections.deque(batch.items)
         self._received_at = now
         self.is_saved = batch.is_last
+
+    def take_large(self) -> None:
+        """Count an item that has come in place of a batch."""
+        self.count += 1
 
     def has_item(self, *, now: float) -> bool:
         """Whether to `take` an item. If not, send `request`, unless the stream `is_saved`."""

@@ -100,8 +100,6 @@ async def test_mistakes_are_refused(autojump_clock):
         for action, why in (("later", "use call"), (RESET, "no action"), ("count", "`to`")):
             with pytest.raises(muster.UsageError, match=why):
                 await all_of(source.stream(action))
-        with pytest.raises(muster.Refused, match="an item of count has"):
-            await all_of(source.stream(Source.count, 1, 2**20))
         assert not LEDGER
 
 

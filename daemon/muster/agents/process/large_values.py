@@ -15,7 +15,7 @@ from muster.runtime.actions import Action
 from muster.runtime.agent import Agent
 from muster.runtime.timer import DeadlineTimer
 from muster_protocol.agents import chunks
-from muster_protocol.agents.chunk_store import RETENTION_S, ChunkStore, missing
+from muster_protocol.agents.chunk_store import RETENTION_S, ChunkStore, Key, missing
 from muster_protocol.agents.link import PARAMS, AgentCall, CallOutcome, CallReply
 from muster_protocol.agents.payloads import Payload
 from muster_protocol.base.wire.framing import Decoder, check_depth, encode
@@ -101,6 +101,15 @@ class LargeValues:
         reason = f"{declared.name} was done, and its answer of {len(value)} bytes comes in chunks"
         reply = chunks.LargeReply(ticket, agent, declared.read_only)
         return CallOutcome(reply, "unknown-outcome", reason)
+
+    def item(self, key: Key, action: str, value: Payload) -> CallOutcome:
+        """As `reply`, for an item of a stream. The stream discards it."""
+        now = self._clock.now()
+        agent, id_ = key
+        ticket = self.store.keep(agent, action, id_, value, now=now, as_blob=True)
+        self.expiry.at(now + RETENTION_S)
+        reply = chunks.LargeReply(ticket, agent, read_only=False)
+        return CallOutcome(reply, "unknown-outcome", f"an item of {action} comes as a blob")
 
     async def wait_until_fetched(self, holder: str) -> None:
         """Wait until no reply of this agent or shard waits for its download."""

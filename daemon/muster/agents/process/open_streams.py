@@ -10,16 +10,18 @@ from typing import Final
 import trio
 
 from muster.agents.process.admission import call_id
-from muster.agents.process.large_values import FETCHED_POLL_INTERVAL_S
+from muster.agents.process.large_values import FETCHED_POLL_INTERVAL_S, LargeValues
 from muster.agents.process.open_calls import Respond
 from muster.base.world import Clock, TrioClock
 from muster.runtime.generators import Outlet
 from muster.runtime.timer import DeadlineTimer
 from muster_protocol.agents import streams
 from muster_protocol.agents.link import AgentCall, CallOutcome, CallReply, CancelCall, Ending
+from muster_protocol.agents.payloads import Payload
 from muster_protocol.agents.streams import Pull, StreamBuffer
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.errors import RemoteError
+from muster_protocol.limits import BLOB_BYTES_MAX
 from muster_protocol.programs.agent_names import called_name, holder_of
 
 SWEEP_INTERVAL_S: Final = 1.0
@@ -27,7 +29,7 @@ SWEEP_INTERVAL_S: Final = 1.0
 ENDED_BYTES_MAX: Final = 64 * 1024 * 1024
 OVERHEAD_BYTES: Final = 4 * 1024
 """The memory of all ended streams, and what each counts besides its items. `async_actions_max`
-bounds the running ones."""
+bounds the running ones. One with a large item stays for as long as it has a caller."""
 
 _PULLS: Final[Decoder[Pull]] = Decoder(Pull)
 
@@ -35,11 +37,18 @@ _PULLS: Final[Decoder[Pull]] = Decoder(Pull)
 class _Stream(Outlet):
     """A buffer, with the callers and the action that wait for it."""
 
-    def __init__(self, call: AgentCall, clock: Clock, waiting: dict[CancelCall, _Stream]) -> None:
+    def __init__(
+        self, call: AgentCall, clock: Clock, waiting: dict[CancelCall, _Stream], large: LargeValues
+    ) -> None:
         self.call = _name_of(call)
         self.key = _key_of(call)
         self.buffer = StreamBuffer(os.urandom(16).hex(), call.agent, now=clock.now())
         self.pulls: list[tuple[CancelCall, int, Respond]] = []
+        self.item_bytes_max = BLOB_BYTES_MAX if call.takes_blobs else streams.ITEM_BYTES_MAX
+        self._action = call.action
+        self._large = large
+        self._ticket_id = ""
+        """The id of the large item that was offered last."""
         self._clock = clock
         self._waiting = waiting
         self._paused = trio.lowlevel.ParkingLot()
@@ -47,7 +56,7 @@ class _Stream(Outlet):
     async def begin_try(self) -> bool:
         return self.buffer.begin_try()
 
-    async def put(self, item: bytes, /) -> None:
+    async def put(self, item: bytes | Payload, /) -> None:
         while not self.buffer.put(item):
             await self._paused.park()
         self._answer_pulls()
@@ -65,6 +74,7 @@ class _Stream(Outlet):
         for _, _, caller in self._take_pulls():
             caller(streams.broken("its caller has left"))  # a daemon on the way still waits
         self.buffer.leave()
+        self._discard_large()
         self._paused.unpark_all()
 
     def _take_pulls(self) -> list[tuple[CancelCall, int, Respond]]:
@@ -77,21 +87,39 @@ class _Stream(Outlet):
     def _answer_pulls(self) -> None:
         for name, after, caller in self._take_pulls():
             if (ending := self.buffer.pull(after, now=self._clock.now())) is not None:
-                caller(ending)
+                caller(self._offer(name, after, ending) if isinstance(ending, Payload) else ending)
             else:
                 self.pulls.append((name, after, caller))
                 self._waiting[name] = self
+        if not self.buffer.has_large_item:
+            self._discard_large()
+
+    def _offer(self, pull: CancelCall, after: int, item: Payload) -> CallReply:
+        """A repeated pull gets the same ticket, so that a late duplicate ends no transfer."""
+        if pull == self.call:
+            return self.buffer.batch()
+        self._discard_large()
+        self._ticket_id = f"{self.buffer.id[:16]}{after:016x}"
+        outcome = self._large.item((self.call.agent, self._ticket_id), self._action, item)
+        return CallReply(0, encode(outcome))
+
+    def _discard_large(self) -> None:
+        self._large.store.discard((self.call.agent, self._ticket_id))
 
 
 class OpenStreams:
     """The streams of one process."""
 
     def __init__(
-        self, clock: Clock | None = None, abandon: Callable[[CancelCall], None] = lambda _: None
+        self,
+        clock: Clock | None = None,
+        abandon: Callable[[CancelCall], None] = lambda _: None,
+        large: LargeValues | None = None,
     ) -> None:
         """`abandon` notifies an agent that the caller of this call has left."""
         self._clock = clock or TrioClock()
         self._abandon = abandon
+        self._large = large or LargeValues(self._clock)
         self._by_id: dict[str, _Stream] = {}
         self._by_call: dict[tuple[str, str, str], _Stream] = {}
         self._waiting: dict[CancelCall, _Stream] = {}
@@ -105,7 +133,7 @@ class OpenStreams:
         if stream is not None and stream.buffer.takes_retry:
             stream.pull(call, 0, caller)
             return
-        stream = _Stream(call, self._clock, self._waiting)
+        stream = _Stream(call, self._clock, self._waiting, self._large)
         self._by_id[stream.buffer.id] = self._by_call[stream.key] = stream
         self.expiry.at(self._clock.now() + SWEEP_INTERVAL_S)
         stream.pull(call, 0, caller)
@@ -156,10 +184,10 @@ class OpenStreams:
         newest_first = reversed(self._by_id.values())
         for stream in sorted(newest_first, key=lambda each: not each.buffer.has_caller):
             buffer = stream.buffer
-            idle_s = 0.0 if stream.pulls else now - buffer.pulled_at
+            idle_s = 0.0 if stream.pulls else now - buffer.idle_since
             if buffer.has_caller and idle_s >= streams.IDLE_TIMEOUT_S:
                 self._leave(stream)
-            if buffer.has_ended:
+            if buffer.has_ended and not (buffer.has_caller and buffer.has_large_item):
                 size += buffer.size + OVERHEAD_BYTES
                 if size > ENDED_BYTES_MAX or idle_s >= streams.RETENTION_S:
                     del self._by_id[buffer.id]

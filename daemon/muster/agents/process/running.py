@@ -79,7 +79,7 @@ class RunningAgents:
         )
         self.ports.waited_s = self._waited_s
         self.ports.large = LargeValues(clock)
-        self.ports.streams = OpenStreams(clock, self._abandon)
+        self.ports.streams = OpenStreams(clock, self._abandon, self.ports.large)
         self._declared: dict[int, Callable[[str], Action]] = {}
         """The actions of each run, by its epoch."""
         self.runs: dict[int, AgentRun | ShardRun] = {}

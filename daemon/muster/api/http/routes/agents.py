@@ -12,7 +12,7 @@ from muster.api.http.clients import DaemonClient
 from muster.api.http.declarations import IDEMPOTENCY_KEY, WAIT_S_MAX, Incoming, Named, Route
 from muster.api.http.errors import ApiError
 from muster.api.http.streams import Duration
-from muster.client.agents import MARGIN_S, answer
+from muster.client.agents import MARGIN_S, AsyncAgentOf, answer
 from muster_protocol.agents.arrays import readable
 from muster_protocol.agents.link import CALL_S
 from muster_protocol.agents.streams import YIELDS
@@ -128,13 +128,19 @@ async def call_agent(request: Incoming[CallQuery, dict[str, Any]]) -> Reply:
     return Reply(value=readable(value))
 
 
+class _SmallItems(AsyncAgentOf):
+    """The agent refuses large items. As JSON, they could exhaust the memory of this process."""
+
+    _takes_blobs = False
+
+
 async def stream_agent(
     request: Incoming[StreamQuery, dict[str, Any]],
 ) -> AsyncGenerator[StreamLine]:
     query = request.params
     if "timeout_s" in request.body:
         raise ApiError("usage", "no action has the parameter timeout_s", "put it into the query")
-    agent = request.client.agent(_agent(query), timeout_s=query.timeout_s)
+    agent = _SmallItems(request.client, _agent(query), query.timeout_s)
     async with aclosing(agent.stream(query.action, **request.body)) as items:
         async for item in items:
             yield StreamLine(value=readable(item))
