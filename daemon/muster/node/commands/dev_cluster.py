@@ -25,6 +25,7 @@ from shlex import quote
 from typing import TYPE_CHECKING, Final
 
 from muster.base.config.text_files import parse_toml
+from muster.base.linux import memfd_create
 from muster.client.blocking import Client
 from muster.node.commands.demo import Demo
 from muster.node.commands.dev_control import NETWORK, Server, claim
@@ -140,7 +141,7 @@ def _detach(run_cluster: Callable[[Callable[[], None]], int], directory: Path) -
     """Run the cluster in a child process with a session of its own. Both processes return: the
     child when its cluster has ended, and this one when the cluster is up, or with the child's exit
     code. We print the child's first lines, so that a closed pipe cannot stop the cluster."""
-    output = os.memfd_create("output")
+    output = memfd_create("output")
     reading, writing = os.pipe()
     child = os.fork()
     if child == 0:
