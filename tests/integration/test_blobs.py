@@ -180,7 +180,7 @@ def test_a_killed_server_is_replaced(nodes):
     lost = source.put("shop", [b"tea"])
     assert other.get(lost.ref) == b"tea"
     server_of(nodes[0]).kill()
-    wait_for(lambda: "blobs.server.ended" in nodes[0].log(), IN_TIME_S, "not noticed")
+    wait_for(lambda: "blobs.failed" in muster(nodes[0], "events"), IN_TIME_S, "not noticed")
     with pytest.raises(BlobMissing):
         other.get(lost.ref)
     new = source.put("shop", [b"rum"])
