@@ -112,6 +112,8 @@ class StreamedCall:
         try:
             yield
         except MusterError as error:
+            if self._reader.is_open and isinstance(error, AnswerLost):  # the caller still leaves
+                raise self._broken("the transfer of a large item has failed") from error
             self._has_failed = True
             if self._reader.is_open:
                 raise self._broken(str(error)) from error

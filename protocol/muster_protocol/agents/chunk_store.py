@@ -137,9 +137,8 @@ class ChunkStore:
                 self._remove(key)
 
     def discard(self, key: Key) -> None:
-        """Drop a value, if it is here."""
-        if key in self._held:
-            self._remove(key)
+        """Drop a value that is here."""
+        self._remove(key)
 
     def _touch(self, held: _Held, now: float) -> None:
         held.used_at = now

@@ -134,7 +134,7 @@ class StreamBuffer:
         self.has_caller = True
         """Somebody is expected to pull: the caller has neither left, nor been sent the end."""
         self.idle_since = now
-        """The time of the last pull, or the time by which its large item must have arrived."""
+        """The time of the last request, or the time by which its large item must have arrived."""
 
     @property
     def _count(self) -> int:

@@ -63,9 +63,30 @@ async def test_an_ended_stream_keeps_a_large_item_and_its_error(autojump_clock, 
         items = cluster.agent("source", "a").stream(Source.parts, [LARGE] * 2, fails=True)
         for expected in content([LARGE] * 2):
             assert await anext(items) == expected
-            await cluster.advance(streams.IDLE_TIMEOUT_S + 2)  # as if the transfer were slow
+            await cluster.advance(5)
         with pytest.raises(muster.Refused, match="afterwards"):
             await anext(items)
+
+
+async def test_a_reader_that_has_its_item_is_given_up_in_the_usual_time(autojump_clock):
+    async with Cluster(Source) as cluster:
+        items = cluster.agent("source", "a").stream(Source.parts, [2 * LARGE] * 3)
+        await anext(items)
+        await cluster.advance(streams.IDLE_TIMEOUT_S + 2)
+        with pytest.raises(muster.AnswerLost, match="done and saved"):
+            await anext(items)
+
+
+async def test_an_abandoned_item_evicts_no_other_stream(autojump_clock, monkeypatch):
+    monkeypatch.setattr(open_streams, "ENDED_BYTES_MAX", LARGE // 2)
+    async with Cluster(Source) as cluster:
+        paused = cluster.agent("source", "a").stream(Source.parts, [AT_LIMIT + 1])
+        await anext(paused)
+        await cluster.advance(streams.IDLE_TIMEOUT_S + 5)
+        async with aclosing(cluster.agent("source", "b").stream(Source.parts, [LARGE])) as items:
+            await anext(items)
+        await cluster.advance(2)
+        assert [item async for item in paused] == []
 
 
 async def test_a_caller_that_leaves_frees_its_item(autojump_clock):
@@ -83,7 +104,7 @@ async def test_a_lost_first_item_does_not_pass_for_a_saved_action(autojump_clock
 
     monkeypatch.setattr(StreamedCall, "_transfer", lose_item)
     async with Cluster(Source) as cluster:
-        with pytest.raises(muster.OutcomeUnknown, match="broke off after item 0"):
+        with pytest.raises(muster.OutcomeUnknown, match="after item 0: the transfer"):
             await anext(cluster.agent("source", "a").stream(Source.parts, [LARGE]))
 
 

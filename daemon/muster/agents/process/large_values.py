@@ -111,6 +111,13 @@ class LargeValues:
         reply = chunks.LargeReply(ticket, agent, read_only=False)
         return CallOutcome(reply, "unknown-outcome", f"an item of {action} comes as a blob")
 
+    def discard(self, key: Key) -> None:
+        """Drop an item and its blob, if they are here."""
+        if key in self.store:
+            self.store.discard(key)
+            if self._transfers is not None:
+                self._transfers.drop_expired()
+
     async def wait_until_fetched(self, holder: str) -> None:
         """Wait until no reply of this agent or shard waits for its download."""
         while self.store.has_unfetched(holder):

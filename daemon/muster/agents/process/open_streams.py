@@ -15,7 +15,7 @@ from muster.agents.process.open_calls import Respond
 from muster.base.world import Clock, TrioClock
 from muster.runtime.generators import Outlet
 from muster.runtime.timer import DeadlineTimer
-from muster_protocol.agents import streams
+from muster_protocol.agents import chunks, streams
 from muster_protocol.agents.link import AgentCall, CallOutcome, CallReply, CancelCall, Ending
 from muster_protocol.agents.payloads import Payload
 from muster_protocol.agents.streams import Pull, StreamBuffer
@@ -32,6 +32,7 @@ OVERHEAD_BYTES: Final = 4 * 1024
 bounds the running ones. One with a large item stays for as long as it has a caller."""
 
 _PULLS: Final[Decoder[Pull]] = Decoder(Pull)
+_TRANSFERS: Final[Decoder[chunks.Transfer]] = Decoder(chunks.Transfer)
 
 
 class _Stream(Outlet):
@@ -47,7 +48,7 @@ class _Stream(Outlet):
         self.item_bytes_max = BLOB_BYTES_MAX if call.takes_blobs else streams.ITEM_BYTES_MAX
         self._action = call.action
         self._large = large
-        self._ticket_id = ""
+        self.ticket_id = ""
         """The id of the large item that was offered last."""
         self._clock = clock
         self._waiting = waiting
@@ -99,12 +100,12 @@ class _Stream(Outlet):
         if pull == self.call:
             return self.buffer.batch()
         self._discard_large()
-        self._ticket_id = f"{self.buffer.id[:16]}{after:016x}"
-        outcome = self._large.item((self.call.agent, self._ticket_id), self._action, item)
+        self.ticket_id = f"{self.buffer.id[:16]}{after:016x}"
+        outcome = self._large.item((self.call.agent, self.ticket_id), self._action, item)
         return CallReply(0, encode(outcome))
 
     def _discard_large(self) -> None:
-        self._large.store.discard((self.call.agent, self._ticket_id))
+        self._large.discard((self.call.agent, self.ticket_id))
 
 
 class OpenStreams:
@@ -160,6 +161,18 @@ class OpenStreams:
         else:
             stream.pull(call, pull.after, caller)
 
+    def note_transfer(self, call: AgentCall) -> None:
+        """A caller that has its large item, or reads it in chunks, needs no extra time for it."""
+        if call.action not in (chunks.RELEASE, chunks.DOWNLOAD):
+            return
+        try:
+            ticket_id = _TRANSFERS.decode(call.params).id
+        except RemoteError:  # `LargeValues.serve` refuses the call
+            return
+        for stream in self._by_id.values():
+            if (stream.call.agent, stream.ticket_id) == (call.agent, ticket_id):
+                stream.buffer.idle_since = self._clock.now()
+
     def caller_left(self, cancel: CancelCall) -> bool:
         """Returns whether this call has waited for a stream."""
         if (stream := self._waiting.get(cancel)) is not None:
@@ -190,6 +203,7 @@ class OpenStreams:
             if buffer.has_ended and not (buffer.has_caller and buffer.has_large_item):
                 size += buffer.size + OVERHEAD_BYTES
                 if size > ENDED_BYTES_MAX or idle_s >= streams.RETENTION_S:
+                    size -= buffer.size + OVERHEAD_BYTES
                     del self._by_id[buffer.id]
                     if self._by_call.get(stream.key) is stream:
                         del self._by_call[stream.key]

@@ -218,6 +218,7 @@ class RunningAgents:
             if run is None or (is_upload and run.start.epoch in self._stopped_at):
                 caller(link.NotHere(0))
             elif message.action in chunks.ACTIONS:
+                self.ports.streams.note_transfer(message)
                 self.ports.large.serve(message, caller)
             elif message.action == streams.PULL:
                 self.ports.streams.pull(message, caller)
