@@ -28,8 +28,10 @@ from muster_protocol.programs.exchange import (
     Launch,
     ReplaceMembers,
     RunInstance,
+    SendHeartbeat,
     WorkerRenewal,
 )
+from muster_protocol.programs.failover import DaemonNotice
 from muster_protocol.types import Address, NodeId
 from muster_protocol.worker.machine import WorkerMachine
 from muster_protocol.worker.messages import HELLOS, LOGS_WANTED, LogLine, LogLines
@@ -92,7 +94,6 @@ class _Process:
     def __init__(self, network: SimNetwork, clock: SimClock) -> None:
         self.network = network
         self.clock = clock
-        self.renewal = b""
         self.outbox: MessageOutbox | None = None
         """The messages for the daemon; None while no daemon is connected."""
         self.groups: dict[int, SimGroup] = {}
@@ -213,7 +214,10 @@ class NodeWorkers(VolumeHosts):
 
     def _do(self, host: WorkerHost, machine: WorkerMachine, effect: Effect) -> None:
         groups = self._processes[host.node].groups
-        if isinstance(effect, AskToStop) and effect.epoch in groups:
+        if isinstance(effect, SendHeartbeat):
+            if (outbox := self._processes[host.node].outbox) is not None:
+                outbox.add(encode(effect.beat))
+        elif isinstance(effect, AskToStop) and effect.epoch in groups:
             groups[effect.epoch].group.ask_to_stop()
         elif isinstance(effect, Kill) and effect.epoch in groups:
             groups[effect.epoch].group.kill()
@@ -223,10 +227,8 @@ class NodeWorkers(VolumeHosts):
             super()._do(host, machine, effect)
 
     def send(self, host: WorkerHost, _machine: WorkerMachine, renew: WorkerRenewal) -> None:
-        process = self._processes[host.node]
-        process.renewal = encode(renew)
-        if process.outbox is not None:
-            process.outbox.add(process.renewal)
+        if (outbox := self._processes[host.node].outbox) is not None:
+            outbox.add(encode(renew))
 
     # --- its socket ---------------------------------------------------------------------------
 
@@ -268,8 +270,8 @@ class NodeWorkers(VolumeHosts):
     async def _renew_by(
         self, frames: FrameStream, process: _Process, deliver: Callable[[Any], None]
     ) -> None:
-        outbox = process.outbox = MessageOutbox(frames.send, messages_max=1)
-        outbox.add(process.renewal)
+        outbox = process.outbox = MessageOutbox(frames.send, messages_max=4)
+        deliver(DaemonNotice())
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(outbox.run)

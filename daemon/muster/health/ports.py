@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from muster_protocol.membership.peers import KnownPeers, SourceState
     from muster_protocol.membership.swim import Swim
     from muster_protocol.programs.exchange import InstanceState, WorkerRenewal
+    from muster_protocol.programs.failover import FailoverTime
     from muster_protocol.scheduler.overview import Overview, OverviewRequest
     from muster_protocol.signals.relay import Relay
     from muster_protocol.types import NodeId
@@ -59,6 +60,10 @@ class WorkerLink(Protocol):
     """The component `hosting`, which is connected to this host's worker."""
 
     renewal: WorkerRenewal | None
+    fell_back_at: float
+
+    @property
+    def failover(self) -> FailoverTime | None: ...
 
     @property
     def states(self) -> tuple[InstanceState, ...]: ...

@@ -1,8 +1,8 @@
 """A node's lifecycle: builds its parts, runs them in one nursery, reloads and stops.
 
 A start binds the node's address and then starts the components, in the order of their list
-(`config.schema.AgentsSection`). A stop hands the leadership over, notifies the members that this
-node stops, answers its clients, and ends the components in reverse order.
+(`config.schema.AgentsSection`). A stop extends the worker's lease, hands the leadership over,
+notifies the members, answers its clients, and ends the components in reverse order.
 
 Nothing here decides. Components never get the node itself, only its `Ports`. `muster.node.view` has
 the node's view of itself and the cluster. `muster.node.service` has what a node offers to its own
@@ -214,6 +214,9 @@ class Node(NodeView):
 
     async def _shut_down(self, parts: Parts) -> None:
         components = parts.components
+        # This needs a leader and the members' packets, so it comes first.
+        if components.hosting is not None:
+            await components.hosting.prepare_stop(is_restart=not self._is_leaving)
         # A leader hands over before it stops, so that the cluster need not wait for an election.
         if components.consistency is not None and components.consistency.leads():
             components.consistency.transfer_leadership()

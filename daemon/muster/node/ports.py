@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from muster_protocol.health.problems import Problem
     from muster_protocol.membership.swim import Swim
     from muster_protocol.scheduler.changes import ClusterSignal
+    from muster_protocol.scheduler.observer import Observer
     from muster_protocol.signals.relay import Relay
     from muster_protocol.types import Address
 
@@ -212,6 +213,10 @@ class Ports:
         discovery = self._components.discovery
         return discovery.topology if discovery is not None else None
 
+    def observer(self) -> Observer | None:
+        hosting = self._components.hosting
+        return hosting.heartbeats.observer if hosting is not None else None
+
     def leadership(self) -> Leadership | None:
         return self._components.leadership()
 
@@ -224,7 +229,7 @@ class Ports:
 
     def elected(self) -> None:
         if self._components.balancing is not None:
-            self._components.balancing.elected()
+            self._components.balancing.wake()
 
     def alert_program(self, signal: ClusterSignal) -> None:
         if self._components.alerts is not None:

@@ -166,9 +166,20 @@ class ProgramLeader(Agent):
 
     # --- interface ----------------------------------------------------------------------------
 
-    def elected(self) -> None:
-        """Begin to decide, because this node has just become the leader."""
+    def wake(self) -> None:
+        """Decide now: this node has just become the leader, or its observer has news."""
         self._news.set()
+
+    def lacks_renewal(self, session: str) -> bool:
+        """Whether this node leads, and has had no renewal of this session in its term. An idle
+        worker would send the next one too late for a fast failover."""
+        leadership = self._node.leadership()
+        if leadership is None:
+            return False
+        term = self._term
+        if term is None or term.leadership is not leadership:
+            return True
+        return session not in term.director.worker_sessions.workers
 
     def receive_renewal(self, node: NodeId, renew: WorkerRenewal, send: SendToWorker) -> None:
         """Take the renewal of a worker on `node`. If this node leads, it answers with `send`, and
@@ -301,6 +312,8 @@ class ProgramLeader(Agent):
         names = self._node.names()
         wall = self._clock.wall()
         since = self._quorate_since
+        if (observer := self._node.observer()) is not None:
+            term.director.worker_sessions.observe(observer, stored.sessions, now)
         steps = term.director.decide(stored, names, now=now, wall=wall, quorate_since=since)
         if self._node.config.cluster.auto_rebalance:
             steps += term.director.rebalance(stored, names, now=now)
@@ -470,4 +483,5 @@ def _news(renew: WorkerRenewal) -> tuple[object, ...]:
         (state.epoch, state.phase, [(each.phase, each.serves) for each in state.members])
         for state in renew.states
     )
-    return phases, renew.fits, renew.images, renew.replaces, renew.is_new, renew.is_leaving
+    session = renew.replaces, renew.is_new, renew.is_leaving, renew.extension
+    return phases, renew.fits, renew.images, session

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from muster_protocol.agents.recent_calls import RecentCalls
     from muster_protocol.programs.exchange import WorkerRenewal
     from muster_protocol.scheduler.changes import ClusterSignal
+    from muster_protocol.scheduler.observer import Observer
     from muster_protocol.scheduler.overview import Overview, OverviewRequest
     from muster_protocol.types import NodeId
 
@@ -30,12 +31,21 @@ class LeaderContext(StoreAccess, Protocol):
     def alert_program(self, signal: ClusterSignal) -> None:
         """Pass a signal about a program to the sender of alerts."""
 
+    def observer(self) -> Observer | None:
+        """The heartbeats that the component `hosting` has heard."""
+
 
 class Scheduler(Protocol):
     """The component `balancing`, for the worker of the same host."""
 
     def receive_renewal(self, node: NodeId, renew: WorkerRenewal, send: SendToWorker) -> None:
         """Take a worker's renewal. Only the leader answers it, with `send`."""
+
+    def lacks_renewal(self, session: str) -> bool:
+        """Whether this node leads, and has had no renewal of this session in its term."""
+
+    def wake(self) -> None:
+        """Decide now, if this node leads."""
 
     async def overview(self, ask: OverviewRequest) -> Overview:
         """The view of all programs, if this node leads."""

@@ -1,13 +1,8 @@
 """Connects the worker of this host with the leader, wherever that is.
 
 The worker sends a renewal of its session, and this component passes it to every voter. Only the
-leader answers, and the reply goes back. Without a worker, this component only carries queries.
-
-**A renewal must not wait for anything else**, or the lease ends and all programs with it. So each
-voter has a stream of its own, which only ever sends the newest renewal. No error reports a cut
-cable, and after a heal the kernel may wait for seconds before it sends again. So if a renewal has
-waited for its reply for `RENEWAL_TIMEOUT_S`, each voter gets a new stream. The old one is used
-until the new one is there.
+leader answers, and the reply goes back (`renewal_relay`). For fast failover, the component also
+carries the worker's heartbeats, and observes those of other hosts (`heartbeats`).
 
 This component runs no programs, and keeps no output. It carries queries about them, from any node
 to the leader, or to the host that has the output.
@@ -17,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import math
 from collections.abc import AsyncGenerator, Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -25,15 +19,17 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 import trio
 
-from muster.base.net.frames import FrameStream, MessageOutbox
+from muster.base.net.frames import FrameStream
 from muster.base.net.peers import CONNECTION_ERRORS, end_with, serving
 from muster.base.notices import RateLimitedNotices
 from muster.base.polling import until_poll
 from muster.runtime.agent import Agent
 from muster.runtime.supervisor import AgentSpec
 from muster.scheduler.code_link import send_code
+from muster.scheduler.heartbeats import Heartbeats
 from muster.scheduler.host_metrics import HostMetrics
 from muster.scheduler.names.latest import LatestNames
+from muster.scheduler.renewal_relay import RenewalRelay
 from muster.scheduler.volume_link import VolumeLink
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
@@ -41,18 +37,17 @@ from muster_protocol.effects import Effect, Emit, Notify
 from muster_protocol.errors import Refused, RemoteError, first_of
 from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.programs.exchange import (
-    LEASE_S,
-    MESSAGES,
-    CodeWanted,
-    DataStreamWanted,
-    FromWorker,
+    EXPIRY_TIMEOUT_S,
     InstanceState,
     Poke,
     RenewalReply,
+    ToWorker,
     WorkerRenewal,
 )
+from muster_protocol.programs.failover import FAILOVER_SINCE, DaemonNotice, FailoverTime, Fallback
 from muster_protocol.programs.images import ImageLookup
 from muster_protocol.scheduler.overview import OVERVIEWS, Overview, OverviewRequest
+from muster_protocol.store.quorum import Standing
 from muster_protocol.types import Address, NodeId, Severity
 from muster_protocol.worker.messages import (
     LOG_LINES,
@@ -74,21 +69,6 @@ time."""
 WORKER_MISSING_AFTER_S: Final = 10.0
 """A worker that is absent for so long does not come back by itself."""
 
-DIAL_TIMEOUT_S: Final = 2.0
-RENEWAL_TIMEOUT_S: Final = 2.0
-"""After this time without a reply, the voters get new streams. An election takes 1.3 s at
-most."""
-
-BACKOFF_MAX_S: Final = 4.0
-"""Once the lease is over, the leader may be too busy for handshakes. So the delay between two
-dials, and the time that each may take, grow with the silence by up to this much."""
-
-REDIAL_INTERVAL_S: Final = 1.0
-LAST_RENEWAL_LINGER_S: Final = 0.2
-"""How long the daemon waits until a worker's last renewal has left. This renewal reports that all
-instances have ended, so that they start elsewhere at once."""
-
-REPLIES_MAX: Final = 16
 QUERY_TIMEOUT_S: Final = 3.0
 """How long one voter may take to answer a query. After that, another one is asked."""
 
@@ -96,6 +76,12 @@ QUERY_RETRY_INTERVAL_S: Final = 0.1
 
 STARTUP_GRACE_S: Final = 3.0
 """A daemon that starts needs up to this time to hear of the quorum. Queries wait meanwhile."""
+
+PREPARE_STOP_TIMEOUT_S: Final = 4.0
+"""How long a stop waits for the leases. That takes 0.3 s, and more on a busy host or during an
+election. After this time, the ordinary lease has to do."""
+
+PREPARE_STOP_POLL_INTERVAL_S: Final = 0.02
 
 S = TypeVar("S", FrameStream, "PeerConnection")
 
@@ -127,7 +113,12 @@ class WorkerLink(Agent):
         self.names = LatestNames(clock, self.overview)
         self._to_leader: PeerConnection | None = None
         """Left open for the next query: to greet takes more time than to answer."""
-        self._has_worker = False
+        self.heartbeats = Heartbeats(node, self._to_worker)
+        self._relay: RenewalRelay | None = None
+        """None without a worker."""
+        self._is_restarting = False
+        self.fell_back_at = clock.now()
+        """When this host last had the failover time that its setting asks for."""
         self._began = clock.now()
         self._no_worker_since = self._began
         self.renewal: WorkerRenewal | None = None
@@ -137,7 +128,7 @@ class WorkerLink(Agent):
         return (event,) if isinstance(event, Emit) else super().handle_event(event, now=now)
 
     def statistics(self) -> Mapping[str, Any]:
-        return {"has_worker": self._has_worker}
+        return {"has_worker": self._relay is not None}
 
     # --- interface ----------------------------------------------------------------------------
 
@@ -155,10 +146,37 @@ class WorkerLink(Agent):
     def misses_worker(self) -> bool:
         """Whether programs could run on this host before, and cannot now."""
         is_missing = (
-            not self._has_worker
+            self._relay is None
             and self.clock.now() - self._no_worker_since >= WORKER_MISSING_AFTER_S
         )
         return is_missing and Path(self._node.config.worker.state_dir).is_dir()
+
+    @property
+    def failover(self) -> FailoverTime | None:
+        """The failover time of this host; None without a worker."""
+        return self.renewal.failover if self.renewal is not None else None
+
+    async def prepare_stop(self, *, is_restart: bool) -> None:
+        """Wait until no short lease depends on this daemon. Before a restart, also wait until the
+        lease of this host is extended."""
+        self.heartbeats.is_stopping = True
+        self._is_restarting = is_restart
+        if self.renewal is not None:
+            self._notify_worker(self.renewal)
+        with self.clock.move_on_after(PREPARE_STOP_TIMEOUT_S):
+            while self._holds_up_stop() or self.heartbeats.observer.is_relied_on(
+                now=self.clock.now()
+            ):
+                await self.clock.sleep(PREPARE_STOP_POLL_INTERVAL_S)
+
+    def _holds_up_stop(self) -> bool:
+        renew = self.renewal
+        if renew is None or renew.is_leaving or not self._knows_notices(renew):
+            return False
+        if renew.notice != self._notice or renew.failover.timeout_s < EXPIRY_TIMEOUT_S:
+            return True
+        is_pending = renew.extension.is_wanted and renew.failover.timeout_s <= EXPIRY_TIMEOUT_S
+        return is_pending and self._node.verdict().standing in (Standing.QUORATE, Standing.ELECTING)
 
     async def overview(
         self,
@@ -336,6 +354,7 @@ class WorkerLink(Agent):
     async def _find_worker(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.names.run)
+            nursery.start_soon(self.heartbeats.run)
             served = {
                 Purpose.PROGRAM_LOGS: self._serve_logs,
                 Purpose.PROGRAM_DATA: self.data.accept,
@@ -359,22 +378,51 @@ class WorkerLink(Agent):
 
     async def _relay_renewals(self, worker: FrameStream) -> None:
         """Pass on the worker's renewals and their replies, until it ends."""
-        relay = RenewalRelay(worker, self)
-        self._has_worker = True
+        self._relay = RenewalRelay(worker, self)
+        self.fell_back_at = self.clock.now()
         try:
-            await relay.run()
+            await self._relay.run()
         except* RemoteError as group:
             self._log_refusal(str(first_of(group)))
         except* (trio.BrokenResourceError, trio.ClosedResourceError):
             pass  # the worker has ended
         finally:
-            self._has_worker = False
+            self._relay = None
             self._no_worker_since = self.clock.now()
             self.renewal = None
 
     def _log_refusal(self, reason: str) -> None:
         notice = Notify("programs.worker.refused", Severity.ERROR, {"reason": reason})
         self._notices.report("worker", notice)
+
+    def _to_worker(self, message: ToWorker) -> None:
+        if self._relay is not None:
+            self._relay.send(message)
+
+    @property
+    def _notice(self) -> DaemonNotice:
+        is_fast = self._node.config.cluster.failover == "fast"
+        is_leaving = self.heartbeats.is_stopping and not self._is_restarting
+        return DaemonNotice(is_fast and not is_leaving, self._is_restarting)
+
+    def _knows_notices(self, renew: WorkerRenewal) -> bool:
+        return min(renew.version, self._node.cluster_version()) >= FAILOVER_SINCE
+
+    def _notify_worker(self, renew: WorkerRenewal) -> None:
+        if renew.notice != self._notice and self._knows_notices(renew):
+            self._to_worker(self._notice)
+
+    def complete(self, renew: WorkerRenewal) -> WorkerRenewal:
+        """Take a renewal of the worker. Returns it as it goes to the leader."""
+        self._notify_worker(renew)
+        if self._notice.is_fast and not self._knows_notices(renew):
+            is_old = renew.version < FAILOVER_SINCE
+            fallback = Fallback.OLD_WORKER if is_old else Fallback.OLD_CLUSTER
+            failover = FailoverTime(is_fast=True, fallback=fallback)
+            renew = msgspec.structs.replace(renew, failover=failover)
+        if renew.failover.fallback in (Fallback.NONE, Fallback.UNITS):
+            self.fell_back_at = self.clock.now()
+        return self.metrics.complete(renew)
 
     def renew_locally(
         self, renew: WorkerRenewal, send: Callable[[RenewalReply | Poke], object]
@@ -394,127 +442,3 @@ async def _begin(stream: S, message: WorkerHello | LogsWanted) -> S:
         await stream.aclose()
         raise
     return stream
-
-
-# --- renewals -----------------------------------------------------------------------------------
-
-
-class _Lane(msgspec.Struct, eq=False):
-    """A stream to one voter, or the attempt to open it."""
-
-    scope: trio.CancelScope
-    renewed: trio.Event
-    """Set when there is a newer renewal to send."""
-
-
-class RenewalRelay:
-    """Carries the renewals of one connection to the worker, and their replies."""
-
-    def __init__(self, worker: FrameStream, link: WorkerLink) -> None:
-        self._worker = worker
-        self._link = link
-        self._clock = link.clock
-        self._replies = MessageOutbox(worker.send, messages_max=REPLIES_MAX)
-        self._renewal = b""
-        self._unanswered_since: float | None = None
-        self._lanes: dict[NodeId, list[_Lane]] = {}
-        """For each voter, the newest lane last."""
-        self._dialled_at: dict[NodeId, float] = {}
-        """When each voter was last dialled, plus the backoff."""
-        self._backoff_s = 0.0
-
-    async def run(self) -> None:
-        """Run until the worker closes the connection. Errors, in groups: RemoteError if it sends
-        anything else than renewals; trio.BrokenResourceError."""
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._replies.run)
-                while data := await self._worker.receive():
-                    renew = MESSAGES.decode(data)
-                    if isinstance(renew, DataStreamWanted):
-                        nursery.start_soon(self._link.data.connect, renew)
-                        continue
-                    if isinstance(renew, CodeWanted):
-                        nursery.start_soon(self._link.send_code, renew)
-                        continue
-                    if not isinstance(renew, WorkerRenewal):
-                        raise RemoteError("programs", "the worker sent no renewal")
-                    renew = self._link.metrics.complete(renew)
-                    self._renewal = encode(renew)
-                    self._broadcast(nursery)
-                    self._link.renew_locally(renew, self._answered)
-                # The worker has ended: let its last renewal leave.
-                await self._clock.sleep(LAST_RENEWAL_LINGER_S)
-                nursery.cancel_scope.cancel()
-        finally:
-            await self._worker.aclose()
-
-    def _answered(self, reply: RenewalReply | Poke) -> None:
-        if isinstance(reply, RenewalReply):
-            self._unanswered_since = None
-            reply = msgspec.structs.replace(reply, address=self._link.host_address)
-        self._replies.add(encode(reply))
-
-    def _broadcast(self, nursery: trio.Nursery) -> None:
-        """Send the newest renewal to every voter."""
-        now = self._clock.now()
-        if self._unanswered_since is None:
-            self._unanswered_since = now
-        unanswered_s = now - self._unanswered_since
-        is_overdue = unanswered_s >= RENEWAL_TIMEOUT_S
-        self._backoff_s = min(max(0.0, unanswered_s - LEASE_S) / 4, BACKOFF_MAX_S)
-        for voter, address in self._link.voters().items():
-            lanes = self._lanes.setdefault(voter, [])
-            dialled_s = now - self._dialled_at.get(voter, -math.inf)
-            # There is no stream to this voter, or the leader's reply may be stuck in the old one.
-            is_stuck = is_overdue and dialled_s >= RENEWAL_TIMEOUT_S
-            needs_stream = is_stuck if lanes else dialled_s >= REDIAL_INTERVAL_S
-            if needs_stream:
-                self._dialled_at[voter] = now + self._backoff_s * self._link.rng.uniform(0.5, 1.0)
-                lanes.append(_Lane(trio.CancelScope(), trio.Event()))
-                nursery.start_soon(self._run_lane, lanes[-1], lanes, voter, address)
-            for lane in lanes:
-                lane.renewed.set()
-
-    async def _run_lane(
-        self, lane: _Lane, lanes: list[_Lane], voter: NodeId, address: Address
-    ) -> None:
-        """Use one stream to a voter until it ends. The next renewal then opens another one."""
-        try:
-            with lane.scope:
-                connection = await self._dial(voter, address)
-                if connection is not None:
-                    # The new stream works, so the older ones are not needed any more.
-                    for older in lanes[: lanes.index(lane)]:
-                        older.scope.cancel()
-                    await self._exchange(lane, connection)
-        except* CONNECTION_ERRORS:
-            pass  # the streams count refusals
-        finally:
-            lanes.remove(lane)
-
-    async def _dial(self, voter: NodeId, address: Address) -> PeerConnection | None:
-        """Errors: `CONNECTION_ERRORS`."""
-        with self._clock.move_on_after(DIAL_TIMEOUT_S + self._backoff_s):
-            return await self._link.streams.dial(voter, address, Purpose.PROGRAMS)
-        return None
-
-    async def _exchange(self, lane: _Lane, connection: PeerConnection) -> None:
-        """Errors, in groups: `CONNECTION_ERRORS`."""
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._send_renewals, lane, connection)
-                while data := await connection.receive():
-                    reply = MESSAGES.decode(data)
-                    if isinstance(reply, FromWorker):
-                        raise RemoteError("programs", "a renewal where an answer was expected")
-                    self._answered(reply)
-                nursery.cancel_scope.cancel()
-        finally:
-            await connection.aclose()
-
-    async def _send_renewals(self, lane: _Lane, connection: PeerConnection) -> None:
-        while True:
-            lane.renewed = trio.Event()
-            await connection.send(self._renewal)
-            await lane.renewed.wait()

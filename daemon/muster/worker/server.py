@@ -26,15 +26,16 @@ from muster.base.world import Clock, Offload
 from muster.runtime.lines import Frames
 from muster.worker.output.logs import Logs, Tail
 from muster_protocol.base.wire.framing import encode
+from muster_protocol.base.wire.heartbeats import Heartbeat
 from muster_protocol.errors import LocalError, RemoteError, first_of
 from muster_protocol.programs.exchange import (
     MESSAGES,
     CodeWanted,
     DataStreamWanted,
     FromWorker,
-    Poke,
     WorkerRenewal,
 )
+from muster_protocol.programs.failover import DaemonNotice
 from muster_protocol.worker.messages import (
     HELLOS,
     LINES_MAX,
@@ -80,6 +81,8 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
     _stamp: int = msgspec.field(default_factory=read_stamp)
     _renewal: WorkerRenewal | None = None
     """The newest one, until it is sent. It replaces those that were not sent."""
+    _heartbeat: Heartbeat | None = None
+    """The same for heartbeats."""
     _stream_requests: list[DataStreamWanted | CodeWanted] = []
     _has_outgoing: trio.Event = msgspec.field(default_factory=trio.Event)
     """Set if anything has to be sent."""
@@ -90,6 +93,12 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
         """Send a renewal to the daemon. Without a connection, it is lost."""
         if self._daemon is not None:
             self._renewal = msgspec.structs.replace(renew, stamp=self._stamp)
+            self._has_outgoing.set()
+
+    def send_heartbeat(self, beat: Heartbeat) -> None:
+        """Send a heartbeat to the daemon. Without a connection, it is lost."""
+        if self._daemon is not None:
+            self._heartbeat = beat
             self._has_outgoing.set()
 
     def request_stream(self, stream: DataStreamWanted | CodeWanted) -> bool:
@@ -177,7 +186,7 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
             self._daemon = scope
             nursery.start_soon(self._send_renewals, frames)
             try:
-                self.deliver(Poke())
+                self.deliver(DaemonNotice())  # until this daemon says more; it brings a renewal
                 while (payload := await frames.receive()) is not None:
                     message = MESSAGES.decode(payload)
                     if isinstance(message, FromWorker):
@@ -191,8 +200,11 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
     async def _send_renewals(self, frames: Frames) -> None:
         while True:
             await self._has_outgoing.wait()
-            renew = self._renewal
             self._has_outgoing = trio.Event()
+            beat, self._heartbeat = self._heartbeat, None
+            if beat is not None:
+                await frames.send(encode(beat))
+            renew = self._renewal
             if renew is not None:
                 await frames.send(encode(renew))
             if self._renewal is renew:  # otherwise, a newer renewal came meanwhile

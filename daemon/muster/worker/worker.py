@@ -76,6 +76,7 @@ from muster_protocol.programs.exchange import (
     NewCheck,
     RenewalReply,
     ReplaceMembers,
+    SendHeartbeat,
     SendRenewal,
     SendVolumes,
     StopRequested,
@@ -322,6 +323,9 @@ class Worker:
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, SendRenewal):
             self._renew(effect)
+        elif isinstance(effect, SendHeartbeat):
+            self.server.send_heartbeat(effect.beat)
+            self._held_addresses.refresh()
         elif isinstance(effect, LeaseUntil):
             self._set_lease(effect.at)
         elif isinstance(effect, Launch):

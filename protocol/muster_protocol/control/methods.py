@@ -26,7 +26,7 @@ from muster_protocol.control.declarations import DECLARATION_METHODS
 from muster_protocol.control.durable import DURABLE_METHODS
 from muster_protocol.control.exec import EXEC_METHODS
 from muster_protocol.control.health import HEALTH_METHODS
-from muster_protocol.control.programs import PROGRAM_METHODS, GpuRow
+from muster_protocol.control.programs import PROGRAM_METHODS, FailoverRow, GpuRow
 from muster_protocol.control.queues import QUEUE_METHODS
 from muster_protocol.control.rollouts import ROLLOUT_METHODS
 from muster_protocol.control.routes import ROUTE_METHODS
@@ -161,7 +161,7 @@ class StatusResult(Result, frozen=True, kw_only=True):
     has no replica, or has not heard a quorum since its start, `keys_known` is false and `keys` is
     0. During an election, `verdict` is NOT QUORATE and `standing` is "electing". `members_off`:
     those whose host is up without its daemon. `agents_running`, `agents_total`: the daemon's
-    components."""
+    components. `failover`: of this host; None if it has no worker."""
 
     schema: str = "muster.status/1"
     verdict: str
@@ -191,6 +191,7 @@ class StatusResult(Result, frozen=True, kw_only=True):
     keys: int
     keys_known: bool = True
     members_off: int = 0
+    failover: FailoverRow | None = None
 
     @property
     def gravest(self) -> list[Problem]:
@@ -352,6 +353,14 @@ class SafeToStopResult(Result, frozen=True, kw_only=True):
     programs: int = 0
 
 
+class PingSample(Result, frozen=True, kw_only=True):
+    """A burst of packets to a voter. `lost`: those without a reply in time for a heartbeat."""
+
+    sent: int
+    lost: int
+    slowest_ms: float
+
+
 class PeerSeen(Result, frozen=True, kw_only=True):
     """One node's view of another, for `muster doctor`.
 
@@ -361,7 +370,8 @@ class PeerSeen(Result, frozen=True, kw_only=True):
     `back_packets`: a result of `base.wire.diagnosis`. `back_stream`: "fine", a cause, or "" if it
     was not tried. `skew_ms`: its wall clock minus ours, plus or minus `uncertainty_ms`.
     `shown_label`, `shown_key`: unverified claims from the certificate of a node with another
-    secret. `twin`, `namesake`: where it knows another node with our id, or with our name."""
+    secret. `twin`, `namesake`: where it knows another node with our id, or with our name.
+    `pings`: only for a voter that answers packets."""
 
     address: str
     origin: str
@@ -387,6 +397,7 @@ class PeerSeen(Result, frozen=True, kw_only=True):
     shown_key: str = ""
     twin: str = ""
     namesake: str = ""
+    pings: PingSample | None = None
 
 
 class DiagnosisResult(Result, frozen=True, kw_only=True):
@@ -402,6 +413,7 @@ class DiagnosisResult(Result, frozen=True, kw_only=True):
     unasked: int = 0
     label: str = ""
     cluster: str = ""
+    is_failover_fast: bool = False
 
 
 class JoinResult(Result, frozen=True, kw_only=True):

@@ -31,6 +31,7 @@ from muster_protocol.control.bases import (
     Right,
 )
 from muster_protocol.programs.agent_names import CalledName
+from muster_protocol.programs.failover import FALLBACK_TEXTS, FailoverTime
 from muster_protocol.programs.reasons import Cause, Reason
 from muster_protocol.programs.records import (
     NAME,
@@ -642,6 +643,32 @@ class GpuRow(Result, frozen=True, kw_only=True):
     memory_bytes: int = 0
 
 
+class FailoverRow(Result, frozen=True, kw_only=True):
+    """How long a host may be silent now before its programs start elsewhere. `setting`: its
+    `cluster.failover`. `fallback`: a code for why the time is longer than that asks for, or "".
+    `why`: the same in words."""
+
+    timeout_s: float
+    setting: str
+    fallback: str = ""
+    why: str = ""
+
+    @classmethod
+    def of(cls, time: FailoverTime) -> FailoverRow:
+        return cls(
+            timeout_s=time.timeout_s,
+            setting="fast" if time.is_fast else "default",
+            fallback=time.fallback.value,
+            why=FALLBACK_TEXTS[time.fallback],
+        )
+
+    @property
+    def text(self) -> str:
+        """Such as "after 2.5 s (fast)"."""
+        because = f", but {self.why}" if self.why else ""
+        return f"after {self.timeout_s:g} s ({self.setting}{because})"
+
+
 class HostRow(Result, frozen=True, kw_only=True):
     """A host that can run programs. `copies`: how many instances it has. `memory_bytes`, `cores`:
     all that it has; 0 if it does not say. `homeless`: its programs for which no other host has
@@ -657,6 +684,7 @@ class HostRow(Result, frozen=True, kw_only=True):
     lacking: str = ""
     gpus: list[GpuRow] = []
     gpus_in_use: int = 0
+    failover: FailoverRow | None = None
 
 
 class ProgramsResult(Result, frozen=True, kw_only=True):
@@ -688,7 +716,7 @@ class ChoiceRow(Result, frozen=True, kw_only=True):
 class ExplainResult(Result, frozen=True, kw_only=True):
     """`choices`: all hosts, the best first. `note`: why no host can run the program, or only one
     although another one should be able to replace it; "" if there is nothing to say. `is_refused`:
-    all hosts have said that they cannot run it."""
+    all hosts have said that they cannot run it. `failover`: of the hosts that run it, by name."""
 
     schema: str = "muster.explain/1"
     program: ProgramRow
@@ -696,6 +724,7 @@ class ExplainResult(Result, frozen=True, kw_only=True):
     note: str = ""
     is_refused: bool = False
     cause: Cause | None = None
+    failover: dict[str, FailoverRow] = {}
 
     @property
     def reason(self) -> Reason:

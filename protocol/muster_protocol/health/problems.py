@@ -196,6 +196,7 @@ GOOD_NEWS: Final[Mapping[str, str]] = {
     "image": "the hosts of {what} have the same image again",
     "quorum": "the cluster has its quorum again",
     "worker": "{node} runs programs again",
+    "failover": "{node} has its usual failover time again",
     "outdated": "the {what} of {node} is no longer outdated",
     "check": "the check {what} of {node} is fine again",
     "disk": "the disk {what} of {node} has free space again",

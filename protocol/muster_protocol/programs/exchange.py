@@ -34,8 +34,10 @@ import msgspec
 from msgspec.structs import replace
 
 from muster_protocol.base.wire.framing import Decoder, encode
+from muster_protocol.base.wire.heartbeats import Heartbeat, HeartbeatAck
 from muster_protocol.effects import Effect
 from muster_protocol.limits import FRAME_BYTES_MAX
+from muster_protocol.programs.failover import DaemonNotice, Extension, FailoverTime
 from muster_protocol.programs.images import ImageLookup, ImageReplies, is_unresolved
 from muster_protocol.programs.reasons import Cause, Reason, cause_of
 from muster_protocol.programs.records import (
@@ -366,6 +368,10 @@ class WorkerRenewal(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Of the installation that the worker has started from, for its own daemon. None: a release
     before 0.4.0."""
     images: ImageReplies = ()
+    notice: DaemonNotice = DaemonNotice()
+    """The newest one that the worker has, for its own daemon."""
+    extension: Extension = Extension()
+    failover: FailoverTime = FailoverTime()
 
 
 class DataOrder(msgspec.Struct, frozen=True, array_like=True):
@@ -479,6 +485,8 @@ class RenewalReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """They come with `orders`."""
     address: str = ""
     """The worker's own daemon adds the address at which the other hosts reach this one."""
+    extension: Extension = Extension()
+    """As in the session's record."""
 
 
 class Poke(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -501,11 +509,10 @@ class CodeWanted(msgspec.Struct, frozen=True, array_like=True, tag=7):
     """Ask for the record of this program's blob instead, to learn whether it is still needed."""
 
 
-FromWorker = WorkerRenewal | DataStreamWanted | CodeWanted
+FromWorker = WorkerRenewal | DataStreamWanted | CodeWanted | Heartbeat
+ToWorker = RenewalReply | Poke | DaemonNotice | HeartbeatAck
 
-MESSAGES: Final[Decoder[FromWorker | RenewalReply | Poke]] = Decoder(
-    FromWorker | RenewalReply | Poke
-)
+MESSAGES: Final[Decoder[FromWorker | ToWorker]] = Decoder(FromWorker | ToWorker)
 
 
 def digest_of(inputs: object) -> bytes:
@@ -636,6 +643,12 @@ class SendRenewal(Effect, msgspec.Struct, frozen=True):
     """Send this renewal to every voter."""
 
     renew: WorkerRenewal
+
+
+class SendHeartbeat(Effect, msgspec.Struct, frozen=True):
+    """Send this heartbeat to every voter."""
+
+    beat: Heartbeat
 
 
 class Launch(Effect, msgspec.Struct, frozen=True):

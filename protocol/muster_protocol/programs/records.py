@@ -51,6 +51,7 @@ from typing import Annotated, Any, Final, Generic, Literal, TypeVar
 import msgspec
 
 from muster_protocol.base.wire.framing import Decoder, encode
+from muster_protocol.programs.failover import Extension
 from muster_protocol.programs.reasons import Cause, Reason
 from muster_protocol.programs.released_reasons import OF_END, received
 from muster_protocol.types import HexId, MailAddress, UInt
@@ -758,6 +759,8 @@ class WorkerSession(Record, frozen=True, kw_only=True):
     session is closed, and its id is never used again."""
 
     node: HexId
+    extension: Extension = Extension()
+    """While it is wanted, every leader waits `EXTENDED_TIMEOUT_S` for this session."""
 
 
 class Drain(Record, frozen=True, kw_only=True):

@@ -32,7 +32,7 @@ class Constraint:
     """It may rule out the host with the best score, so all hosts have to be evaluated."""
     needs_all_answers: ClassVar[bool] = False
     """Placement waits for the checks of all hosts, without a timeout. That ends: the session of an
-    unresponsive host is closed after 10 s."""
+    unresponsive host times out."""
 
     def __init__(self, decision: Decision, name: str, program: Program) -> None:
         self._decision = decision

@@ -18,7 +18,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from muster_protocol.programs.exchange import (
-    EXPIRY_TIMEOUT_S,
     CheckProgram,
     DataOrder,
     InstanceState,
@@ -29,6 +28,7 @@ from muster_protocol.programs.exchange import (
     WorkerRenewal,
     digest_of,
 )
+from muster_protocol.programs.failover import EXTENDED_TIMEOUT_S
 from muster_protocol.programs.images import DIGESTS_SINCE
 from muster_protocol.programs.members import digests_of
 from muster_protocol.programs.reasons import Reason
@@ -178,7 +178,8 @@ class Director:
         worker_sessions.answered(session, now)
         digest = self._digest(session, stored)
         self._digests[session] = digest
-        reply = RenewalReply(renew.number, session, digest, revision=revision)
+        extension = stored.sessions[session].record.extension
+        reply = RenewalReply(renew.number, session, digest, revision=revision, extension=extension)
         if renew.orders_digest == digest:
             return reply
         lookups = self._images.of(worker_sessions.workers[session])
@@ -226,7 +227,9 @@ class Director:
         data = [orders[each[0]] for each in assigned if each[0] in orders] if orders else ()
         sends = [(name, self._send(session, name)) for name in self._replicas.hand_overs]
         lookups = self._images.of(self.worker_sessions.workers[session])
-        return digest_of((assigned, unexpected, checks, data, sends, lookups))
+        # The session's record is part of it, so that the worker hears of its extension at once.
+        revision = stored.sessions[session].revision
+        return digest_of((assigned, unexpected, checks, data, sends, lookups, revision))
 
     def _checked_by(self, session: str, stored: StoredPrograms) -> list[str]:
         worker = self.worker_sessions.workers[session]
@@ -331,7 +334,7 @@ class Director:
         self._replicas.bind(pending, hosts)
         changes += self._replicas.follow(names, quorate_since=quorate_since, now=now, wall=wall)
         self._rebalancing.add_loads(hosts, now=now)
-        may_assign = now - self._since >= NEW_LEADER_DELAY_S
+        may_assign = now - self._since >= NEW_LEADER_DELAY_S or self._is_failing_over(stored)
         if may_assign:
             self._find_shortage(stored, names, now)
         decision = Decision(
@@ -355,6 +358,7 @@ class Director:
         changes += self._trials.decide(decision) + stale_rollouts(stored)
         duplicated = self._new_duplicates(decision)
         changes += self._tracker.cancel_overdue(pending, hosts, decision.notes, now=now)
+        self._tracker.timeouts = self.worker_sessions.timeouts
         moves = self._tracker.update(pending, hosts, states, decision.leaving, now=now)
         classes = self._held_in(stored).classes
         deduplicated = self._shard_signals.deduplicated
@@ -363,11 +367,28 @@ class Director:
         self._remember(decision)
         self._names = names
         changes += self._pins(stored, decision)
-        self._checks.update(decision.checks, stored, self._open_workers(stored).values(), now=now)
+        checks = {**dict.fromkeys(self._endangered(stored, now), now), **decision.checks}
+        self._checks.update(checks, stored, self._open_workers(stored).values(), now=now)
         changes += decision.changes
         changes += self._withdrawals.due_updates(decision, plan.updates) + stale_updates(stored)
         return [
             replace(each, signals=deduplicated(each.signals, classes, now=now)) for each in changes
+        ]
+
+    def _is_failing_over(self, stored: StoredPrograms) -> bool:
+        """Whether a session has timed out, and all others have reported. A new leader then has no
+        reason to wait."""
+        sessions = self.worker_sessions
+        return bool(sessions.timeouts) and stored.sessions.keys() <= sessions.workers.keys()
+
+    def _endangered(self, stored: StoredPrograms, now: float) -> list[str]:
+        """The programs that other hosts have to take over if a silent host does not come back."""
+        held = self._held_in(stored).by_session
+        return [
+            name
+            for session in self.worker_sessions.suspects(stored.sessions, now)
+            for (name, _), _ in held.get(session, ())
+            if name in stored.programs and not stored.programs[name].record.everywhere
         ]
 
     def _pins(self, stored: StoredPrograms, decision: Decision) -> list[PlannedChange]:
@@ -446,7 +467,8 @@ class Director:
         """Close and open sessions.
 
         None opens while the programs are on hold, and those of the former cluster get no reply. So
-        after `EXPIRY_TIMEOUT_S` nothing of that cluster runs any more, and this cluster may begin.
+        after `EXTENDED_TIMEOUT_S` nothing of that cluster runs any more, and this one may begin.
+        The ordinary timeout would not do, because this store may lack the newest extensions.
         """
         sessions = stored.sessions
         closing = self.worker_sessions.to_close(sessions, now)
@@ -457,12 +479,15 @@ class Director:
         ]
         if stored.is_held:
             # The programs of a recovered or restored cluster, and `muster resume` has been given.
-            if stored.may_resume and not sessions and now - self._since >= EXPIRY_TIMEOUT_S:
+            if stored.may_resume and not sessions and now - self._since >= EXTENDED_TIMEOUT_S:
                 changes.append(PlannedChange(Put(CLUSTER, stored.cluster.encode())))
             return changes
         for session, node in opening:
             record = record_bytes(WorkerSession(node=node))
             changes.append(PlannedChange(Put(SESSIONS + session, record, expected=0)))
+        for session, changed in self.worker_sessions.to_change(sessions):
+            put = Put(SESSIONS + session, record_bytes(changed), sessions[session].revision)
+            changes.append(PlannedChange(put))
         return changes
 
     def overview(
@@ -513,6 +538,7 @@ class Director:
                     cores=worker.renew.facts.cores,
                     shortage=self._shortages.get(worker.node),
                     gpus=worker.renew.facts.gpus,
+                    failover=worker.renew.failover,
                 )
                 for worker in self._open_workers(stored).values()
             ),

@@ -58,6 +58,8 @@ class MoveTracker:
         self.under_way: dict[InstanceKey, TrackedMove] = {}
         self.reasons: dict[InstanceKey, str] = {}
         """Why this leader moves instances without an operator."""
+        self.timeouts: Mapping[str, float] = {}
+        """As in `WorkerSessions`."""
         self._wanted: dict[InstanceKey, float] = {}
         """The moves that operators have asked for, and since when they wait for something else than
         their data, an image or an import."""
@@ -101,7 +103,8 @@ class MoveTracker:
                 self.under_way[instance] = TrackedMove(lost.node, lost.epoch, lost.reason, now)
             elif move is not None and entry.revision != move.epoch and phase is Phase.RUNNING:
                 del self.under_way[instance]
-                signals.append(_settled(instance, move, allocation, hosts, now))
+                silent_s = self.timeouts.get(move.node, EXPIRY_TIMEOUT_S)
+                signals.append(_settled(instance, move, allocation, hosts, now, silent_s))
         for instance, move in list(self.under_way.items()):
             program = stored.programs.get(instance[0])
             is_wanted = program is not None and program.record.is_wanted
@@ -175,7 +178,12 @@ def _may_move(program: StoredRecord[Program] | None, allocation: Allocation) -> 
 
 
 def _settled(
-    instance: InstanceKey, move: TrackedMove, allocation: Allocation, hosts: Hosts, now: float
+    instance: InstanceKey,
+    move: TrackedMove,
+    allocation: Allocation,
+    hosts: Hosts,
+    now: float,
+    silent_s: float,
 ) -> ClusterSignal:
     node = allocation.node
     if node == move.node:
@@ -183,7 +191,7 @@ def _settled(
     previous = hosts.name(move.node)
     took_s = now - move.began
     # A lost host was unresponsive before the move began.
-    away_s = took_s + EXPIRY_TIMEOUT_S if code_of(move.why) is Code.HOST_LOST else took_s
+    away_s = took_s + silent_s if code_of(move.why) is Code.HOST_LOST else took_s
     fields = {"previous": previous, "took_s": round(took_s, 3), "away_s": round(away_s, 3)}
     fields |= {"is_asked": code_of(move.why) in ASKED, **hosts.loss(allocation)}
     return _signal("settled", instance, hosts.name(node), why=move.why, **fields)

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.programs.exchange import FinalStep, Gpu, HostData, InstanceState, Phase
+from muster_protocol.programs.failover import FailoverTime
 from muster_protocol.programs.images import HostImage, ImageLookup
 from muster_protocol.programs.ingress import IngressReport
 from muster_protocol.programs.reasons import Cause, Code, Reason, cause_of
@@ -111,6 +112,7 @@ class HostView(msgspec.Struct, frozen=True, array_like=True):
     cores: UInt = 0
     shortage: Shortage | None = None
     gpus: tuple[Gpu, ...] = ()
+    failover: FailoverTime = FailoverTime()
 
 
 class DataView(msgspec.Struct, frozen=True, array_like=True):

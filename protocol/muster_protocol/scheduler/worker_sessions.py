@@ -4,7 +4,12 @@ A program must never run twice, so the leader takes nothing from a worker that m
 session is a lease, and `store.leases` has the rules by which it ends.
 
 A session is closed at once if its worker has seen that no process is left: when it names the
-session in `replaces`, or when it is leaving and all of its instances have ended.
+session in `replaces`, or when it is leaving and all of its instances have ended. It is also
+closed once the observers have proved that its short lease has ended (`observer`).
+
+While a session's record has an extension, the timeout is `EXTENDED_TIMEOUT_S`. Only a request with
+a higher number changes that record, and replies show the record, not the request. So the worker
+never counts on an extension that the next leader would not honour.
 
 A closed session never opens again. Its first renewal, which asks to open it, may arrive after that:
 each new connection of a host may overtake an older one. So the leader remembers closed sessions for
@@ -19,16 +24,22 @@ from typing import Final
 import msgspec
 
 from muster_protocol.programs.exchange import Fit, HostData, InstanceState, Phase, WorkerRenewal
+from muster_protocol.programs.failover import EXTENDED_TIMEOUT_S
 from muster_protocol.programs.images import HostImage, ImageLookup
 from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import StoredRecord, WorkerSession
-from muster_protocol.store.leases import LeaseExpiry
+from muster_protocol.scheduler.observer import Observer
+from muster_protocol.store.leases import EXPIRY_TIMEOUT_S, LeaseExpiry
 from muster_protocol.types import NodeId
 
 LATE_RENEWAL_S: Final = 30.0
 """How long after its end a session's renewals may still arrive. A connection breaks when its data
 is on the way for 15 s (`USER_TIMEOUT_S` of the daemon's `base.net.tcp`), and a new leader may
 take another 10 s until it reads them (`COMMIT_TIMEOUT_S` of `scheduler.leader`)."""
+
+CHECK_AHEAD_S: Final = 4.0
+"""So long before the timeout of a session, other hosts check its programs. They can then start
+them at once, also agents with slow imports."""
 
 
 class HostFits:
@@ -85,6 +96,10 @@ def _phase(state: InstanceState | None) -> Phase | None:
     return state.phase if state is not None else None
 
 
+def _timeout_s(record: WorkerSession) -> float:
+    return EXTENDED_TIMEOUT_S if record.extension.is_wanted else EXPIRY_TIMEOUT_S
+
+
 class WorkerSessions:
     """The sessions that one leader knows, in one term."""
 
@@ -94,7 +109,11 @@ class WorkerSessions:
         """The programs of which a worker has reported something new. The director empties this."""
         self.left: dict[str, None] = {}
         """Those that ended gracefully, in the last `LATE_RENEWAL_S`."""
+        self.timeouts: dict[str, float] = {}
+        """For each node, the timeout after which this leader has last closed a session of it."""
         self._expiry = LeaseExpiry(now=now)
+        self._suspects: list[str] = []
+        """The sessions whose short lease is about to end."""
         self._replies = HostFits()
         self._closed: dict[str, float] = {}
         """The sessions that were closed in the last `LATE_RENEWAL_S`, and when."""
@@ -124,9 +143,46 @@ class WorkerSessions:
         """A reply leaves now, and extends the session."""
         self._expiry.answered(session, now)
 
+    def observe(
+        self, observer: Observer, stored: Mapping[str, StoredRecord[WorkerSession]], now: float
+    ) -> None:
+        """Take what this node knows about short leases."""
+        self._suspects = [session for session in stored if observer.is_suspect(session, now=now)]
+        for session, entry in stored.items():
+            if (timeout_s := observer.proven_timeout_s(session)) is not None:
+                self._time_out(session, entry.record, timeout_s)
+
+    def suspects(self, stored: Mapping[str, StoredRecord[WorkerSession]], now: float) -> list[str]:
+        """The sessions that are about to time out."""
+        return [
+            session
+            for session, entry in stored.items()
+            if session in self._suspects
+            or self._expiry.unanswered_s(session, now) >= _timeout_s(entry.record) - CHECK_AHEAD_S
+        ]
+
+    def _time_out(self, session: str, record: WorkerSession, timeout_s: float) -> None:
+        if self.may_answer(session):
+            self.timeouts[record.node] = timeout_s
+            self._expiry.end([session])
+
+    def to_change(
+        self, stored: Mapping[str, StoredRecord[WorkerSession]]
+    ) -> list[tuple[str, WorkerSession]]:
+        """The sessions that ask for an extension or withdraw it, each with its new record."""
+        return [
+            (session, msgspec.structs.replace(entry.record, extension=worker.renew.extension))
+            for session, entry in stored.items()
+            if (worker := self.workers.get(session)) is not None
+            and worker.renew.extension.number > entry.record.extension.number
+            and self.may_answer(session)
+        ]
+
     def to_close(self, stored: Mapping[str, StoredRecord[WorkerSession]], now: float) -> list[str]:
         """The stored sessions to close. From now on, none of them gets a reply."""
-        self._expiry.end_expired(stored, now)
+        for session, entry in stored.items():
+            if self._expiry.unanswered_s(session, now) >= _timeout_s(entry.record):
+                self._time_out(session, entry.record, _timeout_s(entry.record))
         for session, worker in self.workers.items():
             if worker.has_left:
                 self._expiry.end([session])

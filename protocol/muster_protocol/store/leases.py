@@ -212,13 +212,13 @@ class LeaseExpiry:
         """End these leases. From now on, none of them gets a reply."""
         self.ending.update(dict.fromkeys(leases))
 
+    def unanswered_s(self, lease: str, now: float) -> float:
+        """For how long no leader has replied to this lease, at least."""
+        return now - self._answered_at.get(lease, self._since)
+
     def end_expired(self, stored: Iterable[str], now: float) -> None:
         """End the stored leases that have had no reply for `EXPIRY_TIMEOUT_S`."""
-        self.end(
-            lease
-            for lease in stored
-            if now - self._answered_at.get(lease, self._since) >= EXPIRY_TIMEOUT_S
-        )
+        self.end(lease for lease in stored if self.unanswered_s(lease, now) >= EXPIRY_TIMEOUT_S)
 
     def forget(self, retained: Set[str]) -> None:
         """Forget all leases except `retained`."""

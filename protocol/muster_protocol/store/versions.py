@@ -29,7 +29,8 @@ Additions of each version:
      `Task.more_data`: several directories in a volume; `Task.start_within_s`;
      `Task.like_cron`; `Program.has_stack_options`; the history and the trial of versions;
      `Program.has_model_options`; the traces of planned actions and jobs
-  6  the digests of images (`programs.images`); `Place.may`; `Task.data_engine`
+  6  the digests of images (`programs.images`); `Place.may`; `Task.data_engine`;
+     heartbeats and extended leases (`programs.failover`)
 
 etcd and CockroachDB also use the minimum of all versions, but etcd cannot hold it back.
 """

@@ -46,7 +46,8 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S, HostData
+from muster_protocol.programs.exchange import HostData
+from muster_protocol.programs.failover import EXTENDED_TIMEOUT_S
 from muster_protocol.programs.reasons import Code, Reason, code_of
 from muster_protocol.programs.records import (
     LIVE,
@@ -306,7 +307,7 @@ def _ended(allocation: Allocation, known: KnownData) -> Origin:
         )
     until = ended.wall
     if newest.term == ended.epoch:  # after a power cut, the old session is closed much later
-        until = min(until, newest.seen + SEEN_INTERVAL_S + EXPIRY_TIMEOUT_S)
+        until = min(until, newest.seen + SEEN_INTERVAL_S + EXTENDED_TIMEOUT_S)
     return replace(origin, before=VolumeVersion(ended.epoch, LIVE), node=ended.node, until=until)
 
 

@@ -11,6 +11,7 @@ also runs during suspension, and a lease is counted from the moment in which its
 
 The leader assigns the instances to other hosts after 10 s. A session that is over never comes back:
 the worker opens another one, and starts only the instances that the leader gives to that one.
+Fast failover and planned restarts of the daemon change these times (`lease`).
 
 **Epochs.** The worker starts each epoch once. It remembers how an instance ended until the leader's
 orders no longer name it. An order to stop an instance that never ran here counts as its end. A
@@ -39,12 +40,11 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from muster_protocol.base.wire.heartbeats import HeartbeatAck
 from muster_protocol.base.wire.hello import MINOR_MAX
 from muster_protocol.effects import DeadlineReached, Effect, Notify, earliest
 from muster_protocol.programs.exchange import (
-    ASK_TO_STOP_S,
     IDLE_RENEW_INTERVAL_S,
-    KILL_S,
     LEASE_S,
     RENEW_INTERVAL_S,
     AskToStop,
@@ -74,6 +74,7 @@ from muster_protocol.programs.exchange import (
     RenewalReply,
     ReplaceMembers,
     RunInstance,
+    SendHeartbeat,
     SendRenewal,
     SendVolumes,
     StopInstance,
@@ -82,11 +83,13 @@ from muster_protocol.programs.exchange import (
     WorkerReloaded,
     WorkerRenewal,
 )
+from muster_protocol.programs.failover import DaemonNotice, FailoverTime
 from muster_protocol.programs.images import ImageLookup, ImageReplies, is_unresolved
 from muster_protocol.programs.reasons import LOADS, Code, Reason, code_of
 from muster_protocol.programs.records import Task
 from muster_protocol.programs.wording import say
 from muster_protocol.types import Severity
+from muster_protocol.worker.lease import SessionLease
 from muster_protocol.worker.tracked import TrackedInstance
 from muster_protocol.worker.wanted_agents import WantedAgents
 
@@ -138,17 +141,18 @@ class WorkerMachine:
         self._effects: list[Effect] = []
         self._is_stopping = False
         self._watchdog_at: float | None = None
-        self._open_session(now)
+        self._open_session(DaemonNotice(), now)
         self.deadline = self._next_deadline()
         """When to wake this machine. Its driver reads this more often than anything changes."""
 
-    def _open_session(self, now: float) -> None:
+    def _open_session(self, notice: DaemonNotice, now: float) -> None:
         self.session = self._fresh_id()
         self._is_new = True
         self._has_changes = True
         self._is_over = False
-        self._leased_from: float | None = None
-        """When the newest answered renewal was sent. None before the first answer."""
+        self.lease = SessionLease(self.session, notice)
+        self._reported = FailoverTime()
+        """As in the newest renewal."""
         self._revision = 0
         """The store's revision in the newest answer."""
         self._sent: dict[int, float] = {}
@@ -171,6 +175,8 @@ class WorkerMachine:
         self._sent = {n: at for n, at in self._sent.items() if now < at + LEASE_S}
         self._dispatch(event, now)
         self._check_lease(now)
+        if self._heartbeat_at is not None and now >= self._heartbeat_at:
+            self._heartbeat(now)
         self._keep_agents(now)
         self._start_and_kill(now)
         if self._must_renew(now):
@@ -187,11 +193,16 @@ class WorkerMachine:
             instance.ended + ALONE_RESTART_DELAY_S for instance in self._failed_without_leader()
         )
         fits = self._fit_at.values() if self._is_leased and self._batch else ()
-        return earliest(self._renew_at, self._lease_deadline, *kills, *limits, *alone, *fits)
+        session = self._renew_at, self._heartbeat_at, self._lease_deadline
+        return earliest(*session, *kills, *limits, *alone, *fits)
 
     def _dispatch(self, event: Any, now: float) -> None:
         if isinstance(event, RenewalReply):
             self._answered(event, now)
+        elif isinstance(event, HeartbeatAck):
+            self._acknowledged(event, now)
+        elif isinstance(event, DaemonNotice):
+            self._notified(event)
         elif isinstance(event, Exited):
             self._exited(event, now)
         elif isinstance(event, HealthChecked):
@@ -232,14 +243,14 @@ class WorkerMachine:
     def _renew_at(self) -> float | None:
         if self._is_over:
             return None
-        is_busy = self.instances or self._leased_from is None or self._number in self._sent
+        is_busy = self.instances or self.lease.renewed_at is None or self._number in self._sent
         return self._last_sent + (RENEW_INTERVAL_S if is_busy else IDLE_RENEW_INTERVAL_S)
 
     def _must_renew(self, now: float) -> bool:
         if self._renew_at is None or now >= self._renew_at:
             return self._renew_at is not None
         # The last renewal of a worker, or the first ones of a session, wait for no other.
-        is_urgent = self._leased_from is None or (self._is_stopping and not self._running())
+        is_urgent = self.lease.renewed_at is None or (self._is_stopping and not self._running())
         unanswered = sum(now < at + RENEW_INTERVAL_S for at in self._sent.values())
         return self._has_changes and (is_urgent or unanswered < UNANSWERED_MAX)
 
@@ -247,18 +258,39 @@ class WorkerMachine:
     def _lease_deadline(self) -> float | None:
         """When instances have to be asked to stop, or the session ends, because nothing renews
         it."""
-        if self._leased_from is None or self._is_over:
+        if self.lease.renewed_at is None or self._is_over:
             return None
-        must_ask = any(
-            not instance.ends_by(self._leased_from + KILL_S) for instance in self._lease_bound()
-        )
-        return self._leased_from + (ASK_TO_STOP_S if must_ask else LEASE_S)
+        kill_at = self.lease.kill_at
+        must_ask = any(not instance.ends_by(kill_at) for instance in self._lease_bound())
+        return self.lease.stop_at if must_ask else self.lease.ends_at
+
+    @property
+    def _heartbeat_at(self) -> float | None:
+        return None if self._is_over else self.lease.heartbeat_at
+
+    def _heartbeat(self, now: float) -> None:
+        beat = self.lease.heartbeat(now)
+        self._set_watchdog()  # before the heartbeat, which may promise a shorter lease
+        self._effects.append(SendHeartbeat(beat))
+        self._has_changes |= self.lease.failover != self._reported
+
+    def _acknowledged(self, ack: HeartbeatAck, now: float) -> None:
+        if not self._is_over:
+            self.lease.short.acknowledged(ack, now=now)
+            self._set_watchdog()
+            self._has_changes |= ack.wants_renewal or self.lease.failover != self._reported
+
+    def _notified(self, notice: DaemonNotice) -> None:
+        needs_extension = bool(self._lease_bound()) and not self._is_stopping
+        self.lease.notified(notice, needs_extension=needs_extension)
+        self._has_changes = True
 
     def _renew(self, now: float) -> None:
         self._number += 1
         self._sent[self._number] = now
         self._last_sent = now
         self._has_changes = False
+        self._reported = self.lease.failover
         named = {order.name for order in self._orders}
         renew = WorkerRenewal(
             number=self._number,
@@ -276,6 +308,9 @@ class WorkerMachine:
             data=tuple(data for data in self._data if data.name in named),
             version=MINOR_MAX,
             images=self._images,
+            notice=self.lease.notice,
+            extension=self.lease.extension,
+            failover=self._reported,
         )
         self._effects.append(SendRenewal(renew))
         if self._is_stopping and not self._running():
@@ -295,7 +330,8 @@ class WorkerMachine:
         self._has_changes |= self._is_new
         self._is_new = False
         self._replaces = ()
-        self._leased_from = sent_at
+        self.lease.renewed(sent_at, reply.extension, now=now)
+        self._has_changes |= self.lease.failover != self._reported
         self._batch = BATCH_MAX
         if reply.orders is not None:
             self._orders_digest = reply.digest
@@ -306,17 +342,16 @@ class WorkerMachine:
 
     def _check_lease(self, now: float) -> None:
         deadline = self._lease_deadline
-        if deadline is None or now < deadline or self._leased_from is None:
+        if deadline is None or now < deadline:
             return
-        # The lease is 6.5 s old: its instances need time to stop before it ends.
+        # The lease is about to end, and its instances need time to stop before that.
         if ending := sum(not instance.was_asked_to_stop for instance in self._lease_bound()):
-            why = f"no leader has renewed this host's lease for {now - self._leased_from:.1f} s"
-            fields = {"why": why, "programs_that_end": ending}
+            fields = {"why": self.lease.why_lapsing(now), "programs_that_end": ending}
             self._effects.append(Notify("lease.lapsing", Severity.WARNING, fields))
         for instance in self._lease_bound():
             reason = say(Code.LEASE_EXPIRED)
-            self._stop(instance, now, why=reason, kill_by=self._leased_from + KILL_S)
-        if now >= self._leased_from + LEASE_S:
+            self._stop(instance, now, why=reason, kill_by=self.lease.kill_at)
+        if now >= self.lease.ends_at:
             self._end_session(now)
 
     def _end_session(self, now: float) -> None:
@@ -339,15 +374,15 @@ class WorkerMachine:
             epoch: instance for epoch, instance in self.instances.items() if instance.may_overlap
         }
         self._replaces = (*self._replaces, self.session)
-        self._open_session(now)
+        self._open_session(self.lease.notice, now)
         self._set_watchdog()
 
     def _set_watchdog(self) -> None:
         """Have the kernel kill this worker when its lease ends, if an instance must end with it."""
         at = None
         may_live = any(instance.killed is None for instance in self._lease_bound())
-        if self._leased_from is not None and may_live:
-            at = self._leased_from + LEASE_S
+        if self.lease.renewed_at is not None and may_live:
+            at = self.lease.ends_at
         if at != self._watchdog_at:
             self._watchdog_at = at
             self._effects.append(LeaseUntil(at))
@@ -472,12 +507,14 @@ class WorkerMachine:
         """Start or check what the leader has ordered, until this batch is full."""
         running = {(instance.run.name, instance.run.slot) for instance in self._running()}
         # Later, an instance would have to stop at once.
-        may_start = self._leased_from is not None and now < self._leased_from + ASK_TO_STOP_S
+        may_start = now < self.lease.stop_at
         for order in self._orders:
             if isinstance(order, RunInstance):
                 # Each epoch runs once, and only after the earlier epochs of the same instance.
                 name_and_slot = order.name, order.slot
                 if order.epoch in self.instances or name_and_slot in running or not may_start:
+                    continue
+                if not self.lease.admits(order.task, now=now):
                     continue
                 running.add(name_and_slot)
                 self._launch(order, now)
@@ -503,7 +540,7 @@ class WorkerMachine:
     @property
     def _is_leased(self) -> bool:
         """Whether the leader gives orders to this session."""
-        return self._leased_from is not None and not self._is_over and not self._is_stopping
+        return self.lease.renewed_at is not None and not self._is_over and not self._is_stopping
 
     def _failed_without_leader(self) -> list[TrackedInstance]:
         """Instances that have ended while there is no leader to start them again."""
@@ -520,6 +557,7 @@ class WorkerMachine:
 
     def _launch(self, run: RunInstance, now: float) -> None:
         self.instances[run.epoch] = TrackedInstance(run, run.epoch, now)
+        self.lease.started(run.epoch, run.task)
         self._has_changes = True
         self._set_watchdog()
         if run.task.units:  # from now on, the unit runs here for the cluster
@@ -560,6 +598,7 @@ class WorkerMachine:
         instance = next((each for each in self._running() if each.key == event.epoch), None)
         if instance is None:
             return
+        self.lease.ended(instance.key)
         instance.phase = Phase.ENDED
         instance.ended = now
         instance.code = event.code

@@ -41,7 +41,7 @@ from muster_simulator.machines.voter import EventHeap
 DECODED_CACHE_SIZE: Final = 8_192
 """Decoded messages that are cached, because gossip sends the same bytes to dozens of members."""
 
-_decoded = functools.lru_cache(DECODED_CACHE_SIZE)(decode_message)
+_decoded: Callable[[bytes], Any] = functools.lru_cache(DECODED_CACHE_SIZE)(decode_message)
 
 LAG_REPORT_S: Final = 0.1
 """A member is notified when its timers are late by more than this, as by `runtime.driver`."""

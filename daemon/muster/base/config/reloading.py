@@ -13,6 +13,7 @@ LIVE: Final = (
     "cluster.join",
     "cluster.auto_upgrade",
     "cluster.auto_rebalance",
+    "cluster.failover",
     "cluster.on_failure",
     "cluster.replace_voter_after_s",
     *(f"alerts.{name}" for name in AlertsSection.__struct_fields__),

@@ -30,6 +30,7 @@ from muster_protocol.base.wire.datagram import (
     encode_datagram,
     encode_largest_datagram,
 )
+from muster_protocol.base.wire.heartbeats import HeartbeatMessage
 from muster_protocol.effects import Notify
 from muster_protocol.errors import RemoteError
 from muster_protocol.types import Address, ClusterId, NodeId
@@ -65,7 +66,7 @@ class PacketChannel(Generic[M]):
         clock: Clock,
         entropy: Entropy,
         cluster: Callable[[], ClusterId],
-        decode_message: Callable[[msgspec.Raw], M],
+        decode_message: Callable[[msgspec.Raw], M | HeartbeatMessage],
         notify: Callable[[Notify], None],
     ) -> None:
         """`cluster` returns this node's present cluster; `decode_message`: see
@@ -84,6 +85,8 @@ class PacketChannel(Generic[M]):
         """The source of the newest packet from another cluster."""
         self.watchers: list[Callable[[Inbound[M]], None]] = []
         """Functions that get each packet's messages before the channel's reader does."""
+        self.on_heartbeat: Callable[[NodeId, Address, HeartbeatMessage], None] | None = None
+        """Gets the messages of fast failover with their sender, in place of the reader."""
         self._nonce = entropy.token_bytes(NONCE_BYTES)
         self._ready: collections.deque[Inbound[M]] = collections.deque()
         self._packets_sent = 0
@@ -180,10 +183,14 @@ class PacketChannel(Generic[M]):
                 self.send(delivery.source, (), delivery.sender)
             return
         self._skipped += datagram.skipped
-        if datagram.messages:
-            inbound = Inbound(
-                delivery.sender, delivery.source, datagram.messages, delivery.is_bound
-            )
+        messages: list[M] = []
+        for message in datagram.messages:
+            if not isinstance(message, HeartbeatMessage):
+                messages.append(message)
+            elif delivery.is_bound and self.on_heartbeat is not None:
+                self.on_heartbeat(delivery.sender, delivery.source, message)
+        if messages:
+            inbound = Inbound(delivery.sender, delivery.source, tuple(messages), delivery.is_bound)
             for watcher in self.watchers:
                 watcher(inbound)
             self._ready.append(inbound)

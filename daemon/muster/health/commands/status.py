@@ -94,6 +94,7 @@ def status_view(result: StatusResult) -> list[Block]:
                 ("leader", f"{leader}, term {result.term}" if result.term else leader),
                 ("members", f"{result.members_alive} of {result.members_total} alive"),
                 ("quorum", f"{result.voters_reachable} of {result.voters_total} voters in reach"),
+                *([("failover", result.failover.text)] if result.failover else []),
                 ("log", f"committed {result.commit_index}, applied {result.applied_index}"),
                 ("components", f"{result.agents_running} of {result.agents_total} running"),
                 ("keys", str(result.keys) if result.keys_known else "-"),

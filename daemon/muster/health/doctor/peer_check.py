@@ -20,6 +20,7 @@ import trio
 
 from muster.base.net.echo_probes import Echoes
 from muster.base.net.tls import shown_certificate
+from muster.health.doctor import fast_failover
 from muster.version import __version__
 from muster_protocol.base.crypto.certificates import unverified_identity
 from muster_protocol.base.wire import diagnosis as wire
@@ -86,6 +87,7 @@ class Target(msgspec.Struct, frozen=True):
     node: NodeId | None = None
     name: str = ""
     state: str = ""
+    is_voter: bool = False
 
 
 async def check_packets(packet_test: PacketTest) -> str:
@@ -229,6 +231,11 @@ class _NodeCheck:
 
     async def _by_packets(self) -> None:
         self._result["packets"] = await check_packets(self._packet_test)
+        if self._target.is_voter and self._result["packets"] != NONE:
+            self._result["pings"] = await fast_failover.sample(self._ping, self._parts.clock)
+
+    async def _ping(self, timeout_s: float) -> bool:
+        return await self._packet_test(is_large=False, is_whole=False, within_s=timeout_s)
 
     async def _by_stream(self) -> None:
         clock = self._parts.clock
@@ -355,7 +362,7 @@ class MemberDoctor:
         members.sort(key=lambda m: (not m.meta.voter, m.name, m.id))
         taken = {parts.address(), *(m.address for m in members if m.state in PRESENT)}
         targets = [
-            Target(m.address, "member", m.id, m.name, m.state.name.lower())
+            Target(m.address, "member", m.id, m.name, m.state.name.lower(), m.meta.voter)
             for m in members
             if m.state in PRESENT or (m.state is MemberState.FAILED and m.address not in taken)
         ]

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
 from muster.base.config.reloading import LIVE
+from muster.health.doctor import fast_failover
 from muster.health.doctor.findings import CHECKS, Finding, fail, ok, skip, warn
 from muster.health.doctor.peer_check import LEFT_BEHIND, REFUSED, TIMED_OUT, UNREACHABLE
 from muster.membership.member_problems import check_host, start_on
@@ -77,6 +78,8 @@ def evaluate_peers(diagnosis: DiagnosisResult) -> list[Finding]:
     findings = [finding for peer in diagnosis.peers for finding in evaluate_peer(peer, diagnosis)]
     if not diagnosis.peers:
         findings += [skip(check, "there are no other nodes to check") for check in OF_PEERS]
+    else:
+        findings.append(fast_failover.evaluate(diagnosis))
     if diagnosis.unasked:
         findings.append(skip("tcp", f"{diagnosis.unasked} more nodes were not checked"))
     return findings

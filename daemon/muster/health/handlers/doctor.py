@@ -46,4 +46,5 @@ class DoctorHandlers:
             unasked=max(0, len(targets) - CHECKS_MAX),
             label=node.config.cluster.label,
             cluster=node.cluster_identity.cluster,
+            is_failover_fast=node.config.cluster.failover == "fast",
         )

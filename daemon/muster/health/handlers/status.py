@@ -16,6 +16,7 @@ from muster.runtime.host import HostState
 from muster.version import __version__
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.control.methods import Problem, StatusResult
+from muster_protocol.control.programs import FailoverRow
 from muster_protocol.health.problems import HOST_DOWN_KEYS
 from muster_protocol.store.quorum import Standing
 from muster_protocol.types import Severity
@@ -50,6 +51,8 @@ def status_of(node: HealthHandlerContext) -> StatusResult:
     voter = store.voter if store is not None else None
     keys = _keys(voter, node.clock.now())
     supervised = node.supervisor.statistics()
+    hosting = node.worker_link()
+    failover = hosting.failover if hosting is not None else None
     return StatusResult(
         verdict=label,
         reason=verdict.reason if has_no_error else problems[0].text,
@@ -78,6 +81,7 @@ def status_of(node: HealthHandlerContext) -> StatusResult:
         keys=keys or 0,
         keys_known=keys is not None,
         members_off=sum(map(is_off, members)),
+        failover=FailoverRow.of(failover) if failover is not None else None,
     )
 
 

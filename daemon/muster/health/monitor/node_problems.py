@@ -15,6 +15,7 @@ from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.health.cluster_health import IDENTITY
 from muster_protocol.health.problem_list import broken
 from muster_protocol.health.problems import OUTDATED_DAEMON, RESTART_DAEMON, Problem
+from muster_protocol.programs.failover import FALLBACK_TEXTS, Fallback
 from muster_protocol.store.quorum import Standing
 from muster_protocol.types import Severity
 
@@ -35,10 +36,21 @@ Handshakes get twice the time, because they are retried with backoff."""
 SHARED_LAG_GRACE_S: Final = 30.0
 """A host that is busy, or has just come back, gets shared data later, too."""
 
+FALLBACK_GRACE_S: Final = 60.0
+"""A host returns to fast failover 10 s after a restart or a late heartbeat."""
+
+DOWN: Final = (MemberState.FAILED, MemberState.STOPPED)
+
+FALLBACK_FIXES: Final = {
+    Fallback.OLD_CLUSTER: "muster upgrade",
+    Fallback.OLD_WORKER: "on {name}: systemctl restart muster-worker",
+}
+
 
 def node_problems(node: HealthContext) -> Iterator[Problem]:
     """The present problems of this node."""
     yield from _of_host(node)
+    yield from _of_failover(node)
     yield from _of_installation(node)
     yield from _of_components(node)
     yield from _of_shared(node)
@@ -100,6 +112,22 @@ def _of_host(node: HealthContext) -> Iterator[Problem]:
     if hosting is not None and hosting.misses_worker:
         fix = f"on {name}: systemctl start muster-worker"
         yield make_problem(node, "worker", f"{name} runs no programs: its worker does not run", fix)
+
+
+def _of_failover(node: HealthContext) -> Iterator[Problem]:
+    """A host that has fallen back for long. A voter that is down explains that well enough."""
+    hosting = node.worker_link()
+    time = hosting.failover if hosting is not None else None
+    if hosting is None or time is None or time.fallback in (Fallback.NONE, Fallback.UNITS):
+        return
+    lacks_voter = any(each.meta.voter and each.state in DOWN for each in node.members())
+    if time.fallback is Fallback.FEW_OBSERVERS and lacks_voter:
+        return
+    if node.clock.now() - hosting.fell_back_at >= FALLBACK_GRACE_S:
+        name = node.name
+        text = f"a failover from {name} takes {time.timeout_s:g} s: {FALLBACK_TEXTS[time.fallback]}"
+        fix = FALLBACK_FIXES.get(time.fallback, "on {name}: muster doctor").format(name=name)
+        yield make_problem(node, "failover", text, fix, severity=Severity.WARNING)
 
 
 def _of_installation(node: HealthContext) -> Iterator[Problem]:

@@ -14,6 +14,7 @@ from muster.control.cli.context import Command, Context, Exit
 from muster.control.cli.parser import Parser, Verbs, count
 from muster.node.commands.dev_control import NETWORK, REPLY_TIMEOUT_S, Request, is_claimed, send
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.failover import OBSERVERS_MIN
 
 NODES_MAX: Final = 30
 """The largest cluster for which muster is made. Each node takes about 100 MB."""
@@ -28,6 +29,7 @@ muster dev kill n1                        # n1 dies, with all that it runs
 muster dev revive n1
 muster dev stop
 muster dev --api                          # also serve HTTP and remote clients, on port 7415
+muster dev --failover fast                # programs start elsewhere after 2.5 s, not 10 s
 muster dev --demo                         # watch a service and an agent survive their host
 muster dev --tour                         # watch a cluster lose its leader, and then its quorum
 """
@@ -55,6 +57,11 @@ def arguments(parser: Parser) -> None:
     )
     parser.add_argument(
         "--api", action="store_true", help="this time, also start muster-api on each node"
+    )
+    parser.add_argument(
+        "--failover",
+        choices=("default", "fast"),
+        help="set cluster.failover in the nodes' settings (default: that of DIR)",
     )
     modes = parser.add_mutually_exclusive_group()
     modes.add_argument(
@@ -97,6 +104,10 @@ def run(args: argparse.Namespace, context: Context) -> int:
         raise UsageError("--demo starts three new nodes of its own: leave out -n and --dir")
     if args.api and (args.demo or args.tour):
         raise UsageError("--demo and --tour do not use the API: leave out --api")
+    if args.failover and args.tour:
+        raise UsageError("--tour runs no programs: leave out --failover")
+    if args.failover == "fast" and args.n is not None and args.n <= OBSERVERS_MIN:
+        raise UsageError(f"--failover fast needs at least {OBSERVERS_MIN + 1} nodes")
     from muster.node.commands import dev_cluster  # the verbs and --help do without it
 
     return dev_cluster.run(args)
@@ -107,7 +118,8 @@ def _control(args: argparse.Namespace, context: Context) -> int:
     from muster.node.commands.local_cluster import wait_for
     from muster_protocol.control.bases import DoneResult
 
-    if args.n is not None or any((args.network, args.detach, args.demo, args.tour, args.api)):
+    options = args.network, args.detach, args.demo, args.tour, args.api, args.failover
+    if args.n is not None or any(options):
         raise UsageError(f"muster dev {args.verb} starts no cluster: its only option is --dir")
     socket = context.socket or context.environ.get("MUSTER_SOCKET", "")
     if not (args.dir or socket):

@@ -42,6 +42,8 @@ from muster.node.commands.local_cluster import (
 from muster.node.commands.tour import Tour
 from muster_protocol.errors import LocalError
 from muster_protocol.limits import VOTERS_MAX
+from muster_protocol.store.leases import EXPIRY_TIMEOUT_S
+from muster_protocol.worker.short_lease import STEADY_S
 
 if TYPE_CHECKING:
     import argparse
@@ -78,7 +80,7 @@ def run(args: argparse.Namespace) -> int:
         if len(dead) < len(nodes) or not is_ours:
             if args.detach or not dead:
                 raise LocalError(f"a cluster already runs in {directory}")
-            if args.api:
+            if args.api or args.failover:
                 raise LocalError(f"a cluster already runs in {directory}: use `muster dev revive`")
             return _start_dead(dead)
         size = TOUR_NODES if args.tour else args.n or len(nodes) or NODES
@@ -87,6 +89,8 @@ def run(args: argparse.Namespace) -> int:
         cluster = LocalCluster(  # writes files
             directory, size, founders=voters, has_api=args.api, network=network
         )
+        for node in cluster.nodes if args.failover else ():
+            node.set("cluster", "failover", args.failover)
         if args.detach:
             return _detach(lambda when_up: _run_cluster(cluster, args, when_up), directory)
         return _run_cluster(cluster, args, lambda: None)
@@ -107,7 +111,7 @@ def _run_cluster(
     hosts = Hosts(cluster)
     with contextlib.closing(Server(str(cluster.directory), hosts.handle)) as server, cluster:
         if args.demo:
-            _start(cluster)
+            _start(cluster, is_fast=args.failover == "fast")
             Demo(cluster, server.serve_one).run()
             return 0
         with contextlib.suppress(KeyboardInterrupt):
@@ -115,7 +119,7 @@ def _run_cluster(
                 code = _tour(cluster, args.sabotage or "")
                 if code or not sys.stdout.isatty():
                     return code
-            _start(cluster)
+            _start(cluster, is_fast=args.failover == "fast")
             _explain(cluster)
             when_up()
             _watch(cluster, hosts, server)
@@ -125,11 +129,11 @@ def _run_cluster(
     return 0
 
 
-def _start(cluster: LocalCluster) -> None:
+def _start(cluster: LocalCluster, *, is_fast: bool) -> None:
     for node in cluster.nodes:
         node.start_host()
     leader = _leader(cluster)
-    _wait_for_workers(cluster, leader)
+    _wait_for_workers(cluster, leader, is_fast=is_fast)
     if cluster.has_api:
         for node in cluster.nodes:
             node.wait_for_api()
@@ -183,15 +187,19 @@ def _leader(cluster: LocalCluster) -> LocalNode:
         raise LocalError(f"{error}: {how}") from error
 
 
-def _wait_for_workers(cluster: LocalCluster, leader: LocalNode) -> None:
-    """Otherwise the first program could not start on the host that it prefers."""
+def _wait_for_workers(cluster: LocalCluster, leader: LocalNode, *, is_fast: bool) -> None:
+    """Otherwise the first program could not start on the host that it prefers. `is_fast`: also wait
+    for their short leases, which begin after 10 s."""
 
     def all_are_there() -> bool:
         listed = leader.query(lambda client: client.programs.list())
-        return listed is not None and len(listed.hosts) >= cluster.size
+        if listed is None or len(listed.hosts) < cluster.size:
+            return False
+        times = [host.failover for host in listed.hosts]
+        return not is_fast or all(each and each.timeout_s < EXPIRY_TIMEOUT_S for each in times)
 
     with contextlib.suppress(OutOfTime):  # a node's settings may have switched its worker off
-        timeout_s = max(WORKERS_TIMEOUT_S, PER_NODE_S * cluster.size)
+        timeout_s = max(WORKERS_TIMEOUT_S, PER_NODE_S * cluster.size) + is_fast * STEADY_S
         wait_for(all_are_there, timeout_s, "not all workers are there")
 
 

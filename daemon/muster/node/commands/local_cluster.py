@@ -25,8 +25,9 @@ import psutil
 from muster.base import libc
 from muster.base.config.schema import API_PORT
 from muster.base.config.secret_file import write_secret_file
-from muster.base.config.text_files import parse_toml
+from muster.base.config.text_files import key_lines, parse_toml
 from muster.client.blocking import Client
+from muster.node.commands.setting_up import with_settings
 from muster.volumes.btrfs.mounting import release_all
 from muster_protocol.base.crypto.keyring import format_secrets
 from muster_protocol.errors import LocalError, MusterError
@@ -200,6 +201,15 @@ class LocalNode:
         for section, keys in settings.items():
             ours[section] = {**ours.get(section, {}), **keys} if keys else {}
         return _toml({section: keys for section, keys in ours.items() if keys})
+
+    def set(self, section: str, key: str, value: str) -> None:
+        """Change one setting in the node's file. A running daemon takes it at its next reload."""
+        text = self.config_path.read_text(encoding="utf-8")
+        lines = text.splitlines(keepends=True)
+        if line := key_lines(text).get(f"{section}.{key}"):
+            del lines[line - 1]
+        text = with_settings("".join(lines), {key: value}, section)
+        self.config_path.write_text(text, encoding="utf-8")
 
     @property
     def pid(self) -> int:

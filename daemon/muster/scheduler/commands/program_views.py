@@ -366,6 +366,7 @@ def explain(result: ExplainResult) -> list[Block]:
     lines = [
         f"{row.name} is {_shown_state(row.state, row.copies)}: {what(row.program)}",
         *dict.fromkeys(filter(None, [*notes, _rollout_note(row), _grants(row.program)])),
+        *(f"failover from {name}: {each.text}" for name, each in sorted(result.failover.items())),
     ]
     table = Table(["NODE", "SCORE", "WHY"], rows, right=("SCORE",))
     return [*lines, "", table] if rows else [*lines, "no host runs programs"]

@@ -12,6 +12,7 @@ from muster_protocol.control.programs import (
     ChoiceRow,
     EndedRow,
     ExplainResult,
+    FailoverRow,
     GpuRow,
     HostRow,
     InstanceRow,
@@ -131,6 +132,7 @@ class ProgramRows:
             cores=host.cores,
             gpus=[GpuRow(**asdict(gpu)) for gpu in host.gpus],
             gpus_in_use=self._gpus_in_use[host.node],
+            failover=FailoverRow.of(host.failover),
         )
         if host.shortage is None:
             return row
@@ -176,6 +178,11 @@ class ProgramRows:
             note=str(note),
             cause=cause_of(note),
             is_refused=is_known and not fitting,
+            failover={
+                self._name(host.node): FailoverRow.of(host.failover)
+                for host in self._overview.hosts
+                if any(each.allocation.node == host.node for each in instances)
+            },
         )
 
     def _choices(self, program: str) -> list[Choice]:

@@ -2,7 +2,8 @@
 
 The kernel gets each address with the rest of the lease as its lifetime, and deletes it when nobody
 renews it. So this host loses the address in time even if everything else here hangs. Lifetimes
-are whole seconds, and the kernel may be a second late. So they are rounded down.
+are whole seconds, and the kernel may be a second late. So they are rounded down, and leave the
+kernel that second before the address starts elsewhere. Under a short lease, a lifetime is 1 s.
 
 Somebody may have given the address to another machine, too. So the worker probes for it by ARP from
 time to time. It has no such probe for IPv6.
@@ -32,12 +33,19 @@ from muster.base import hosts
 from muster.base.hosts import Interface
 from muster.base.world import Clock
 from muster.worker.instances import not_allowed
+from muster_protocol.programs.failover import CLOCK_FACTOR
 
 OURS: Final = 77
 """The protocol number of our addresses in the kernel, which itself uses 0 to 3."""
 
 ANNOUNCEMENTS: Final = 3
 """A new address is announced with so many renewals, since an announcement may be lost."""
+
+KERNEL_LATE_S: Final = 1.0
+"""The kernel checks the lifetimes at most once in this time."""
+
+REFRESH_INTERVAL_S: Final = 0.15
+"""An address is not renewed more often. Each heartbeat and each acknowledgement would do that."""
 
 PROBE_INTERVAL_S: Final = 30.0
 """How often to probe whether another machine has an address."""
@@ -62,6 +70,14 @@ class HeldAddress(msgspec.Struct):
     interface: Interface
     device: int
     announcements: int = 0
+    lifetime_s: int = 0
+    renewed_at: float = 0.0
+    until: float = 0.0
+    """The end of the lease with which it was last renewed."""
+
+    def is_fresh(self, lifetime_s: int, now: float) -> bool:
+        """Whether it has just been given this lifetime."""
+        return lifetime_s == self.lifetime_s and now < self.renewed_at + REFRESH_INTERVAL_S
 
 
 class Addresses:
@@ -90,9 +106,32 @@ class Addresses:
 
         Errors: OSError.
         """
-        lifetime_s = int(until - time.clock_gettime(time.CLOCK_BOOTTIME))
-        if lifetime_s < 1:
-            return  # the kernel deletes it within a second
+        now = time.clock_gettime(time.CLOCK_BOOTTIME)
+        left_s = until - now
+        lifetime_s = int(min(left_s, left_s * CLOCK_FACTOR - KERNEL_LATE_S))
+        held = self._held.get(address)
+        if held is not None and until < held.until:
+            self._shorten(address, lifetime_s)
+        elif lifetime_s >= 1 and not (held and held.is_fresh(lifetime_s, now)):
+            self._renew(address, lifetime_s)
+        else:
+            return  # its lifetime ends in time
+        if (held := self._held.get(address)) is not None:
+            held.lifetime_s = lifetime_s
+            held.renewed_at = now
+            held.until = until
+
+    def _shorten(self, address: str, lifetime_s: int) -> None:
+        """The lease ends before the lifetime. If that cannot be changed, drop the address."""
+        held = self._held[address]
+        if lifetime_s >= 1:
+            with contextlib.suppress(OSError):  # the next renewal reports the error
+                hosts.hold(held.interface, held.device, lifetime_s=lifetime_s, protocol=OURS)
+                return
+        self.drop(address)
+
+    def _renew(self, address: str, lifetime_s: int) -> None:
+        """Errors: OSError."""
         # After an error, `_held` lacks the address. Its device is then looked up again, because it
         # may be another one by now.
         held = self._held.pop(address, None) or _choose_device(ip_interface(address))

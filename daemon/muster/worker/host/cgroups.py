@@ -27,6 +27,9 @@ MOUNTS: Final = ("/sys/fs/cgroup", "/sys/fs/cgroup/unified")
 """Where version 2 is mounted: alone, or beside version 1."""
 
 GUARD: Final = "guard"
+GUARD_CPU_WEIGHT: Final = 1_000
+"""Ten times that of a program, so that busy programs do not delay the renewals of their lease."""
+
 LIMITS: Final = ("memory", "cpu")
 EMPTY_POLL_INTERVAL_S: Final = 0.02
 CPU_PERIOD_US: Final = 100_000
@@ -127,6 +130,8 @@ class Cgroups:
         """The limits that can be set: "memory", "cpu"."""
         for limit in self.limits:
             (root / "cgroup.subtree_control").write_text(f"+{limit}")
+        if "cpu" in self.limits:
+            (guard / "cpu.weight").write_text(str(GUARD_CPU_WEIGHT))
 
     async def clear(self, clock: Clock) -> None:
         """End what an earlier worker has left behind."""

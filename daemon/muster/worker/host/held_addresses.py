@@ -31,6 +31,10 @@ class HeldAddresses:
     def renew(self, until: float) -> None:
         """The kernel deletes all addresses at this time, unless another renewal comes before."""
         self._leased_until = until
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Renew the addresses within the same lease. Under a short lease, a lifetime is 1 s."""
         for instance in self._holders:
             try:
                 self._hold(instance.run.task.address)

@@ -17,11 +17,13 @@ message is an array whose first element is its kind:
 
     A tries a hinted address          A ── JoinRequest ──▶ address     B ── JoinReply ──▶ A
 
-Kinds 1-9 probe, 10-19 update a member's state, 20-29 reconcile tables, 30-39 introduce nodes. The
-number of a kind is never reused. An earlier version skips fields that a later minor version
-appended, and a field that an earlier version does not send has a default. An unknown kind raises
-`RemoteError("unknown-kind")`: the caller skips and counts that message and reads the rest of the
-packet. This allows a newer minor version to add kinds.
+Kinds 1-9 probe, 10-19 update a member's state, 20-29 reconcile tables, 30-39 introduce nodes, and
+40-49 belong to `heartbeats`. The number of a kind is never reused.
+
+An earlier version skips fields that a later minor version appended, and a field that an earlier
+version does not send has a default. An unknown kind raises `RemoteError("unknown-kind")`: the
+caller skips and counts that message and reads the rest of the packet. This allows a newer minor
+version to add kinds.
 """
 
 from __future__ import annotations
@@ -34,6 +36,7 @@ from typing import Annotated, Any, Final, get_args
 import msgspec
 
 from muster_protocol.base.wire.framing import Decoder, encode
+from muster_protocol.base.wire.heartbeats import HeartbeatMessage
 from muster_protocol.errors import RemoteError
 from muster_protocol.limits import META_BYTES_MAX, PUSH_PULL_MEMBERS_MAX
 from muster_protocol.types import (
@@ -289,15 +292,16 @@ class _Kind(msgspec.Struct, array_like=True):
     kind: int
 
 
-_MESSAGES: Final[Decoder[MembershipMessage]] = Decoder(MembershipMessage)
+_PacketMessage = MembershipMessage | HeartbeatMessage
+_MESSAGES: Final[Decoder[_PacketMessage]] = Decoder(_PacketMessage)
 _TABLES: Final[Decoder[SyncTable]] = Decoder(SyncTable)
 _KINDS: Final[Decoder[_Kind]] = Decoder(_Kind)
 _KNOWN_KINDS: Final = frozenset(
-    message.__struct_config__.tag for message in get_args(MembershipMessage)
+    message.__struct_config__.tag for message in get_args(_PacketMessage)
 )
 
 
-def decode_message(raw: msgspec.Raw | bytes) -> MembershipMessage:
+def decode_message(raw: msgspec.Raw | bytes) -> MembershipMessage | HeartbeatMessage:
     """Decode one message of a packet.
 
     Errors: RemoteError "unknown-kind" for a kind that a newer minor version may have added,

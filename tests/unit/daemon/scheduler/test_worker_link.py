@@ -16,14 +16,13 @@ from msgspec.structs import replace
 
 from muster.base.config.schema import Config, WorkerSection
 from muster.base.world import TrioClock
-from muster.scheduler.worker_link import (
+from muster.scheduler.renewal_relay import (
     LAST_RENEWAL_LINGER_S,
     REDIAL_INTERVAL_S,
     RENEWAL_TIMEOUT_S,
-    WORKER_MISSING_AFTER_S,
     RenewalRelay,
-    WorkerLink,
 )
+from muster.scheduler.worker_link import WORKER_MISSING_AFTER_S, WorkerLink
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.errors import Refused, RemoteError
@@ -112,7 +111,7 @@ async def carrying(site: Site) -> AsyncIterator[None]:
         rng=random.Random(1),
         streams=site,
         voters=lambda: {A: ADDRESS, B: ADDRESS},
-        metrics=SimpleNamespace(complete=lambda renew: replace(renew, load=HostLoad(nearness=0.8))),
+        complete=lambda renew: replace(renew, load=HostLoad(nearness=0.8)),
         renew_locally=lambda renew, send: site.taken.append(renew),
         data=site,
         host_address="",
