@@ -1,10 +1,10 @@
 """Run random simulations, seed after seed: `make sim`.
 
 Each seed gives a run of Raft voters, one of membership state machines, one of hosts that run
-programs and clients of the store, one of a program that takes its volume along, one of rollouts,
-one of users' agents with their callers, one of hosts that share data, and one of a queue with its
-consumers. Some seeds also give a run of turns, of agents that move to even out the load, of whole
-nodes, or of durable blobs (`EVERY`).
+programs and clients of the store, one of fast failover, one of a program that takes its volume
+along, one of rollouts, one of users' agents with their callers, one of hosts that share data, and
+one of a queue with its consumers. Some seeds also give a run of turns, of agents that move to even
+out the load, of whole nodes, or of durable blobs (`EVERY`).
 
 `--only` limits the runs to one kind, with every seed. Two processes share the
 seeds. Each failure is printed with the command that repeats it. With `--json`, which `make
@@ -29,6 +29,8 @@ from muster_simulator.machines.agents_swarm import AgentsRun
 from muster_simulator.machines.agents_swarm import generate_options as generate_agents
 from muster_simulator.machines.balance_swarm import BalanceRun
 from muster_simulator.machines.balance_swarm import generate_options as generate_balance
+from muster_simulator.machines.failover_swarm import FailoverRun
+from muster_simulator.machines.failover_swarm import generate_options as generate_failover
 from muster_simulator.machines.gossip_swarm import GossipRun
 from muster_simulator.machines.gossip_swarm import generate_options as generate_gossip
 from muster_simulator.machines.programs_swarm import ProgramsRun
@@ -70,6 +72,7 @@ MACHINES: tuple[tuple[str, Callable[[int], Any], Callable[[Any], Any]], ...] = (
     ("raft", generate_raft, RaftRun),
     ("gossip", generate_gossip, GossipRun),
     ("programs", generate_programs, ProgramsRun),
+    ("failover", generate_failover, FailoverRun),
     ("data", generate_data, VolumesRun),
     ("rollouts", generate_rollouts, RolloutsRun),
     ("agents", generate_agents, AgentsRun),

@@ -174,6 +174,7 @@ class SimulationPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     programs: Annotated[int, msgspec.Meta(ge=0, le=PROGRAMS_MAX)] = 0
     """How many programs an operator declares and changes. With 0, no host has a worker."""
+    is_failover_fast: bool = False
 
     workload: Workload = Workload()
     faults: tuple[Timed, ...] = ()
@@ -292,6 +293,7 @@ class Simulation:
                 seed=plan.seed,
                 link=plan.link,
                 clock_ppm=plan.clock_ppm,
+                settings={"cluster.failover": "fast"} if plan.is_failover_fast else {},
                 config_file=plan.config_file,
                 log=self._note,
                 on_delivery=self._delivered,

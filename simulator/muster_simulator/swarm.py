@@ -377,11 +377,15 @@ def generate_plan(
         later_kinds += ["programs", *program_kinds]
         if program_kinds:
             more += _faults(programs_rng, PROGRAM_GENERATORS, program_kinds, size, for_s)
+    is_failover_fast = programs > 0 and SeededEntropy(seed).stream("failover").random() < 0.5
+    if is_failover_fast:
+        later_kinds.append("fast failover")
     return SimulationPlan(
         seed=seed,
         name="swarm: " + ", ".join([*kinds, *later_kinds]),
         clock_ppm=clock_ppm,
         programs=programs,
+        is_failover_fast=is_failover_fast,
         nodes=size,
         witness=witness,
         for_s=for_s,

@@ -57,6 +57,7 @@ TESTS: Final = {
         True,
         ("iproute2", "e2fsprogs", "mount", "haproxy"),
     ),
+    "failover": Acceptance("--times 2 --loss 20 --busy 20", True, ("iproute2", "nftables")),
     "remote": Acceptance("--only silent", True, ("iproute2", "nftables")),
     "group": Acceptance("--faults 3", True, ("iproute2", "debootstrap", "systemd-container")),
     "stacks": Acceptance(

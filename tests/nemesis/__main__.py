@@ -31,6 +31,7 @@ from nemesis.faults import SILENT, Nemesis, PlannedFault
 from nemesis.hosts import SHAPES, Hosts, hosts
 from nemesis.load import Load
 from nemesis.logs import Logs
+from nemesis.programs import Programs
 from testkit.daemons import answer_of
 from testkit.namespaces import can_make_namespaces
 from testkit.wall_clock import PACKAGE, WallClock, is_stepped, library
@@ -80,6 +81,7 @@ def main() -> int:
     parser.add_argument("--clients", type=int, default=10)
     parser.add_argument("--rate", type=float, default=200.0, help="operations a second together")
     parser.add_argument("--only", default="", metavar="WORD", help="in the names of the faults")
+    parser.add_argument("--failover", choices=("default", "fast"), help="also run programs")
     parser.add_argument("--history", default="nemesis.jsonl", metavar="FILE")
     args = parser.parse_args()
     if missing := _missing():
@@ -88,11 +90,13 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so clean-up runs
     shape = random.Random(f"{args.seed}/shape").choice(SHAPES)
     only = f" ONLY={args.only!r}" if args.only else ""
+    only += f" FAILOVER={args.failover}" if args.failover else ""
+    settings = {"cluster": {"failover": args.failover}} if args.failover else {}
     print(f"nemesis, seed {args.seed}, {args.for_s:g} s: make nemesis FOR={args.for_s:g}s "
           f"SEED={args.seed}{only}\n{shape}", flush=True)  # fmt: skip
     with (
         tempfile.TemporaryDirectory(prefix="muster-nemesis-") as directory,
-        hosts(Path(directory), shape) as made,
+        hosts(Path(directory), shape, more=settings) as made,
     ):
         logs = Logs(made.nodes)
         try:
@@ -131,14 +135,17 @@ def _run(made: Hosts, logs: Logs, args: argparse.Namespace) -> tuple[Load, list[
     for node in made.nodes:
         made.start(node)
     made.cluster.wait_for_leader()
-    nemesis = Nemesis(made, random.Random(f"{args.seed}/faults"), args.only)
+    programs = Programs(made) if args.failover else None
+    if programs is not None:
+        programs.start(args.failover)
+    nemesis = Nemesis(made, random.Random(f"{args.seed}/faults"), args.only, programs)
     load = Load(made.nodes, clients=args.clients, rate_per_s=args.rate, seed=args.seed)
     with load:
         run = _Run(made, logs, nemesis, random.Random(f"{args.seed}/gaps"))
         run.hurt(args.for_s)
         nemesis.heal()
         print("  all faults end", flush=True)
-        wrong = _recovered(made, load)
+        wrong = _recovered(made, load) + (programs.judge() if programs is not None else [])
     logs.read()
     run.count()
     return load, run.done, wrong

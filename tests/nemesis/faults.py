@@ -16,6 +16,7 @@ from muster_protocol.control.methods import Params
 from muster_protocol.control.store import SeatParams, VotersParams
 from muster_protocol.errors import LocalError, MusterError
 from nemesis.hosts import Hosts
+from nemesis.programs import Programs
 
 Undo = Callable[[], None]
 
@@ -51,9 +52,12 @@ class PlannedFault:
 class Nemesis:
     """Generates faults from a seed. The seed does not determine which node leads at that time."""
 
-    def __init__(self, hosts: Hosts, rng: random.Random, only: str = "") -> None:
+    def __init__(
+        self, hosts: Hosts, rng: random.Random, only: str = "", programs: Programs | None = None
+    ) -> None:
         """`only`: use only faults with this text in their names. Errors: LocalError if there is
         none."""
+        self._programs = programs
         self._hosts = hosts
         self._rng = rng
         self._table: dict[str, Callable[[LocalNode], Undo]] = {
@@ -76,6 +80,8 @@ class Nemesis:
         if hosts.shape.has_spares:
             silences = {"killed": self._kill, "stopped": self._pause, "cut": self._isolate}
             self._table |= {f"{SILENT}{how}": do for how, do in silences.items()}
+        if programs is not None:
+            self._table |= {"power cut": self._power_cut, "hung worker": self._hang_worker}
 
         self.kinds = [kind for kind in self._table if only in kind]
         if not self.kinds:
@@ -102,6 +108,7 @@ class Nemesis:
             self._heal_network(node)
             self._set_clock(node, 0)
             self._hosts.start(node)
+            self._start_worker(node)
         voters = VotersParams(size=self._hosts.shape.voters)
         self._ask(self._hosts.nodes[0], "raft.voters", voters, insists=True)
 
@@ -134,6 +141,28 @@ class Nemesis:
     def _pause(self, node: LocalNode) -> Undo:
         node.signal(signal.SIGSTOP)
         return lambda: node.signal(signal.SIGCONT)
+
+    def _power_cut(self, node: LocalNode) -> Undo:
+        self._hosts.network.cut(self._hosts.number(node))
+        node.kill_host()
+
+        def undo() -> None:
+            self._heal_network(node)
+            self._hosts.start(node)
+            self._start_worker(node)
+
+        return undo
+
+    def _hang_worker(self, node: LocalNode) -> Undo:
+        assert node.worker is not None
+        node.worker.send_signal(signal.SIGSTOP)
+        return lambda: self._start_worker(node)
+
+    def _start_worker(self, node: LocalNode) -> None:
+        """Let a hung worker go on, or replace one that the kernel has killed."""
+        if self._programs is not None and node.worker is not None:
+            node.worker.send_signal(signal.SIGCONT)
+            self._programs.start_worker(node)
 
     # --- the network ----------------------------------------------------------------------------
 

@@ -129,8 +129,9 @@ def hosts(
     settings: dict[str, Mapping[str, object]] = {
         "cluster": {"voters": shape.voters, "replace_voter_after_s": shape.replace_after_s},
         "log": {"format": "json"},
-        **(more or {}),
     }
+    for section, keys in (more or {}).items():
+        settings[section] = {**settings.get(section, {}), **keys}
     with lan(f"{name}-{os.getpid()}", shape.size) as network:
         cluster = LocalCluster(
             directory,

@@ -15,6 +15,7 @@ from systemd.data import data
 from systemd.debian_images import programs_tree
 from systemd.deps import deps
 from systemd.digests import digests
+from systemd.failover import failover
 from systemd.journey import journey
 from systemd.page import HOST_NAMES, page
 from systemd.report import Report
@@ -87,6 +88,7 @@ PARTS: Final = {
     **DEFAULT,
     "ansible": Part(playbook.playbook, (2, 3, 4, 5), revisions=2, packages=playbook.PACKAGES),
     "images": Part(images.images, packages=images.PACKAGES),
+    "failover": Part(failover, packages=images.PACKAGES),
     "digests": Part(digests, (2, 3, 4, 5), packages=stack_hosts.PACKAGES),
     "stack": Part(stack, packages=stack_hosts.PACKAGES, fill_cache=programs_tree),
     "restore": Part(restore, range(2, 8), packages=stack_hosts.PACKAGES, fill_cache=programs_tree),

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from muster_protocol.membership.member import MemberView
     from muster_protocol.membership.swim import Swim
     from muster_protocol.scheduler.changes import ClusterSignal
+    from muster_protocol.scheduler.observer import Observer
     from muster_protocol.store.versions import MemberVersion
 
 ME: Final = NodeId("n1")
@@ -112,6 +113,7 @@ class FakeNode:
     speakers: Callable[[Configuration | None], tuple[MemberVersion, ...]] = NOT_GIVEN
     log: Callable[[str, Notify], None] = NOT_GIVEN
     alert_program: Callable[[ClusterSignal], None] = NOT_GIVEN
+    observer: Callable[[], Observer | None] = lambda: None
     dial_worker: Callable[[], Awaitable[ByteStream]] = NOT_GIVEN
 
 
@@ -159,5 +161,6 @@ def copy_of(ports: Ports) -> FakeNode:
         speakers=ports.speakers,
         log=ports.log,
         alert_program=ports.alert_program,
+        observer=ports.observer,
         dial_worker=ports.dial_worker,
     )

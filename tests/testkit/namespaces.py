@@ -134,7 +134,7 @@ class Lan:
         self._nft(number, f"add element inet muster deaf {{ {self.network}.{towards} }}")
 
     def hear(self, number: int) -> None:
-        """End `deafen`, `drop_packets` and `lose_packets` for this host."""
+        """End `deafen`, `drop_packets`, `drop_streams` and `lose_packets` for this host."""
         command = [*self.prefix(number), "nft", "delete", "table", "inet", "muster"]
         subprocess.run(command, capture_output=True, check=False)  # there may be no table
 
@@ -144,6 +144,13 @@ class Lan:
         hook = "type filter hook input priority 0 ; policy accept ;"
         self._nft(number, f"add chain inet muster packets {{ {hook} }}")
         self._nft(number, "add rule inet muster packets meta l4proto udp drop")
+
+    def drop_streams(self, number: int) -> None:
+        """Drop all TCP segments to this host. UDP still works. Needs nftables."""
+        self._nft(number, "add table inet muster")
+        hook = "type filter hook input priority 0 ; policy accept ;"
+        self._nft(number, f"add chain inet muster streams {{ {hook} }}")
+        self._nft(number, "add rule inet muster streams iifname eth0 meta l4proto tcp drop")
 
     def lose_packets(self, number: int, *, percent: int) -> None:
         """Drop so many of the packets to this host, at random. Needs nftables."""

@@ -47,12 +47,14 @@ from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.errors import Refused, UsageError, first_of
 from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.programs.agent_names import holder_of, instance_of
+from muster_protocol.programs.reasons import Code
 from muster_protocol.types import Address, NodeId
 from muster_protocol.worker.messages import WorkerHello
 
 if TYPE_CHECKING:
     from muster.agents.ports import CallerContext
     from muster.base.net.peers import PeerConnection
+    from muster_protocol.signals.signal import Signal
 
 OutcomeOrRetry = link.CallOutcome | Callable[[], Awaitable[link.CallOutcome]]
 """The outcome of a call, or a function that retries the call. Whoever gets it awaits it in a task.
@@ -67,6 +69,8 @@ BACKOFF_MAX_S: Final = 0.25
 one: a move takes a fraction of a second, the death of a host ten seconds."""
 
 DIAL_TIMEOUT_S: Final = 2.0
+
+DISPLACED: Final = "cluster.agent.displaced"
 
 CANCEL_SINCE_MINOR: Final = 3
 """Nodes that speak this minor version know `CancelCall`."""
@@ -97,6 +101,8 @@ class AgentCaller(Agent):
         """The processes of this host, by the full names of the agents and shards that it holds."""
         self._peer_lines: dict[NodeId, Line] = {}
         """The connections to other nodes, for calls to their agents."""
+        self._peer_scopes: dict[NodeId, trio.CancelScope] = {}
+        """These end them."""
         self._peer_epochs: dict[str, int] = {}
         """The epoch of the newest connection of each node that calls agents here."""
         self._dialling: set[NodeId] = set()
@@ -305,6 +311,7 @@ class AgentCaller(Agent):
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(line.sender.run)
+                self._peer_scopes[node] = nursery.cancel_scope
                 nursery.start_soon(self._cancel_on_failure, node, nursery.cancel_scope)
                 while data := await connection.receive():
                     for message in link.FRAMES.decode(data):
@@ -315,6 +322,7 @@ class AgentCaller(Agent):
             pass
         finally:
             del self._peer_lines[node]
+            self._peer_scopes.pop(node, None)
             line.end()
             with trio.CancelScope(shield=True):
                 await connection.aclose()
@@ -324,6 +332,16 @@ class AgentCaller(Agent):
         while self._address_of(node) is not None:
             await self._clock.sleep(POLL_INTERVAL_S)
         scope.cancel()
+
+    def _on_displaced(self, signal: Signal) -> bool:
+        """Stop waiting for a host that has lost its lease. With fast failover, its agents run
+        elsewhere seconds before gossip calls it failed."""
+        if signal.data.get("reason_code") == Code.HOST_LOST:
+            names = self._node.names()
+            for node, scope in self._peer_scopes.items():
+                if names.get(node) == signal.data.get("node"):
+                    scope.cancel()
+        return True
 
     # --- calls from other nodes ---------------------------------------------------------------
 
@@ -367,6 +385,7 @@ class AgentCaller(Agent):
             self._nursery = nursery
             nursery.start_soon(self._timer.run)
             self.writer = StateWriter(self._node, self._store, self.steps, nursery)
+            displaced = self._node.bus.attach([DISPLACED], name=self.name, sink=self._on_displaced)
             try:
                 with serving(self._streams, {Purpose.AGENT_CALLS: self._serve_peer}, nursery):
                     while True:
@@ -375,6 +394,7 @@ class AgentCaller(Agent):
                         except CONNECTION_ERRORS:
                             await until_poll(self._clock, POLL_INTERVAL_S)  # there is no worker now
             finally:
+                displaced.close()
                 self._nursery = None
                 self.writer.close()
 

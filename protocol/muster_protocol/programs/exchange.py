@@ -37,13 +37,14 @@ from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.base.wire.heartbeats import Heartbeat, HeartbeatAck
 from muster_protocol.effects import Effect
 from muster_protocol.limits import FRAME_BYTES_MAX
-from muster_protocol.programs.failover import DaemonNotice, Extension, FailoverTime
+from muster_protocol.programs.failover import DaemonNotice, FailoverTime
 from muster_protocol.programs.images import ImageLookup, ImageReplies, is_unresolved
 from muster_protocol.programs.reasons import Cause, Reason, cause_of
 from muster_protocol.programs.records import (
     NO_MARK,
     DataRules,
     Digest,
+    Extension,
     Health,
     ProgramName,
     Seconds,

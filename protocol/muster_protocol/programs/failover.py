@@ -28,7 +28,6 @@ from typing import Final
 import msgspec
 
 from muster_protocol.store.leases import EXPIRY_TIMEOUT_S, LEASE_S
-from muster_protocol.types import UInt
 
 FAILOVER_SINCE: Final = 6
 
@@ -57,14 +56,6 @@ class DaemonNotice(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
     is_fast: bool = False
     is_restarting: bool = False
-
-
-class Extension(msgspec.Struct, frozen=True, array_like=True):
-    """A worker's request for the extended lease, or the withdrawal of that request. `number` counts
-    these changes in one session, so that a late renewal cannot undo a newer one."""
-
-    number: UInt = 0
-    is_wanted: bool = False
 
 
 class Fallback(enum.StrEnum):

@@ -51,7 +51,6 @@ from typing import Annotated, Any, Final, Generic, Literal, TypeVar
 import msgspec
 
 from muster_protocol.base.wire.framing import Decoder, encode
-from muster_protocol.programs.failover import Extension
 from muster_protocol.programs.reasons import Cause, Reason
 from muster_protocol.programs.released_reasons import OF_END, received
 from muster_protocol.types import HexId, MailAddress, UInt
@@ -754,13 +753,21 @@ class RemovedVolume(Record, frozen=True, kw_only=True):
     """As in `Program`."""
 
 
+class Extension(msgspec.Struct, frozen=True, array_like=True):
+    """A worker's request for the extended lease, or the withdrawal of that request. `number` counts
+    these changes in one session, so that a late renewal cannot undo a newer one."""
+
+    number: UInt = 0
+    is_wanted: bool = False
+
+
 class WorkerSession(Record, frozen=True, kw_only=True):
     """A session of one worker, as `worker_sessions` explains. The record is deleted when the
     session is closed, and its id is never used again."""
 
     node: HexId
     extension: Extension = Extension()
-    """While it is wanted, every leader waits `EXTENDED_TIMEOUT_S` for this session."""
+    """While it is wanted, every leader waits 30 s for this session (`failover`)."""
 
 
 class Drain(Record, frozen=True, kw_only=True):

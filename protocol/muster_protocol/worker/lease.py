@@ -18,11 +18,10 @@ from muster_protocol.programs.failover import (
     SHORT_LEASE_S,
     UNIT_TIMEOUT_S,
     DaemonNotice,
-    Extension,
     FailoverTime,
     Fallback,
 )
-from muster_protocol.programs.records import Task
+from muster_protocol.programs.records import Extension, Task
 from muster_protocol.store.leases import ASK_TO_STOP_S, EXPIRY_TIMEOUT_S, KILL_S, LEASE_S
 from muster_protocol.worker.short_lease import ShortLease
 

@@ -151,7 +151,8 @@ class WorkerHosts(abc.ABC):
         host.is_asleep = False
         if host.is_paused:
             host.boot_offset -= (self.heap.now - host.asleep_since) * host.rate
-            host.forgiven_until = self.heap.now + exchange.LEASE_S * 1.3
+            left_s = (host.timer_at or 0.0) - host.boot(self.heap.now)  # it may be extended
+            host.forgiven_until = self.heap.now + max(exchange.LEASE_S, left_s) * 1.3
         now = host.boot(self.heap.now)
         if host.timer_at is not None and now >= host.timer_at:
             self.kill_worker(host)

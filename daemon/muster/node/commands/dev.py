@@ -14,7 +14,6 @@ from muster.control.cli.context import Command, Context, Exit
 from muster.control.cli.parser import Parser, Verbs, count
 from muster.node.commands.dev_control import NETWORK, REPLY_TIMEOUT_S, Request, is_claimed, send
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.failover import OBSERVERS_MIN
 
 NODES_MAX: Final = 30
 """The largest cluster for which muster is made. Each node takes about 100 MB."""
@@ -106,8 +105,6 @@ def run(args: argparse.Namespace, context: Context) -> int:
         raise UsageError("--demo and --tour do not use the API: leave out --api")
     if args.failover and args.tour:
         raise UsageError("--tour runs no programs: leave out --failover")
-    if args.failover == "fast" and args.n is not None and args.n <= OBSERVERS_MIN:
-        raise UsageError(f"--failover fast needs at least {OBSERVERS_MIN + 1} nodes")
     from muster.node.commands import dev_cluster  # the verbs and --help do without it
 
     return dev_cluster.run(args)

@@ -40,8 +40,9 @@ from muster.node.commands.local_cluster import (
     wait_for,
 )
 from muster.node.commands.tour import Tour
-from muster_protocol.errors import LocalError
+from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.limits import VOTERS_MAX
+from muster_protocol.programs.failover import OBSERVERS_MIN
 from muster_protocol.store.leases import EXPIRY_TIMEOUT_S
 from muster_protocol.worker.short_lease import STEADY_S
 
@@ -84,6 +85,8 @@ def run(args: argparse.Namespace) -> int:
                 raise LocalError(f"a cluster already runs in {directory}: use `muster dev revive`")
             return _start_dead(dead)
         size = TOUR_NODES if args.tour else args.n or len(nodes) or NODES
+        if args.failover == "fast" and size <= OBSERVERS_MIN:
+            raise UsageError(f"--failover fast needs at least {OBSERVERS_MIN + 1} nodes")
         network = args.network or _network_of(nodes)
         voters = size if size <= VOTERS_MAX else VOTERS_OF_MANY
         cluster = LocalCluster(  # writes files

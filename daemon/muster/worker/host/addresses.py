@@ -45,7 +45,8 @@ KERNEL_LATE_S: Final = 1.0
 """The kernel checks the lifetimes at most once in this time."""
 
 REFRESH_INTERVAL_S: Final = 0.15
-"""An address is not renewed more often. Each heartbeat and each acknowledgement would do that."""
+"""Under a short lease, an address is renewed for a heartbeat or for its acknowledgement, not for
+both."""
 
 PROBE_INTERVAL_S: Final = 30.0
 """How often to probe whether another machine has an address."""
@@ -76,8 +77,8 @@ class HeldAddress(msgspec.Struct):
     """The end of the lease with which it was last renewed."""
 
     def is_fresh(self, lifetime_s: int, now: float) -> bool:
-        """Whether it has just been given this lifetime."""
-        return lifetime_s == self.lifetime_s and now < self.renewed_at + REFRESH_INTERVAL_S
+        """Whether it has just been given the lifetime of a short lease, and would get it again."""
+        return lifetime_s == self.lifetime_s == 1 and now < self.renewed_at + REFRESH_INTERVAL_S
 
 
 class Addresses:

@@ -23,6 +23,7 @@ from muster_protocol.base.wire.framing import encode, frame
 from muster_protocol.errors import LocalError
 from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.programs.exchange import HostFacts, HostLoad, Poke, WorkerRenewal
+from muster_protocol.programs.failover import DaemonNotice
 from muster_protocol.types import NodeId
 from muster_protocol.worker.messages import DataStream, WorkerHello
 
@@ -120,7 +121,7 @@ async def test_the_socket_is_made_again_when_somebody_deletes_it(
         assert await talk.answer(b"\xc1") == b""
         await before.send_all(frame(encode(WorkerHello("renewals")), bytes_max=FRAME_BYTES_MAX))
         await trio.testing.wait_all_tasks_blocked()
-        assert talk.taken == [Poke()]
+        assert talk.taken == [DaemonNotice()]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can connect as another user")

@@ -20,6 +20,7 @@ from muster_protocol.control.methods import (
     ConfigResult,
     DiagnosisResult,
     PeerSeen,
+    PingSample,
     Problem,
     UpgradeResult,
 )
@@ -78,7 +79,8 @@ def findings(daemon: FakeDaemon) -> dict[str, str]:
 
 
 def test_a_cluster_that_is_well_is_reported_in_one_line(daemon: FakeDaemon, config: Path) -> None:
-    well(daemon, config, a_peer())
+    pings = PingSample(sent=50, lost=0, slowest_ms=1.0)
+    well(daemon, config, a_peer(pings=pings), a_peer(name="web3", pings=pings))
     outcome = at(daemon, "--config", str(config))
     assert (outcome.code, outcome.stderr) == (0, "")
     assert outcome.out.startswith(f"OK    {', '.join(CHECKS)}\n\nOK: ")
@@ -232,7 +234,7 @@ def test_a_daemon_that_refuses_a_question_is_asked_the_others(
     daemon.answers("doctor", Failure(0, Code.UNSUPPORTED, "no doctor here"))
     outcome = at(daemon, "--config", str(config))
     assert outcome.code == 0
-    assert "clock-skew, settings: no doctor here" in outcome.out
+    assert "clock-skew, settings, fast-failover: no doctor here" in outcome.out
 
 
 def test_a_daemon_that_does_not_answer_fails_in_time(
@@ -267,7 +269,7 @@ def test_a_configuration_with_faults_fails_and_the_rest_is_skipped(
     assert outcome.code == 1
     assert len(re.findall(r"^FAIL  config", outcome.out, re.MULTILINE)) == 2
     assert re.search(
-        r"^SKIP  secret, .*settings: the configuration is not valid$", outcome.out, re.MULTILINE
+        r"^SKIP  secret, .*: the configuration is not valid$", outcome.out, re.MULTILINE
     )
 
 

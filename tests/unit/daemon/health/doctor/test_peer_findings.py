@@ -206,5 +206,5 @@ def test_all_are_evaluated_and_those_left_out_are_reported() -> None:
     other = msgspec.structs.replace(WELL, name="web3", stream="timeout", told="", packets="none")
     findings = evaluate_peers(msgspec.structs.replace(HERE, peers=[WELL, other], unasked=7))
     assert [f.check for f in findings if f.verdict is CheckVerdict.FAIL] == ["tcp"]
-    (left_out,) = [f for f in findings if f.verdict is CheckVerdict.SKIP]
+    (left_out,) = [f for f in findings if (f.verdict, f.check) == (CheckVerdict.SKIP, "tcp")]
     assert "7 more" in left_out.what

@@ -590,6 +590,8 @@ async def test_programs_from_a_backup_wait_until_an_operator_resumes_them(
     assert (await row(daemon, "more")).state == "waiting"
     await daemon.ask("programs.resume")
     daemon.run(15.0)
+    assert (await row(daemon, "more")).state == "waiting", "an extended lease may still last"
+    daemon.run(20.0)
     assert (await row(daemon, "more")).state == "running"
 
 
