@@ -113,6 +113,7 @@ nav:
       - Backup: docs/operating/backup.md
       - Network partitions: docs/operating/network-partitions.md
       - Recovery: docs/operating/recovery.md
+      - Fast failover: docs/operating/fast-failover.md
       - Fencing: docs/operating/fencing.md
       - Cluster secret: docs/operating/cluster-secret.md
       - systemd: docs/operating/systemd.md

@@ -16,7 +16,7 @@ from muster.control.cli.parser import Parser
 from muster.runtime.queue import Queue
 from muster_protocol import limits
 from muster_protocol.membership.config import MembershipConfig
-from muster_protocol.programs import artifacts
+from muster_protocol.programs import artifacts, failover
 from muster_protocol.programs.records import DIRECTORIES_MAX, DataRules, Health, frozen_fraction_max
 from muster_protocol.store import leases, reserve
 
@@ -98,6 +98,18 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "member suspected, then failed": [GOSSIP.suspicion_min_s(10), GOSSIP.suspicion_max_s(10),
                                           10, GOSSIP.suspicion_refused_min_s],
         "voter replaced": [CONFIG.cluster.replace_voter_after_s],
+    },
+    "Short and extended leases": {
+        "heartbeat": [failover.HEARTBEAT_INTERVAL_S],
+        "stop": [protocol("worker.lease:SHORT_ASK_TO_STOP_S"),
+                 failover.EXTENDED_LEASE_S - leases.LEASE_S + leases.ASK_TO_STOP_S],
+        "kill": [protocol("worker.lease:SHORT_KILL_S"),
+                 failover.EXTENDED_LEASE_S - leases.LEASE_S + leases.KILL_S],
+        "lease expiry": [failover.SHORT_LEASE_S, failover.EXTENDED_LEASE_S],
+        "restart": [failover.FAST_TIMEOUT_S, failover.UNIT_TIMEOUT_S, failover.EXTENDED_TIMEOUT_S],
+        "fallback to the ordinary lease": [protocol("worker.short_lease:LATE_S"),
+                                           protocol("worker.short_lease:STEADY_S")],
+        "wait of a daemon that stops": [daemon("scheduler.worker_link:PREPARE_STOP_TIMEOUT_S")],
     },
     "Cluster": {
         "voters": [*limits.VOTER_NUMBERS],

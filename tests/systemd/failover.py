@@ -24,7 +24,6 @@ from systemd.report import Report
 from systemd.worker import shown
 
 ALLOWED: Final = """\
-users = ["root"]
 images = ["registry.example.org/*"]
 units = ["shop.service"]
 data = ["/srv"]
@@ -36,12 +35,9 @@ while read -r now rest </proc/uptime; do echo $now >>$1; sleep 0.02; done
 """
 UNIT: Final = f"[Service]\nExecStart=/bin/sh /etc/beat.sh {BEATS}\n"
 
+BOX: Final = f"--image {IMAGE} --network host --volume /run:/run/host --volume /etc:/host"
 KINDS: Final = {
-    "a container": (
-        f"--image {IMAGE} --network host --volume /run:/run/host --volume /etc:/host "
-        "-- sh /host/beat.sh /run/host/beats",
-        2.5,
-    ),
+    "a container": (f"{BOX} -- sh /host/beat.sh /run/host/beats", 2.5),
     "a program with a volume": (f"--data /srv/shop --every 1s -- sh /etc/beat.sh {BEATS}", 2.5),
     "a unit": ("--unit shop.service", 4.0),
 }
@@ -76,7 +72,7 @@ def _set_up(host: Container) -> None:
     host.write("/etc/beat.sh", BEAT)
     host.write("/etc/systemd/system/shop.service", UNIT)
     config = re.sub(r"(?m)^\[cluster\]$", '[cluster]\nfailover = "fast"', host.read(CONFIG))
-    host.write(CONFIG, config + ALLOWED)
+    host.write(CONFIG, re.sub(r"(?m)^users = .*$", 'users = ["root"]', config) + ALLOWED)
     host.run(MAKE_IMAGE)
     host.run("systemctl daemon-reload && systemctl enable --now muster-worker")
     host.run("systemctl reload musterd")

@@ -57,7 +57,7 @@ def generate_options(seed: int) -> ProgramsOptions:
         worst_delay_s=rng.choice((0.1, 3.0, 9.0)),
         late=rng.choice((0.0, 0.05, 0.3)),
         wall_error_s=0.0,
-        for_s=100.0,
+        for_s=60.0,
     )
 
 
@@ -92,6 +92,7 @@ class FailoverRun(ProgramsRun):
         self._host_faults = [faults[kind] for kind in options.faults]
         self._units = 0
         cluster.failing = 0.0
+        cluster.poll_interval_s = 1.0  # each renewal and each proof brings a decision, too
         cluster.packet_loss = self._rng.choice((0.0, 0.0, 0.05))
         for host in cluster.hosts:
             cluster.notify(host, is_fast=self._rng.random() < 0.9)
