@@ -82,6 +82,17 @@ PGBENCH_MODES: Final = {
     "nocow": "also `--data-nocow`",
 }
 
+TAKEOVER_SIDES: Final = {
+    "default": "muster, default",
+    "fast": "muster, fast failover",
+    "keepalived": "keepalived, default",
+}
+TAKEOVER_FIGURES: Final = {
+    "address_s": "the address answers",
+    "command_s": "the command runs",
+    "agent_s": "the agent answers",
+}
+
 HEADLINES: Final = ("64 B, 1/3", "64 B, 256/3", "call", "512/1000", "eight")
 HOST_FAILURES: Final = ("killed", "leader", "cut")
 
@@ -162,6 +173,12 @@ def outages(records: Records) -> str:
     postgres = recoveries(records, ["data"], [*HOST_FAILURES, "power"], "postgres")
     kinds = {
         "programs run again after a host fails": restarts(records),
+        'the same with `failover = "fast"`': [
+            Times(
+                "three hosts, the leader or a follower dies",
+                takeovers(records)["fast", "command_s"],
+            )
+        ],
         "PostgreSQL on a volume serves again": postgres,
         "writes resume after the leader's process is killed": [Times("three hosts", pauses)],
     }
@@ -173,6 +190,38 @@ def programs(records: Records) -> str:
     found = restarts(records) + recoveries(records, ["programs"], ["drain"])
     rows = ([each.condition, *spread(each.seconds)] for each in found)
     return table("condition | runs | median | worst", rows)
+
+
+def takeovers(records: Records) -> dict[tuple[str, str], list[float]]:
+    """The times after a power cut of the leader or a follower, by side and figure."""
+    series: dict[tuple[str, str], list[float]] = {}
+    for sides in records["takeover"].samples.values():
+        for side, figures in sides.items():
+            for figure, seconds in figures.items():
+                series.setdefault((side, figure), []).extend(seconds)
+    return series
+
+
+def takeover(records: Records) -> str:
+    series = takeovers(records)
+    rows = (
+        [side_title, what, *spread(seconds), sum(each <= 3.0 for each in seconds)]
+        for side, side_title in TAKEOVER_SIDES.items()
+        for figure, what in TAKEOVER_FIGURES.items()
+        if (seconds := series.get((side, figure)))
+    )
+    return table("system | time until | runs | median | worst | runs within 3 s", rows)
+
+
+def leases(records: Records) -> str:
+    sides = records["leases"].samples["idle"]
+    release = next(got["cpu"] for side, got in sides.items() if side not in TAKEOVER_SIDES)
+    rows = (
+        [TAKEOVER_SIDES[side], number(median(got["cpu"])), ratio(got["cpu"], release)]
+        for side, got in sides.items()
+        if side in TAKEOVER_SIDES
+    )
+    return table("idle host | CPU, % of a core | ÷ release 0.4.0 (range)", rows)
 
 
 def leader(records: Records) -> str:
@@ -349,6 +398,8 @@ BLOCKS: Final[Mapping[str, Callable[[Records], str]]] = {
         for each in (
             outages,
             programs,
+            takeover,
+            leases,
             leader,
             volumes,
             large_volume,

@@ -29,12 +29,12 @@ Figures = dict[str, float]
 
 
 @contextlib.contextmanager
-def compiled_release() -> Iterator[Path]:
+def compiled_release(commit: str = RELEASES[2]) -> Iterator[Path]:
     """The packages of the release. Today's code gets its bytecode too, because a process that
     compiles keeps more memory. Errors: LocalError in a checkout without the release."""
     with tempfile.TemporaryDirectory(prefix="muster-release-") as directory:
         try:
-            packages = unpack(RELEASES[2], Path(directory, "packages"))
+            packages = unpack(commit, Path(directory, "packages"))
         except Missing as error:
             raise LocalError(f"{error}: git fetch --unshallow gets it") from error
         trees = (packages, ROOT / "daemon", ROOT / "protocol")

@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from muster_protocol.programs.failover import HEARTBEAT_INTERVAL_S
 from systemd.cluster import each, install, set_up
 from systemd.containers import Container
 from systemd.images import CONTAINERS_CONF, IMAGE, MAKE_IMAGE, STORAGE_CONF
@@ -38,7 +39,10 @@ UNIT: Final = f"[Service]\nExecStart=/bin/sh /etc/beat.sh {BEATS}\n"
 BOX: Final = f"--image {IMAGE} --network host --volume /run:/run/host --volume /etc:/host"
 KINDS: Final = {
     "a container": (f"{BOX} -- sh /host/beat.sh /run/host/beats", 2.5),
-    "a program with a volume": (f"--data /srv/shop --every 1s -- sh /etc/beat.sh {BEATS}", 2.5),
+    "a program with a volume": (
+        f"--data /srv/shop --data-every 1s -- sh /etc/beat.sh {BEATS}",
+        2.5,
+    ),
     "a unit": ("--unit shop.service", 4.0),
 }
 """The options of each, and the failover time of its host."""
@@ -99,24 +103,36 @@ def _settled_holder(hosts: Sequence[Container], timeout_s: float) -> Container:
     return holder
 
 
+def _now() -> float:
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+def _fail_over(
+    hosts: Sequence[Container], holder: Container, timeout_s: float, *, silent_since: float
+) -> str:
+    """Check the end against the timeout, because a slow start elsewhere would hide a late one. The
+    last heartbeat has left up to one interval before the silence."""
+    moved(hosts, holder, lambda: None)
+    ended_s = float(holder.run(f"tail -n 1 {BEATS}")) - silent_since
+    holder.plug(is_in=True)
+    summary = f"it ended after {ended_s:.2f} s, of {timeout_s:g} s"
+    expect(ended_s < timeout_s - HEARTBEAT_INTERVAL_S, summary)
+    return summary
+
+
 def _unplug(hosts: Sequence[Container], timeout_s: float) -> str:
     holder = _settled_holder(hosts, timeout_s)
-    summary = moved(hosts, holder, lambda: holder.plug(is_in=False))
-    holder.plug(is_in=True)
-    return summary
+    holder.plug(is_in=False)
+    return _fail_over(hosts, holder, timeout_s, silent_since=_now())
 
 
 def _hang(hosts: Sequence[Container], timeout_s: float) -> str:
     """The next worker would report the end of this one, so it must not reach the leader."""
     holder = _settled_holder(hosts, timeout_s)
     pid = shown(holder, "muster-worker", "MainPID")
-
-    def fault() -> None:
-        holder.plug(is_in=False)
-        holder.run(f"kill -STOP {pid}")
-
-    summary = moved(hosts, holder, fault)
-    holder.plug(is_in=True)
+    silent_since = float(holder.run(f"kill -STOP {pid}; read now rest </proc/uptime; echo $now"))
+    holder.plug(is_in=False)
+    summary = _fail_over(hosts, holder, timeout_s, silent_since=silent_since)
     holder.run("systemctl reset-failed muster-worker; systemctl start muster-worker")
     return summary
 

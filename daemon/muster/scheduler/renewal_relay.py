@@ -9,6 +9,7 @@ until the new one is there.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import random
 from collections.abc import Callable, Mapping
@@ -20,7 +21,7 @@ import trio
 from muster.base.net.frames import FrameStream, MessageOutbox
 from muster.base.net.peers import CONNECTION_ERRORS
 from muster_protocol.base.wire.framing import encode
-from muster_protocol.base.wire.heartbeats import Heartbeat
+from muster_protocol.base.wire.heartbeats import Heartbeat, HeartbeatAck
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.errors import RemoteError
 from muster_protocol.programs.exchange import (
@@ -140,6 +141,12 @@ class RenewalRelay:
     def send(self, message: ToWorker) -> None:
         """Send a message to the worker. It never waits, and the message may get lost."""
         self._replies.add(encode(message))
+
+    def send_ack(self, ack: HeartbeatAck) -> None:
+        """As `send`, but at once if possible. To wake the outbox's task costs more than to send."""
+        with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):  # see `run`
+            if not self._worker.send_nowait(encode(ack)):
+                self.send(ack)
 
     def _answered(self, reply: RenewalReply | Poke) -> None:
         if isinstance(reply, RenewalReply):

@@ -32,6 +32,7 @@ from muster.scheduler.names.latest import LatestNames
 from muster.scheduler.renewal_relay import RenewalRelay
 from muster.scheduler.volume_link import VolumeLink
 from muster_protocol.base.wire.framing import encode
+from muster_protocol.base.wire.heartbeats import HeartbeatAck
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.effects import Effect, Emit, Notify
 from muster_protocol.errors import Refused, RemoteError, first_of
@@ -41,7 +42,6 @@ from muster_protocol.programs.exchange import (
     InstanceState,
     Poke,
     RenewalReply,
-    ToWorker,
     WorkerRenewal,
 )
 from muster_protocol.programs.failover import FAILOVER_SINCE, DaemonNotice, FailoverTime, Fallback
@@ -113,7 +113,7 @@ class WorkerLink(Agent):
         self.names = LatestNames(clock, self.overview)
         self._to_leader: PeerConnection | None = None
         """Left open for the next query: to greet takes more time than to answer."""
-        self.heartbeats = Heartbeats(node, self._to_worker)
+        self.heartbeats = Heartbeats(node, self._acknowledged)
         self._relay: RenewalRelay | None = None
         """None without a worker."""
         self._is_restarting = False
@@ -395,9 +395,9 @@ class WorkerLink(Agent):
         notice = Notify("programs.worker.refused", Severity.ERROR, {"reason": reason})
         self._notices.report("worker", notice)
 
-    def _to_worker(self, message: ToWorker) -> None:
+    def _acknowledged(self, ack: HeartbeatAck) -> None:
         if self._relay is not None:
-            self._relay.send(message)
+            self._relay.send_ack(ack)
 
     @property
     def _notice(self) -> DaemonNotice:
@@ -409,8 +409,8 @@ class WorkerLink(Agent):
         return min(renew.version, self._node.cluster_version()) >= FAILOVER_SINCE
 
     def _notify_worker(self, renew: WorkerRenewal) -> None:
-        if renew.notice != self._notice and self._knows_notices(renew):
-            self._to_worker(self._notice)
+        if renew.notice != self._notice and self._knows_notices(renew) and self._relay is not None:
+            self._relay.send(self._notice)
 
     def complete(self, renew: WorkerRenewal) -> WorkerRenewal:
         """Take a renewal of the worker. Returns it as it goes to the leader."""

@@ -126,6 +126,7 @@ async def _open(config: Config, clock: Clock, logger: Logger, notifier: Notifier
     cgroups = None
     if group is not None:
         cgroups = Cgroups(group, ProcessTags(runtime / "marks", clock))
+        cgroups.start_sentinel()
         await cgroups.clear(clock)
         await trio.to_thread.run_sync(remove_containers)
     guard_starts(config.worker.units)

@@ -6,7 +6,8 @@
                                      a member of a group with a volume, below their parent
 
 A write to `cgroup.kill` ends a group with all its processes, whatever they do (Linux 5.14). When
-the worker dies, systemd kills everything in its unit. `process_tags` finds what has left its group.
+the worker dies, its `sentinel` kills all groups, and systemd everything in its unit. `process_tags`
+finds what has left its group.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from typing import Final
 
 from muster.base.process_tree import children_by_parent, descendants, processes_in
 from muster.base.world import Clock
+from muster.worker.host import sentinel
 from muster.worker.host.process_tags import ProcessTag, ProcessTags
 from muster_protocol.units import mib
 
@@ -132,6 +134,10 @@ class Cgroups:
             (root / "cgroup.subtree_control").write_text(f"+{limit}")
         if "cpu" in self.limits:
             (guard / "cpu.weight").write_text(str(GUARD_CPU_WEIGHT))
+
+    def start_sentinel(self) -> None:
+        """Have all groups killed as soon as this process dies. Errors: OSError."""
+        self._sentinel = sentinel.start(self.root)
 
     async def clear(self, clock: Clock) -> None:
         """End what an earlier worker has left behind."""
