@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import select
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -29,6 +30,35 @@ ip address add 10.77.0.1/24 dev eth0
 ip link set eth0 up
 ip link set eth1 up
 exec "$@"
+"""
+
+LATE_START = f"""
+import contextlib, socket, types, trio
+from muster.base.world import BootClock
+from muster.worker.host.addresses import Addresses
+from muster.worker.host.held_addresses import HeldAddresses
+from muster.worker.instances import OrderedInstance
+from muster_protocol.programs.exchange import RunInstance, Task
+
+async def main():
+    clock = BootClock()
+    firewall = types.SimpleNamespace(guarding=lambda _: contextlib.nullcontext())
+    held = HeldAddresses(Addresses(), firewall, clock=clock, logger=None)
+    held.renew(clock.now() + 1.5)
+    instance = OrderedInstance(RunInstance("web", "0", 7, 1, Task(address="{ADDRESS}")), print)
+
+    async def renew():
+        await trio.sleep(0.2)
+        print("renewed")
+        held.renew(clock.now() + 1.99)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(renew)
+        async with held.of(instance, ["{ADDRESS}"]):
+            socket.socket().bind(("10.77.0.100", 0))
+            print("bound")
+
+trio.run(main)
 """
 
 
@@ -72,6 +102,12 @@ def test_no_renewal_brings_an_address_back_during_the_last_snapshot(
     leader.until(lambda renew: "bye" in worker.output("web"))
     assert Phase.STOPPING in renew_twice(leader, stop, other), "it still waits for the other host"
     assert not has_address(worker)
+
+
+def test_a_start_waits_until_the_lease_is_long_enough_for_its_address() -> None:
+    """Seen: after a lost heartbeat, the program started, and could not bind its address."""
+    command = ["unshare", "--net", "sh", "-ec", NETWORK, "sh", sys.executable, "-c", LATE_START]
+    assert subprocess.check_output(command, text=True) == "renewed\nbound\n"
 
 
 def test_a_shared_address_leaves_with_its_last_program(worker: Worker) -> None:

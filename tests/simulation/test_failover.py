@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from muster.health.monitor.node_problems import FALLBACK_GRACE_S
 from muster.scheduler.commands.program_views import explain
+from muster_protocol.scheduler import names
 from muster_simulator.machines.failover_swarm import FailoverRun, generate_options
 from simulation.test_programs import Site, site
 from testkit.control import ask
@@ -164,10 +165,40 @@ async def test_a_host_that_cannot_be_fast_is_a_problem(autojump_clock: object) -
     async with running(2) as (_, holder, _):
         await trio.sleep(FALLBACK_GRACE_S)
         status = await ask(holder, "status")
-        why = "fewer than two other voters acknowledge its heartbeats"
-        assert status.failover.text == f"after 10 s (fast, but {why})"
+        why = "fewer than two other voters acknowledge the heartbeats"
+        assert status.failover.text == f"after 10 s, because {why} (setting: fast)"
         assert f"a failover from {holder.name} takes 10 s: {why}" in [
             problem.what for problem in status.problems
+        ]
+
+
+async def test_names_follow_at_once_when_the_leader_dies(autojump_clock: object) -> None:
+    async with running(at_leader=True) as (here, holder, others):
+        link = others[0].components.hosting
+        await link.overview(deadline=trio.current_time() + 10.0)  # it keeps that connection
+        await here.cluster.power_off(holder)
+        began = trio.current_time()
+        await link.overview(deadline=began + 10.0)
+        assert trio.current_time() - began < 2.0
+
+
+async def test_a_program_keeps_its_name_while_its_daemon_restarts(autojump_clock: object) -> None:
+    async with running() as (here, holder, others):
+        await here.cluster.stop(holder)
+        await trio.sleep(15.0)
+        programs, _ = await others[0].components.hosting.names.read()
+        found = names.answer(["web"], programs, others[0].running.members())
+        assert found.records == (("A", holder.host.ip),)
+
+
+async def test_a_lapse_is_an_event(autojump_clock: object) -> None:
+    async with running() as (here, holder, _):
+        here.cluster.pause(holder)
+        await trio.sleep(3.0)
+        here.cluster.resume(holder)
+        await trio.sleep(3.0)
+        assert [each.fields for each in holder.notices("programs.lease.lapsed")] == [
+            {"programs": "web"}
         ]
 
 

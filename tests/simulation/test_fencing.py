@@ -187,3 +187,29 @@ async def test_a_host_whose_worker_was_killed_is_not_cut_off(
         await here.runs()
         await trio.sleep(2 * EXPIRY_TIMEOUT_S)
         assert switch.used == []
+
+
+@pytest.mark.parametrize("seed", ["1", "2", "3"])
+async def test_a_short_outage_fences_nobody_with_fast_failover(
+    seed: str, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    """Seen: after an outage of 3 s, two of three healthy hosts were powered off."""
+    async with site(fencing__command=("off",), cluster__failover="fast", seed=seed) as here:
+        switch = Switch(here)
+        monkeypatch.setattr("muster.scheduler.fencing.run_command", switch.run)
+        nodes = here.cluster.nodes
+        await trio.sleep(13.0)
+        for sim in nodes:
+            program: Any = {"task": {"command": ("x",)}, "fence": True, "prefer": (sim.name,)}
+            await here.ask(sim, "programs.put", name=sim.name, program=program)
+        for out_s in (2.5, 3.0, 4.0, 5.0):
+            await trio.sleep(20.0)
+            for sim in nodes:
+                hang(here, sim)
+            await trio.sleep(out_s)
+            here.cluster.fabric.paths.heal_all()
+        await trio.sleep(20.0)
+        assert (switch.used, len(here.workers.running())) == ([], 3)
+        holder = here.on("n1")[0]
+        hang(here, holder)
+        assert 9.5 < await here.cluster.until(lambda: switch.used) < 11.0

@@ -107,9 +107,6 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
                  failover.EXTENDED_LEASE_S - leases.LEASE_S + leases.KILL_S],
         "lease expiry": [failover.SHORT_LEASE_S, failover.EXTENDED_LEASE_S],
         "restart": [failover.FAST_TIMEOUT_S, failover.UNIT_TIMEOUT_S, failover.EXTENDED_TIMEOUT_S],
-        "fallback to the ordinary lease": [protocol("worker.short_lease:LATE_S"),
-                                           protocol("worker.short_lease:STEADY_S")],
-        "wait of a daemon that stops": [daemon("scheduler.worker_link:PREPARE_STOP_TIMEOUT_S")],
     },
     "Cluster": {
         "voters": [*limits.VOTER_NUMBERS],

@@ -36,6 +36,7 @@ while read -r now rest </proc/uptime; do echo $now >>$1; sleep 0.02; done
 """
 UNIT: Final = f"[Service]\nExecStart=/bin/sh /etc/beat.sh {BEATS}\n"
 
+ESCAPE: Final = f"(echo 0 >/sys/fs/cgroup/init.scope/cgroup.procs; sh /etc/beat.sh {BEATS}) & wait"
 BOX: Final = f"--image {IMAGE} --network host --volume /run:/run/host --volume /etc:/host"
 KINDS: Final = {
     "a container": (f"{BOX} -- sh /host/beat.sh /run/host/beats", 2.5),
@@ -43,6 +44,7 @@ KINDS: Final = {
         f"--data /srv/shop --data-every 1s -- sh /etc/beat.sh {BEATS}",
         2.5,
     ),
+    "a command as root that leaves its group": (f"--user root -- sh -c '{ESCAPE}'", 4.0),
     "a unit": ("--unit shop.service", 4.0),
 }
 """The options of each, and the failover time of its host."""
@@ -59,6 +61,7 @@ def failover(report: Report, hosts: Sequence[Container], package: Path) -> None:
     step("start the workers, and reload with fast failover", lambda: each(hosts, _set_up))
     step("the units have their weights", lambda: _weights(hosts[0]))
     for kind, (options, timeout_s) in KINDS.items():
+        each(hosts, lambda host: host.run("chmod 1777 /run"))  # for `BEATS`
         hosts[0].run(f"muster run --name shop --stop-after 1s {options}")
         step(f"{kind}: its host loses the network", partial(_unplug, hosts, timeout_s))
         step(f"{kind}: its worker hangs", partial(_hang, hosts, timeout_s))
@@ -76,7 +79,7 @@ def _set_up(host: Container) -> None:
     host.write("/etc/beat.sh", BEAT)
     host.write("/etc/systemd/system/shop.service", UNIT)
     config = re.sub(r"(?m)^\[cluster\]$", '[cluster]\nfailover = "fast"', host.read(CONFIG))
-    host.write(CONFIG, re.sub(r"(?m)^users = .*$", 'users = ["root"]', config) + ALLOWED)
+    host.write(CONFIG, re.sub(r"(?m)^users = .*$", 'users = ["daemon", "root"]', config) + ALLOWED)
     host.run(MAKE_IMAGE)
     host.run("systemctl daemon-reload && systemctl enable --now muster-worker")
     host.run("systemctl reload musterd")
@@ -148,12 +151,13 @@ def _hang_when_busy(hosts: Sequence[Container], timeout_s: float) -> str:
 
 def _restart(hosts: Sequence[Container]) -> None:
     holder = _settled_holder(hosts, 2.5)
-    pid = holder.run("pgrep -f '^sh /etc/beat.sh'")
+    starts = "journalctl --unit=muster-worker | grep -c program.started"
+    before = holder.run(starts)
     holder.run("systemctl stop musterd")
     time.sleep(15.0)  # longer than the ordinary timeout
     holder.run("systemctl start musterd")
     expect(_settled_holder(hosts, 2.5) is holder, "the program has moved")
-    expect(holder.run("pgrep -of '^sh /etc/beat.sh'") == pid.splitlines(True)[0], "it restarted")
+    expect(holder.run(starts) == before, "it has restarted")
 
 
 def _shut_down(hosts: Sequence[Container]) -> str:

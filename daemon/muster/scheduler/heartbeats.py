@@ -36,7 +36,7 @@ class Heartbeats:
         self._node = node
         self._clock = node.clock
         self._to_worker = to_worker
-        self.observer = Observer(node.me, lambda: int.from_bytes(node.entropy.token_bytes(7)))
+        self.observer = Observer(node.me, int.from_bytes(node.entropy.token_bytes(7)))
         self.is_stopping = False
         """If set, the acknowledgements ask the workers to do without this observer."""
         self._voters: dict[NodeId, Address] = {}

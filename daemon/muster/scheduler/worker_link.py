@@ -254,8 +254,7 @@ class WorkerLink(Agent):
 
     def voters(self) -> Mapping[NodeId, Address]:
         """The other nodes that may lead, the leader first."""
-        consistency = self._node.store()
-        leader = consistency.leader() if consistency is not None else None
+        leader = self._leader()
         voters = [each for each in self._node.others() if each.meta.voter and not each.meta.witness]
         voters.sort(key=lambda member: member.id != leader)
         return {member.id: member.address for member in voters}
@@ -269,11 +268,28 @@ class WorkerLink(Agent):
                 return overview
         for voter, address in self.voters().items():
             # A voter that is down or unresponsive: ask the next one.
-            with self.clock.move_on_after(QUERY_TIMEOUT_S), contextlib.suppress(*CONNECTION_ERRORS):
-                reply = await self._ask(voter, address, ask)
-                if reply is not None and reply.is_leader:
-                    return reply
+            reply = None
+            with self.clock.move_on_after(QUERY_TIMEOUT_S) as scope:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._cancel_at_election, scope)
+                    with contextlib.suppress(*CONNECTION_ERRORS):
+                        reply = await self._ask(voter, address, ask)
+                    nursery.cancel_scope.cancel()
+            if reply is not None and reply.is_leader:
+                return reply
         return None
+
+    async def _cancel_at_election(self, scope: trio.CancelScope) -> None:
+        """Stop waiting for a dead leader once there is another one. With fast failover, names and
+        routes would otherwise change later than the programs."""
+        before = self._leader()
+        while self._leader() in (before, None):
+            await self.clock.sleep(QUERY_RETRY_INTERVAL_S)
+        scope.cancel()
+
+    def _leader(self) -> NodeId | None:
+        store = self._node.store()
+        return store.leader() if store is not None else None
 
     async def _ask(self, voter: NodeId, address: Address, ask: OverviewRequest) -> Overview | None:
         """Errors: `CONNECTION_ERRORS`."""
@@ -415,6 +431,7 @@ class WorkerLink(Agent):
     def complete(self, renew: WorkerRenewal) -> WorkerRenewal:
         """Take a renewal of the worker. Returns it as it goes to the leader."""
         self._notify_worker(renew)
+        self._report_lapse(renew)
         if self._notice.is_fast and not self._knows_notices(renew):
             is_old = renew.version < FAILOVER_SINCE
             fallback = Fallback.OLD_WORKER if is_old else Fallback.OLD_CLUSTER
@@ -423,6 +440,16 @@ class WorkerLink(Agent):
         if renew.failover.fallback in (Fallback.NONE, Fallback.UNITS):
             self.fell_back_at = self.clock.now()
         return self.metrics.complete(renew)
+
+    def _report_lapse(self, renew: WorkerRenewal) -> None:
+        """A worker that opens another session has lost its lease, and its programs with it."""
+        before = self.renewal
+        if before is None or before.session == renew.session:
+            return
+        running = {state.name for state in renew.states}
+        if names := sorted({state.name for state in before.states} - running):
+            fields = {"programs": ", ".join(names)}
+            self._node.log(self.name, Notify("programs.lease.lapsed", Severity.WARNING, fields))
 
     def renew_locally(
         self, renew: WorkerRenewal, send: Callable[[RenewalReply | Poke], object]

@@ -147,7 +147,13 @@ class Worker:
             clock=clock,
             logger=logger,
         )
-        machine = _machine(section, replaces, gpus, now=clock.now())
+        machine = WorkerMachine(
+            facts=host_facts(section, gpus),
+            fresh_id=lambda: SystemEntropy().token_bytes(16).hex(),
+            replaces=replaces,
+            may_escape=lambda task: cgroups is not None and self.commands.accounts.is_root(task),
+            now=clock.now(),
+        )
         self.driver = Driver(machine, name="worker", clock=clock, perform=self._perform)
         self._open_containers(section, environ, cgroups)
         self.volumes = Volumes(
@@ -424,14 +430,3 @@ class Worker:
         alike = (instance for instance in self._instances.values() if check.is_alike(instance.run))
         instance = next(alike, None)
         return partial(self._runner.run_beside, instance) if instance is not None else None
-
-
-def _machine(
-    section: WorkerSection, replaces: tuple[str, ...], gpus: Gpus, *, now: float
-) -> WorkerMachine:
-    return WorkerMachine(
-        facts=host_facts(section, gpus),
-        fresh_id=lambda: SystemEntropy().token_bytes(16).hex(),
-        replaces=replaces,
-        now=now,
-    )

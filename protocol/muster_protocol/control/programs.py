@@ -665,8 +665,9 @@ class FailoverRow(Result, frozen=True, kw_only=True):
     @property
     def text(self) -> str:
         """Such as "after 2.5 s (fast)"."""
-        because = f", but {self.why}" if self.why else ""
-        return f"after {self.timeout_s:g} s ({self.setting}{because})"
+        if self.why:
+            return f"after {self.timeout_s:g} s, because {self.why} (setting: {self.setting})"
+        return f"after {self.timeout_s:g} s ({self.setting})"
 
 
 class HostRow(Result, frozen=True, kw_only=True):

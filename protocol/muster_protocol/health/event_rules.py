@@ -124,6 +124,8 @@ NOTICES: Final = _by_source(
          "warning", "{reason}", "program"),
     Rule("programs.worker.refused", "worker.refused", "this node cannot use the worker of its host",
          "error", "{reason}"),
+    Rule("programs.lease.lapsed", "lease.lapsed", "this host lost its lease, and ended {programs}",
+         "warning", "it did not hear from the other hosts in time"),
     Rule("alert.command.failed", "alert.failed", "the command of [alerts] failed: {command}",
          "warning", "{reason}", data=("alert",)),
     Rule("alert.way.failed", "alert.unsent", "alerts cannot be sent: {way}: {reason}",

@@ -39,8 +39,9 @@ SHORT_LEASE_S: Final = 2.0
 FAST_TIMEOUT_S: Final = SHORT_LEASE_S * CLOCK_FACTOR
 
 UNIT_TIMEOUT_S: Final = SHORT_LEASE_S + (EXPIRY_TIMEOUT_S - LEASE_S)
-"""The timeout of a host that runs a systemd unit. A unit does not die with the worker: systemd has
-to start a program that ends it. That gets as much time as after the ordinary lease."""
+"""The timeout of a host that runs a systemd unit, or a process that may leave its control group.
+These do not die with the worker: systemd has to start a program that ends them. That gets as much
+time as after the ordinary lease."""
 
 OBSERVERS_MIN: Final = 2
 """With one observer, one broken link or one restart would stop the host's programs."""
@@ -72,12 +73,12 @@ class Fallback(enum.StrEnum):
 
 FALLBACK_TEXTS: Final[Mapping[Fallback, str]] = {
     Fallback.NONE: "",
-    Fallback.RESTART: "its daemon restarts",
-    Fallback.UNITS: "it runs a systemd unit, which needs more time to end",
-    Fallback.FEW_OBSERVERS: "fewer than two other voters acknowledge its heartbeats",
-    Fallback.UNSTEADY: "its heartbeats have not been steady for 10 s yet",
+    Fallback.RESTART: "the lease is extended for a restart of the daemon",
+    Fallback.UNITS: "a systemd unit or a command as root needs more time to end",
+    Fallback.FEW_OBSERVERS: "fewer than two other voters acknowledge the heartbeats",
+    Fallback.UNSTEADY: "the heartbeats have not been steady for 10 s yet",
     Fallback.OLD_CLUSTER: f"fast failover needs cluster version {FAILOVER_SINCE}",
-    Fallback.OLD_WORKER: "its muster-worker is an older release",
+    Fallback.OLD_WORKER: "muster-worker is an older release",
 }
 
 

@@ -13,8 +13,8 @@ run of the command is enough for all programs of that host. A leader that loses 
 the command runs cannot store the result, and the next one runs the command again.
 
 **Nobody is fenced for nothing.** The command runs only while an instance could start elsewhere at
-once. A program that was removed keeps its `Allocation.unfenced`, because a new one of the same name
-may use the same disk.
+once, and never before the ordinary timeout, also with fast failover. A program that was removed
+keeps its `Allocation.unfenced`, because a new one of the same name may use the same disk.
 """
 
 from __future__ import annotations

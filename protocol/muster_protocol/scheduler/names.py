@@ -10,10 +10,10 @@ the same host name, it belongs to the one that is called exactly so, otherwise t
 must not reach another program after somebody has added one.
 
 **Without a leader.** Each node asks the leader. If no leader answers, the last answer counts for
-`EXPIRY_TIMEOUT_S`, because no instance of an unresponsive host starts elsewhere before that. Then a
-node answers only for programs that go on alone (`Task.may_overlap`). All others on this side have
-ended with their leases. They may run on the other side, so the reply is SERVFAIL, and not "there
-is none".
+`EXPIRY_TIMEOUT_S`, so that it outlasts an election. With fast failover, it may name an instance
+that has ended by then. Afterwards a node answers only for programs that go on alone
+(`Task.may_overlap`). All others on this side have ended with their leases. They may run on the
+other side, so the reply is SERVFAIL, and not "there is none".
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from muster_protocol.base.wire.membership import PRESENT
+from muster_protocol.base.wire.membership import PRESENT, MemberState
 from muster_protocol.programs.exchange import Phase
 from muster_protocol.programs.records import Program
 from muster_protocol.scheduler.overview import InstanceView, NamedProgram
@@ -99,7 +99,8 @@ def answer(
     if not labels:
         return Answer()
     *service, name = labels
-    hosts = [member for member in members if member.state in PRESENT]
+    serving = {node for program in programs.values() for node in program.nodes}
+    hosts = [member for member in members if _is_up(member, serving)]
     addresses = [host.address.host for host in hosts if [label(host.name), HOST] == labels]
     if addresses:
         return Answer(_addresses(addresses))
@@ -139,9 +140,14 @@ def targets_of(
         }
         for name, program in programs.items()
         for host in members
-        if host.id in program.nodes and host.state in PRESENT
+        if host.id in program.nodes and _is_up(host, program.nodes)
         for service, port in program.ports.items()
     ]
+
+
+def _is_up(host: MemberView, serving: Container[NodeId]) -> bool:
+    """While a daemon restarts, its host's programs run on under their extended lease."""
+    return host.state in PRESENT or (host.state is MemberState.STOPPED and host.id in serving)
 
 
 def _addresses(addresses: Iterable[str]) -> tuple[tuple[str, str], ...]:

@@ -5,8 +5,8 @@
    asks the observers that this heartbeat names.
 3. If **all** of them report that they have no newer one, the worker has had no acknowledgement in
    time, so its session was over before the query left.
-4. An observer that is silent, or has forgotten heartbeats, proves nothing. The ordinary timeout
-   then applies. That is why nothing has to go to the disk.
+4. An observer that is silent, or has restarted since, proves nothing. The ordinary timeout then
+   applies. That is why nothing has to go to the disk.
 
 Every voter does this, whether it leads or not. So a new leader has the proof at its election.
 """
@@ -14,7 +14,6 @@ Every voter does this, whether it leads or not. So a new leader has the proof at
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -37,8 +36,9 @@ SUSPECT_AFTER_S: Final = FAST_TIMEOUT_S / 2
 QUERY_INTERVAL_S: Final = 0.1
 """How often a query is repeated, because packets get lost."""
 
-SESSIONS_MAX: Final = 1_024
-"""A worker opens a session at its start and after a lapse, so this many take a long time."""
+FORGET_AFTER_S: Final = 3_600.0
+"""A session without heartbeats is forgotten. No packet is on its way for so long, so an older
+heartbeat cannot take the place of the forgotten one."""
 
 
 class _Newest(msgspec.Struct):
@@ -63,9 +63,9 @@ class _Newest(msgspec.Struct):
 class Observer:
     """The heartbeats that one daemon has heard. It outlasts terms."""
 
-    def __init__(self, node: NodeId, fresh_token: Callable[[], int]) -> None:
-        self.id = ObserverId(node, fresh_token())
-        self._fresh_token = fresh_token
+    def __init__(self, node: NodeId, token: int) -> None:
+        """`token`: a random number, by which workers tell this observer from earlier ones."""
+        self.id = ObserverId(node, token)
         self._newest: dict[str, _Newest] = {}
         self._watched: dict[str, _Newest] = {}
         """Those with a binding whose end may still be proved."""
@@ -110,8 +110,9 @@ class Observer:
         known = self._newest.get(beat.session)
         if known is not None and known.beat.number >= beat.number:
             return
-        if known is None and len(self._newest) >= SESSIONS_MAX:
-            self._forget_all()
+        if known is None:
+            since = heard_at - FORGET_AFTER_S
+            self._newest = {s: each for s, each in self._newest.items() if each.heard_at > since}
         observers = list(beat.binding.observers) if beat.binding is not None else []
         newest = _Newest(beat, heard_at, observers, heard_at + SUSPECT_AFTER_S)
         self._newest[beat.session] = newest
@@ -119,11 +120,6 @@ class Observer:
             self._watched[beat.session] = newest
         else:
             self._watched.pop(beat.session, None)
-
-    def _forget_all(self) -> None:
-        self.id = ObserverId(self.id.node, self._fresh_token())
-        self._newest = {}
-        self._watched = {}
 
     # --- the proof ----------------------------------------------------------------------------
 

@@ -7,6 +7,7 @@ during suspension.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Final
 
 from muster_protocol.base.wire.heartbeats import Heartbeat
@@ -40,7 +41,12 @@ UNIT_START_S: Final = 5.0
 class SessionLease:
     """The lease of one session."""
 
-    def __init__(self, session: str, notice: DaemonNotice) -> None:
+    def __init__(
+        self, session: str, notice: DaemonNotice, may_escape: Callable[[Task], bool]
+    ) -> None:
+        """`may_escape`: whether processes of a task can leave their control group. Like a unit,
+        they would not die with the worker."""
+        self._may_escape = may_escape
         self.notice = notice
         self.extension = Extension()
         """What the renewals ask for."""
@@ -49,7 +55,7 @@ class SessionLease:
         """When the newest answered renewal was sent. None before the first reply."""
         self._length_s = LEASE_S
         self._units: dict[int, None] = {}
-        """The running instances that have a systemd unit."""
+        """The running instances that have a systemd unit, or may escape."""
         self._unit_waits_until = -math.inf
 
     # --- the end ------------------------------------------------------------------------------
@@ -116,17 +122,20 @@ class SessionLease:
     def admits(self, task: Task, *, now: float) -> bool:
         """Whether this task would end before it starts elsewhere. If not, the lease changes so that
         it does."""
-        if not task.units or task.may_overlap:
+        if not self._outlives_worker(task):
             return True
         self._unit_waits_until = now + UNIT_START_S
         return self.short.binding is None or self.short.binding.timeout_s >= UNIT_TIMEOUT_S
 
     def started(self, key: int, task: Task) -> None:
-        if task.units and not task.may_overlap:
+        if self._outlives_worker(task):
             self._units[key] = None
 
     def ended(self, key: int) -> None:
         self._units.pop(key, None)
+
+    def _outlives_worker(self, task: Task) -> bool:
+        return not task.may_overlap and (bool(task.units) or self._may_escape(task))
 
     # --- for operators ------------------------------------------------------------------------
 

@@ -122,9 +122,12 @@ class WorkerMachine:
         facts: HostFacts,
         fresh_id: Callable[[], str],
         replaces: tuple[str, ...] = (),
+        may_escape: Callable[[Task], bool] = lambda _task: False,
         now: float,
     ) -> None:
-        """`replaces`: sessions of earlier runs of this worker, of which no process is left."""
+        """`replaces`: sessions of earlier runs of this worker, of which no process is left.
+        `may_escape`: as in `SessionLease`."""
+        self._may_escape = may_escape
         self.instances: dict[int, TrackedInstance] = {}
         """By epoch. An ended instance stays here until no order names it."""
         self._facts = facts
@@ -150,7 +153,7 @@ class WorkerMachine:
         self._is_new = True
         self._has_changes = True
         self._is_over = False
-        self.lease = SessionLease(self.session, notice)
+        self.lease = SessionLease(self.session, notice, self._may_escape)
         self._reported = FailoverTime()
         """As in the newest renewal."""
         self._revision = 0

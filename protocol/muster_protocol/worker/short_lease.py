@@ -26,6 +26,10 @@ from muster_protocol.programs.failover import HEARTBEAT_INTERVAL_S, OBSERVERS_MI
 LATE_S: Final = 0.75
 """An observer is late if it has acknowledged no heartbeat of this time: three in a row."""
 
+PROMPT_S: Final = 0.3
+"""A slower acknowledgement extends the lease, but does not keep its voter from being late. Too
+little of the lease would be left to renew an address."""
+
 STEADY_S: Final = 10.0
 """A voter becomes an observer when it has not been late for so long."""
 
@@ -83,8 +87,10 @@ class ShortLease:
         if ack.session != self._session or ack.number not in self._sent or now >= self.ends_at:
             return
         sent_at, beat = self._sent[ack.number]
-        streak = self._streaks.pop(ack.observer, _Streak(now, sent_at))
-        if not ack.is_stopping:
+        if ack.is_stopping:
+            self._streaks.pop(ack.observer, None)
+        elif now - sent_at < PROMPT_S:
+            streak = self._streaks.get(ack.observer, _Streak(now, sent_at))
             self._streaks[ack.observer] = _Streak(streak.since, max(streak.until, sent_at))
         if self.binding is None or ack.number < self._first:
             return

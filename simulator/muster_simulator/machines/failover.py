@@ -4,8 +4,13 @@
 workers hang, so that only the kernel's timer ends their programs. A unit outlives its worker for a
 moment.
 
-Two instances overlap only if a mistake meets a fast start elsewhere. So this also checks the step
-before: once a session counts as over, nothing of it may run, and it sends no heartbeat.
+Two instances overlap only if a mistake meets a fast start elsewhere. So this also checks the steps
+before that, from its own record of the packets:
+
+- Once a session counts as over, nothing of it runs, and it sends no heartbeat.
+- A worker keeps the promise of each heartbeat until one of its observers has received a newer one.
+- An observer reports the newest heartbeat that it has received.
+- A worker's timer outlasts the ordinary lease only while the session's record has an extension.
 """
 
 from __future__ import annotations
@@ -22,6 +27,8 @@ from muster_protocol.base.wire.heartbeats import (
     HeartbeatAck,
     HeartbeatMessage,
     HeartbeatQuery,
+    HeartbeatReport,
+    ObserverId,
 )
 from muster_protocol.effects import DeadlineReached, Effect
 from muster_protocol.programs import exchange
@@ -36,6 +43,8 @@ from muster_simulator.machines.worker_hosts import WorkerHost
 
 UNIT_LINGERS_S: Final = 1.2
 """How long systemd needs to end the units of a dead worker."""
+
+CLOCKS_APART: Final = 1.23
 
 REPEATED: Final = 0.02
 """The fraction of packets that arrive once more, much later."""
@@ -69,13 +78,17 @@ class FailoverCluster(ProgramCluster):
         """The cluster and the session of each epoch that has started."""
         self._units: dict[int, float] = {}
         """For each epoch with a unit, until when it lives on without its worker."""
+        self._received: dict[tuple[str, ObserverId], int] = {}
+        """The newest heartbeat of each session that each observer has got."""
+        self._promises: dict[str, list[tuple[Heartbeat, float]]] = {}
+        """By session: the heartbeats that could still prove its end, and when they were sent."""
         super().__init__(*args, **options)
 
     # --- daemons ------------------------------------------------------------------------------
 
     def daemon(self, host: WorkerHost) -> Daemon:
         if host not in self.daemons:
-            self.daemons[host] = Daemon(Observer(host.node, self._tokens.__next__))
+            self.daemons[host] = Daemon(Observer(host.node, next(self._tokens)))
         return self.daemons[host]
 
     def end_daemon(self, host: WorkerHost) -> None:
@@ -87,7 +100,7 @@ class FailoverCluster(ProgramCluster):
     def start_daemon(self, host: WorkerHost) -> None:
         daemon = self.daemon(host)
         if daemon.observer is None:
-            daemon.observer = Observer(host.node, self._tokens.__next__)
+            daemon.observer = Observer(host.node, next(self._tokens))
             self.notify(host, is_restarting=False)
 
     def notify(self, host: WorkerHost, **changes: bool) -> None:
@@ -136,10 +149,13 @@ class FailoverCluster(ProgramCluster):
                 self._deliver(host, host.machine, message)
         elif isinstance(message, Heartbeat):
             ack = replace(observer.heard(message, now=now), is_stopping=daemon.notice.is_restarting)
+            key = message.session, observer.id
+            self._received[key] = max(self._received.get(key, 0), message.number)
             if sender is not host:
                 self._send_packet(host, sender, ack)
         elif isinstance(message, HeartbeatQuery):
             if (report := observer.report(message, now=now)) is not None:
+                self._check_report(report)
                 self._send_packet(host, sender, report)
         elif observer.reported(message, now=now):
             self._proved(host, message.newest.session)
@@ -174,7 +190,12 @@ class FailoverCluster(ProgramCluster):
     def _deliver(self, host: WorkerHost, machine: WorkerMachine, event: Any) -> None:
         hangs_s = self.daemon(host).hangs_until - self.heap.now
         if hangs_s <= 0:
+            lease = machine.lease.short
+            ended_at = lease.ends_at if host.boot(self.heap.now) >= lease.ends_at else None
             super()._deliver(host, machine, event)
+            if ended_at not in (None, lease.ends_at):
+                raise Violated("revived", f"a short lease goes on at {self.heap.now:.2f}")
+            self._check_timer(host)
         else:  # input comes before a deadline, as in a real driver
             later_s = 2e-6 if isinstance(event, DeadlineReached) else 1e-6
             self.heap.at(hangs_s + later_s, self._deliver, host, machine, event)
@@ -185,6 +206,9 @@ class FailoverCluster(ProgramCluster):
             return
         if effect.beat.session in self._over:
             raise Violated("revived", f"{effect.beat.session[:8]} goes on after its end")
+        if effect.beat.binding is not None:
+            promise = effect.beat, host.boot(self.heap.now)
+            self._promises.setdefault(effect.beat.session, []).append(promise)
         for other in self.hosts:
             if other is host or self.daemon(other).is_voter:
                 self._send_packet(host, other, effect.beat)
@@ -218,11 +242,41 @@ class FailoverCluster(ProgramCluster):
             session = operation.key.removeprefix(SESSIONS)
             if session not in self.stored().sessions and not self.stored().is_held:
                 self._check_ended(session, [])
+        elif isinstance(operation, Put) and operation.key.startswith(SESSIONS):
+            for host in self.hosts:
+                self._check_timer(host)
         elif isinstance(operation, Put) and operation.key == CLUSTER:
             for cluster, session in dict.fromkeys(self._sessions.values()):
                 if cluster != self.id:
                     self._check_ended(session, [])
         return result
+
+    def _check_report(self, report: HeartbeatReport) -> None:
+        if report.newest.number < self._received.get((report.newest.session, report.observer), 0):
+            raise Violated("reports", f"{report.observer} has forgotten a heartbeat")
+
+    def _check_timer(self, host: WorkerHost) -> None:
+        if host.machine is None or host.timer_at is None:
+            return
+        session = host.machine.session
+        entry = self.stored().sessions.get(session)
+        is_long = host.timer_at > host.boot(self.heap.now) + exchange.LEASE_S + 1e-6
+        if is_long and entry and not (entry.record.extension.is_wanted or self.stored().is_held):
+            raise Violated("extension", f"{session[:8]} has none in the store")
+        promises = self._promises[session] = [
+            each for each in self._promises.get(session, ()) if not self._is_refuted(each[0])
+        ]
+        has_unit = any(epoch in self._units for epoch in host.processes)
+        ends_at = host.timer_at + has_unit * UNIT_LINGERS_S
+        for beat, sent_at in promises:
+            assert beat.binding is not None
+            if ends_at > sent_at + beat.binding.timeout_s / CLOCKS_APART:
+                raise Violated("promise", f"{session[:8]} outlasts its heartbeat {beat.number}")
+
+    def _is_refuted(self, beat: Heartbeat) -> bool:
+        assert beat.binding is not None
+        received = (self._received.get((beat.session, each), 0) for each in beat.binding.observers)
+        return max(received) > beat.number
 
     def _check_ended(self, session: str, lingering: list[int]) -> None:
         running = [process.epoch for _, process in self.running() if not process.may_overlap]

@@ -110,7 +110,8 @@ class ClusterSection(Section, frozen=True, kw_only=True):
     muster cannot know of an outside database that a new version has migrated."""
     failover: Literal["default", "fast"] = "default"
     """How long this host may be silent before its programs start elsewhere: 10 s, or 2.5 s with
-    "fast". Not fast, because a network outage of 2 s would then stop this host's programs."""
+    "fast". The default is slower, because with "fast" a network outage of 2 s stops this host's
+    programs."""
     placement: Strategy = "weighted"
     """How the leader chooses a host: see `muster_protocol.scheduler.placement`."""
     join: Annotated[tuple[str, ...], msgspec.Meta(max_length=JOIN_MAX)] = ()

@@ -56,14 +56,14 @@ def evaluate(here: DiagnosisResult) -> Finding:
         if each.lost > LOST_MAX * each.sent
     ]
     if len(samples) < OBSERVERS_MIN:
-        what = f"it needs {OBSERVERS_MIN} other voters that answer by UDP, and has {len(samples)}"
+        what = f"it needs {OBSERVERS_MIN} other voters that reply by UDP, and has {len(samples)}"
         fix = "start the missing voters, or add a third host or a witness"
     elif lossy:
-        what = f"{', '.join(lossy)} got no answer within {HEARTBEAT_INTERVAL_S * 1000:.0f} ms"
+        what = f"{', '.join(lossy)} got no reply within {HEARTBEAT_INTERVAL_S * 1000:.0f} ms"
         fix = "check the network and the load of these hosts, or remove cluster.failover"
     else:
         slowest_ms = max(each.slowest_ms for each in samples.values())
-        return ok(CHECK, f"the network is good enough: voters answer within {slowest_ms:g} ms")
+        return ok(CHECK, f"the network is good enough: voters reply within {slowest_ms:g} ms")
     if here.is_failover_fast:
         return warn(CHECK, f"fast failover does not work well here: {what}", fix)
     return skip(CHECK, f"fast failover is off, and would not work well here: {what}")

@@ -41,6 +41,9 @@ OURS: Final = 77
 ANNOUNCEMENTS: Final = 3
 """A new address is announced with so many renewals, since an announcement may be lost."""
 
+ANNOUNCE_INTERVAL_S: Final = 0.5
+"""The least time between two of them, so that one short outage does not take all."""
+
 KERNEL_LATE_S: Final = 1.0
 """The kernel checks the lifetimes at most once in this time."""
 
@@ -71,6 +74,7 @@ class HeldAddress(msgspec.Struct):
     interface: Interface
     device: int
     announcements: int = 0
+    announced_at: float = 0.0
     lifetime_s: int = 0
     renewed_at: float = 0.0
     until: float = 0.0
@@ -114,7 +118,7 @@ class Addresses:
         if held is not None and until < held.until:
             self._shorten(address, lifetime_s)
         elif lifetime_s >= 1 and not (held and held.is_fresh(lifetime_s, now)):
-            self._renew(address, lifetime_s)
+            self._renew(address, lifetime_s, now)
         else:
             return  # its lifetime ends in time
         if (held := self._held.get(address)) is not None:
@@ -131,16 +135,23 @@ class Addresses:
                 return
         self.drop(address)
 
-    def _renew(self, address: str, lifetime_s: int) -> None:
+    def _renew(self, address: str, lifetime_s: int, now: float) -> None:
         """Errors: OSError."""
         # After an error, `_held` lacks the address. Its device is then looked up again, because it
         # may be another one by now.
         held = self._held.pop(address, None) or _choose_device(ip_interface(address))
         hosts.hold(held.interface, held.device, lifetime_s=lifetime_s, protocol=OURS)
         self._held[address] = held
-        if held.announcements < ANNOUNCEMENTS:
+        if held.announcements < ANNOUNCEMENTS and now >= held.announced_at + ANNOUNCE_INTERVAL_S:
             held.announcements += 1
+            held.announced_at = now
             _announce(held.interface, held.device)
+
+    def has(self, address: str) -> bool:
+        """Whether the lifetime of an address lasts. `hold` gives none near the end of a lease."""
+        held = self._held.get(address)
+        now = time.clock_gettime(time.CLOCK_BOOTTIME)
+        return held is not None and now < held.renewed_at + held.lifetime_s
 
     def drop(self, address: str) -> None:
         """Take an address away from this host."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Final
 
 from muster.base.logs import Logger
 from muster.base.world import Clock
@@ -12,6 +13,9 @@ from muster.worker.host.firewall import Firewall
 from muster.worker.instances import CannotStart, OrderedInstance
 from muster.worker.output.logs import InstanceLog
 from muster_protocol.programs.host_ports import binds_its_address
+
+POLL_INTERVAL_S: Final = 0.05
+"""After a lost heartbeat, a start waits until the short lease is long enough for its address."""
 
 
 class HeldAddresses:
@@ -54,6 +58,8 @@ class HeldAddresses:
                     instance.run.task
                 ):
                     self._take(instance)
+                    while not (self._addresses.has(address) or instance.stopping.is_set()):
+                        await self._clock.sleep(POLL_INTERVAL_S)
                 yield
             finally:
                 if instance in self._holders:

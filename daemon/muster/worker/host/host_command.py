@@ -76,6 +76,17 @@ class Accounts:
         accounts = self._known.values()
         return all(account and account.directory == account.home for account in accounts)
 
+    def is_root(self, task: Task) -> bool:
+        """Whether a command or an agent of this task runs as root. Such a process can move to
+        another control group, as `su` does."""
+        default = self.allowed[0] if self.allowed else ""
+        users = (
+            each.user or default
+            for each in (task, *task.members)
+            if each.container is None and (each.command or each.agent)
+        )
+        return any((account := self._known.get(user)) and account.uid == 0 for user in users)
+
     def find(self, name: str) -> Account:
         """The user `name`, or the first allowed one if that is "". Errors: CannotStart."""
         if not self.allowed:

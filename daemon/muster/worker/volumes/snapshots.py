@@ -59,7 +59,8 @@ which nothing comes for this time gets a new connection once, which ends an expo
 up."""
 
 GIVE_UP_AFTER_S: Final = EXPIRY_TIMEOUT_S - LEASE_S
-"""If the session is over, another host may start the program after this time."""
+"""If the session is over, another host may start the program after this time. With fast failover
+it may do so sooner, and then refuses the snapshot (`start_rules.arrival`)."""
 
 Connected = tuple[DataStream, socket.socket | None]
 """A connection to another host. Without a socket, `DataStream.why_not` says why."""

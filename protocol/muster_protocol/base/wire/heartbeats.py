@@ -23,7 +23,7 @@ TimeoutSeconds = Annotated[float, msgspec.Meta(ge=0, le=60)]
 
 
 class ObserverId(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """A voter that remembers heartbeats. It gets a new `token` whenever it has forgotten any."""
+    """A voter that remembers heartbeats. It has another `token` after each restart."""
 
     node: NodeId
     token: UInt

@@ -6,7 +6,7 @@ import itertools
 import math
 
 from muster_protocol.base.wire.heartbeats import Binding, Heartbeat, HeartbeatQuery
-from muster_protocol.scheduler.observer import SESSIONS_MAX, Observer
+from muster_protocol.scheduler.observer import Observer
 from muster_protocol.types import NodeId
 
 SESSION = "5" * 32
@@ -23,7 +23,7 @@ class Voters:
             voter.heard(self.beat(1), now=0.0)
 
     def new(self, letter: str) -> Observer:
-        return Observer(NodeId(letter * 32), self._tokens.__next__)
+        return Observer(NodeId(letter * 32), next(self._tokens))
 
     def beat(self, number: int) -> Heartbeat:
         return Heartbeat(SESSION, number, self.binding)
@@ -76,9 +76,11 @@ def test_a_restarted_observer_proves_nothing_with_a_late_heartbeat() -> None:
     assert voters.ask(2.5, voters.a, restarted) is None
 
 
-def test_an_observer_that_forgets_sessions_becomes_another_one() -> None:
+def test_an_observer_keeps_its_id_and_the_living_sessions_among_thousands() -> None:
     voters = Voters()
-    for number in range(SESSIONS_MAX):
-        voters.b.heard(Heartbeat(f"{number:032x}", 1), now=0.5)
-    voters.b.heard(voters.beat(1), now=1.0)
-    assert voters.ask(2.5, voters.a, voters.b) is None
+    before = voters.b.id
+    for number in range(2_000):
+        voters.b.heard(Heartbeat(f"{number:032x}", 1), now=number * 10.0)
+        assert voters.b.heard(voters.beat(2 + number), now=number * 10.0).observer == before
+    assert voters.b.report(HeartbeatQuery(f"{0:032x}", 1), now=20_000.0) is None
+    assert voters.b.report(HeartbeatQuery(SESSION, 1), now=20_000.0).newest.number == 2_001

@@ -19,11 +19,15 @@ RESTARTING = DaemonNotice(is_restarting=True)
 UNIT = Task(unit="x.service")
 
 
+def new_lease(notice: DaemonNotice) -> SessionLease:
+    return SessionLease(SESSION, notice, lambda task: task.user == "root")
+
+
 class Host:
     """A lease whose renewals are answered at once."""
 
     def __init__(self, notice: DaemonNotice = FAST) -> None:
-        self.lease = SessionLease(SESSION, notice)
+        self.lease = new_lease(notice)
         self.now = 0.0
 
     def beat(self, *voters: ObserverId, is_stopping: bool = False) -> Heartbeat:
@@ -57,7 +61,7 @@ def bound() -> Host:
 
 
 def test_the_default_sends_no_heartbeats() -> None:
-    lease = SessionLease(SESSION, DaemonNotice())
+    lease = new_lease(DaemonNotice())
     lease.renewed(1.0, Extension(), now=1.0)
     assert lease.heartbeat_at is None
     assert (lease.stop_at, lease.kill_at, lease.ends_at) == (7.5, 8.75, 9.0)
@@ -85,6 +89,16 @@ def test_two_lost_heartbeats_change_nothing(bound: Host) -> None:
 
 def test_a_late_observer_leads_to_the_ordinary_lease(bound: Host) -> None:
     bound.run(1.0, A)
+    assert bound.left_s == 8.0
+
+
+def test_slow_acknowledgements_do_so_too(bound: Host) -> None:
+    """Seen: at a round trip of 0.4 s the host stayed fast, and its address was always gone."""
+    beats = [bound.beat(), bound.beat()]
+    for _ in range(10):
+        beats.append(bound.beat())
+        for voter in (A, B):
+            bound.ack(beats[-3], voter)
     assert bound.left_s == 8.0
 
 
@@ -117,14 +131,15 @@ def test_the_remaining_voters_take_over_from_a_dead_one() -> None:
     assert host.beat().binding.observers == (A, B)
 
 
-def test_a_unit_starts_once_the_observers_allow_it_more_time(bound: Host) -> None:
+@pytest.mark.parametrize("task", [UNIT, Task(command=("su",), user="root")])
+def test_a_unit_starts_once_the_observers_allow_it_more_time(bound: Host, task: Task) -> None:
     assert bound.lease.admits(Task(command=("x",)), now=bound.now)
-    assert not bound.lease.admits(UNIT, now=bound.now)
+    assert not bound.lease.admits(task, now=bound.now)
     bound.beat()
-    assert not bound.lease.admits(UNIT, now=bound.now)
+    assert not bound.lease.admits(task, now=bound.now)
     bound.beat(A, B)
-    assert bound.lease.admits(UNIT, now=bound.now)
-    bound.lease.started(7, UNIT)
+    assert bound.lease.admits(task, now=bound.now)
+    bound.lease.started(7, task)
     bound.run(20.0, A, B)
     assert bound.lease.failover == FailoverTime(4.0, True, Fallback.UNITS)
     bound.lease.ended(7)
@@ -133,7 +148,7 @@ def test_a_unit_starts_once_the_observers_allow_it_more_time(bound: Host) -> Non
 
 
 def test_an_extension_counts_once_the_record_has_it() -> None:
-    lease = SessionLease(SESSION, DaemonNotice())
+    lease = new_lease(DaemonNotice())
     lease.notified(RESTARTING, needs_extension=True)
     lease.renewed(1.0, Extension(), now=1.0)
     assert lease.ends_at == 9.0
@@ -142,7 +157,7 @@ def test_an_extension_counts_once_the_record_has_it() -> None:
 
 
 def test_an_extension_ends_with_a_prompt_reply_through_the_new_daemon() -> None:
-    lease = SessionLease(SESSION, DaemonNotice())
+    lease = new_lease(DaemonNotice())
     lease.notified(RESTARTING, needs_extension=True)
     stored = lease.extension
     lease.renewed(1.0, stored, now=1.0)
@@ -157,7 +172,7 @@ def test_an_extension_ends_with_a_prompt_reply_through_the_new_daemon() -> None:
 
 
 def test_a_host_without_programs_asks_for_no_extension() -> None:
-    lease = SessionLease(SESSION, DaemonNotice())
+    lease = new_lease(DaemonNotice())
     lease.notified(RESTARTING, needs_extension=False)
     assert lease.extension == Extension()
     assert lease.short.ends_at == math.inf
