@@ -49,6 +49,9 @@ CLOCKS_APART: Final = 1.23
 REPEATED: Final = 0.02
 """The fraction of packets that arrive once more, much later."""
 
+STUCK: Final = 0.3
+"""The same for the renewals of a session that has asked for an extension."""
+
 
 @dataclass(eq=False)
 class Daemon:
@@ -118,6 +121,15 @@ class FailoverCluster(ProgramCluster):
         if renew.notice != self.daemon(host).notice:
             self.heap.at(0.001, self.notify, host)
         super().send(host, machine, renew)
+        if renew.extension.number and self.reaches(host, host) and self.rng.random() < STUCK:
+            self.heap.at(self.rng.uniform(0.0, 8.0), self._stuck_renewal, host, machine, renew)
+
+    def _stuck_renewal(
+        self, host: WorkerHost, machine: WorkerMachine, renew: exchange.WorkerRenewal
+    ) -> None:
+        """A renewal has waited in the stream to a voter, which may lead by now."""
+        if self.leader is not None:
+            self._renewal(self.leader, host, machine, renew)
 
     def _decide(self, leader: Leader) -> None:
         if (observer := self.daemon(leader.host).observer) is not None:

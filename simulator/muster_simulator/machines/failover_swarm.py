@@ -25,6 +25,7 @@ FAULTS: Final = (
     "hang",
     "suspend",
     "crash",
+    "isolate-and-crash",
     "restart",
     "restart-twice",
     "restart-and-restore",
@@ -33,6 +34,10 @@ FAULTS: Final = (
     "slow-packets",
     "unit",
 )
+
+FOCUSED: Final = 0.3
+FOCUSES: Final = ("hang", "isolate-and-crash", "restart-twice", "unit")
+"""The fraction of runs with one of these faults alone. Each aims at a rare race."""
 
 TOGETHER: Final = 0.6
 """The probability that another fault follows within a short lease, mostly on the same host."""
@@ -46,11 +51,14 @@ SERVICES: Final[Mapping[str, Program]] = {
 def generate_options(seed: int) -> ProgramsOptions:
     """The options of this seed."""
     rng = random.Random(f"{seed}/failover")
+    faults = tuple(kind for kind in FAULTS if rng.random() < 0.35)
+    if not faults or rng.random() < FOCUSED:
+        faults = (rng.choice(FOCUSES),)
     return ProgramsOptions(
         seed=seed,
         hosts=rng.choice((3, 3, 4, 5)),
         programs=("pair", *(name for name in SERVICES if name != "pair" and rng.random() < 0.4)),
-        faults=tuple(kind for kind in FAULTS if rng.random() < 0.35) or ("isolate",),
+        faults=faults,
         fault_gap_s=rng.choice((5.0, 15.0)),
         change_gap_s=rng.choice((5.0, 1e9)),
         drift=rng.choice((0.0, 0.1, 0.1)),
@@ -78,9 +86,10 @@ class FailoverRun(ProgramsRun):
             "one-way": lambda host: self._cut_paths([(host, self._host())]),
             "deaf": lambda host: self._cut_paths([(each, host) for each in cluster.hosts]),
             "power-cut": self._power_cut,
-            "hang": lambda host: cluster.hang_worker(host, self._for_s()),
+            "hang": self._hang,
             "suspend": lambda _: self._sleep(is_paused=False),
             "crash": lambda host: self._end_daemon(host, self._rng.uniform(0.05, 3.0)),
+            "isolate-and-crash": self._isolate_and_crash,
             "restart": lambda host: self._restart(host, self._rng.uniform(0.5, 40.0)),
             "restart-twice": self._restart_twice,
             "restart-and-restore": self._restart_and_restore,
@@ -160,6 +169,17 @@ class FailoverRun(ProgramsRun):
         self.cluster.packet_delay_s = self._rng.uniform(0.1, 1.2)
         self._heap.at(self._for_s(), setattr, self.cluster, "packet_delay_s", 0.01)
 
+    def _hang(self, host: WorkerHost) -> None:
+        """Acknowledgements are on their way when the worker stops to take them."""
+        self.cluster.packet_delay_s = 0.25
+        self._heap.at(0.5, setattr, self.cluster, "packet_delay_s", 0.01)
+        self._later(0.5, self.cluster.hang_worker, host, self._for_s())
+
+    def _isolate_and_crash(self, host: WorkerHost) -> None:
+        """An observer restarts, and may then get a late heartbeat of the silent host."""
+        self._cut(host, self._rng.uniform(2.0, 5.0))
+        self._later(0.1, self._end_daemon, self._host(), 0.05)
+
     def _power_cut(self, host: WorkerHost) -> None:
         off_s = self._for_s()
         self.cluster.reboot(host, off_s)
@@ -178,9 +198,14 @@ class FailoverRun(ProgramsRun):
     def _restart_twice(self, host: WorkerHost) -> None:
         """The withdrawal of the first extension may still be on its way during the second one."""
         self._restart(host, 0.5)
-        self._later(self._rng.uniform(1.0, 4.0), self._restart, host, 40.0)
-        for _ in range(3):
-            self._later(self._rng.uniform(3.0, 8.0), self._elect)
+        self._later(0.5, self._restart_at_withdrawal, host, self._heap.now + 10.0)
+
+    def _restart_at_withdrawal(self, host: WorkerHost, until: float) -> None:
+        if host.machine is not None and not host.machine.lease.extension.is_wanted:
+            self._restart(host, 40.0)
+            self._later(self._rng.uniform(0.5, 4.0), self._elect)
+        elif self._heap.now < until:
+            self._later(0.01, self._restart_at_withdrawal, host, until)
 
     def _restart_and_restore(self, host: WorkerHost) -> None:
         """The backup lacks the extension."""
