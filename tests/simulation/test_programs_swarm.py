@@ -83,7 +83,8 @@ def test_unresponsive_hosts_are_fenced_before_their_programs_start_elsewhere(
     options = replace_options(
         generate_options(17),
         programs=("service",),
-        faults=("suspend", "elect"),
+        faults=("suspend", "suspend", "suspend", "elect"),
+        for_s=600.0,  # several hosts are fenced, whatever the seed
         fences=True,
         change_gap_s=20.0,
     )

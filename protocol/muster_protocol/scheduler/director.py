@@ -412,9 +412,7 @@ class Director:
     def _remember(self, decision: Decision) -> None:
         """Store the results that orders, overviews and the next decision need."""
         self.notes = decision.notes
-        may_fence = self.worker_sessions.may_fence
-        due = decision.fencing.due
-        self.to_fence = {node: due[node] for node in due if may_fence(node, decision.now)}
+        self.to_fence = decision.fencing.overdue(self.worker_sessions.timeouts, decision.wall)
         self._refused = decision.refused
         self._unloadable = decision.unloadable
         self._leaving = decision.leaving

@@ -24,9 +24,11 @@ from typing import Final
 
 import msgspec
 
+from muster_protocol.programs.failover import FAST_TIMEOUT_S
 from muster_protocol.programs.reasons import Code, Reason
 from muster_protocol.programs.records import Allocation, Fence, Program, StoredRecord
 from muster_protocol.programs.wording import say
+from muster_protocol.store.leases import EXPIRY_TIMEOUT_S
 from muster_protocol.types import NodeId
 
 RETRY_INTERVAL_S: Final = 30.0
@@ -53,6 +55,19 @@ class Fencing(msgspec.Struct, eq=False):
     name: Callable[[str], str]
     due: dict[str, UnresponsiveHost] = {}
     """The hosts for which programs wait, by node."""
+    _lost_at: dict[str, float] = {}
+    """When each of them has lost its instances, by the wall clock."""
+
+    def overdue(self, timeouts: Mapping[str, float], wall: float) -> dict[str, UnresponsiveHost]:
+        """Those of `due` that have been silent for the ordinary timeout. After a short outage or a
+        crash of its daemon, a healthy host needs seconds to report that its session is over.
+        `timeouts`: as in `WorkerSessions`. An earlier leader may have used the fast one."""
+        return {
+            node: host
+            for node, host in self.due.items()
+            if abs(wall - self._lost_at[node]) + timeouts.get(node, FAST_TIMEOUT_S)
+            >= EXPIRY_TIMEOUT_S
+        }
 
     def is_off(self, allocation: Allocation) -> bool:
         """Nothing of the unresponsive session can still run."""
@@ -84,6 +99,7 @@ class Fencing(msgspec.Struct, eq=False):
         )
         programs = tuple(dict.fromkeys((*host.programs, program)))
         self.due[allocation.node] = msgspec.structs.replace(host, programs=programs)
+        self._lost_at[allocation.node] = allocation.ended.wall if allocation.ended else 0.0
         name = self.name(allocation.node)
         last = self._last(allocation)
         if last is None:

@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 
 from muster_protocol.programs.exchange import Fit, HostData, InstanceState, Phase, WorkerRenewal
-from muster_protocol.programs.failover import EXTENDED_TIMEOUT_S, FAST_TIMEOUT_S
+from muster_protocol.programs.failover import EXTENDED_TIMEOUT_S
 from muster_protocol.programs.images import HostImage, ImageLookup
 from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import StoredRecord, WorkerSession
@@ -112,8 +112,6 @@ class WorkerSessions:
         self.timeouts: dict[str, float] = {}
         """For each node, the timeout after which this leader has last closed a session of it."""
         self._expiry = LeaseExpiry(now=now)
-        self._since = now
-        self._timed_out_at: dict[str, float] = {}
         self._suspects: list[str] = []
         """The sessions whose short lease is about to end."""
         self._replies = HostFits()
@@ -152,7 +150,7 @@ class WorkerSessions:
         self._suspects = [session for session in stored if observer.is_suspect(session, now=now)]
         for session, entry in stored.items():
             if (timeout_s := observer.proven_timeout_s(session)) is not None:
-                self._time_out(session, entry.record, timeout_s, now)
+                self._time_out(session, entry.record, timeout_s)
 
     def suspects(self, stored: Mapping[str, StoredRecord[WorkerSession]], now: float) -> list[str]:
         """The sessions that are about to time out."""
@@ -163,18 +161,10 @@ class WorkerSessions:
             or self._expiry.unanswered_s(session, now) >= _timeout_s(entry.record) - CHECK_AHEAD_S
         ]
 
-    def _time_out(self, session: str, record: WorkerSession, timeout_s: float, now: float) -> None:
+    def _time_out(self, session: str, record: WorkerSession, timeout_s: float) -> None:
         if self.may_answer(session):
-            self._timed_out_at[record.node] = now
             self.timeouts[record.node] = timeout_s
             self._expiry.end([session])
-
-    def may_fence(self, node: str, now: float) -> bool:
-        """Whether a host has been silent for the ordinary timeout. After a short outage or a crash
-        of its daemon, a healthy host needs seconds to report that its session is over. If an
-        earlier leader has closed that session, it may have done so just before the election."""
-        timeout_s = self.timeouts.get(node, FAST_TIMEOUT_S)
-        return now - self._timed_out_at.get(node, self._since) >= EXPIRY_TIMEOUT_S - timeout_s
 
     def to_change(
         self, stored: Mapping[str, StoredRecord[WorkerSession]]
@@ -192,7 +182,7 @@ class WorkerSessions:
         """The stored sessions to close. From now on, none of them gets a reply."""
         for session, entry in stored.items():
             if self._expiry.unanswered_s(session, now) >= _timeout_s(entry.record):
-                self._time_out(session, entry.record, _timeout_s(entry.record), now)
+                self._time_out(session, entry.record, _timeout_s(entry.record))
         for session, worker in self.workers.items():
             if worker.has_left:
                 self._expiry.end([session])
