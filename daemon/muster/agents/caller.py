@@ -149,6 +149,10 @@ class AgentCaller(Agent):
         self._timer.at(deadline)
         return functools.partial(line.leave, number)
 
+    def has_version(self, version: int) -> bool:
+        """See `StoreClient.has_version`."""
+        return self._store.has_version(version)
+
     async def instances(self, agent: str, *, deadline: float) -> dict[str, str]:
         """See `AgentFinder.instances`."""
         return await self.finder.instances(agent, deadline=deadline)

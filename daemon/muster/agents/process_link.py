@@ -424,7 +424,7 @@ class AgentProcessLink:
 
     async def _call_agent(self, call: link.AgentCall) -> None:
         """Call another agent for an agent of this process."""
-        if self._node.cluster_version() < BLOBS_SINCE:
+        if not self._store.has_version(BLOBS_SINCE):
             call = msgspec.structs.replace(call, takes_blobs=False)
         key = call.session, call.request
         # The agent may just have cancelled an earlier attempt.

@@ -40,6 +40,7 @@ class AgentHandlers(Handlers[AgentHandlerContext]):
 
     def _begin_calls(self, calling: AgentCaller | None, asks: Sequence[PendingRequest]) -> None:
         now = self._clock.now()
+        has_blobs = calling is not None and calling.has_version(BLOBS_SINCE)
         for ask in asks:
             params: p.AgentCallParams = ask.params
             try:
@@ -63,7 +64,7 @@ class AgentHandlers(Handlers[AgentHandlerContext]):
                 is_json=params.is_json,
                 prefer=params.prefer,
                 takes_chunks=params.takes_chunks and (params.takes_blobs or not params.to_all),
-                takes_blobs=params.takes_blobs and self._node.cluster_version() >= BLOBS_SINCE,
+                takes_blobs=params.takes_blobs and has_blobs,
                 defer_after_s=link.defer_after_s(params.within_s, may_defer=params.may_defer),
             )
             deadline = now + params.within_s

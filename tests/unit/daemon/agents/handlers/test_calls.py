@@ -23,6 +23,7 @@ async def test_a_call_without_an_answer_in_time_ends_for_its_client_too() -> Non
     answers: list[Any] = []
     calling = SimpleNamespace(begin=lambda call, answer, *, deadline: answer(no_answer))
     calling.steps = contextlib.nullcontext()
+    calling.has_version = lambda version: True
     node = FakeNode(clock=SimpleNamespace(now=lambda: 0.0))
     node.caller = lambda: calling
     params = AgentCallParams(name="it", action="Slow", session="5" * 32, request=1, within_s=1.0)
