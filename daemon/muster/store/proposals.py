@@ -12,8 +12,10 @@ by a snapshot (D29 in docs/trust/consistency.md).
 
 A batch costs the same whether it holds one command or hundreds: frames to the followers, a sync on
 each disk, a tick of the engine. So at most `IN_FLIGHT_MAX` batches are in flight at a time.
-Further changes wait for the next batch, unless there are already many of them. Under load the
-batches grow by themselves, and without load nothing waits.
+Further changes wait for the next batch, unless there are already many of them. While one batch is
+in flight, the next one also waits for the end of the turn of the event loop, because each stream
+that is read in this turn may bring changes. Under load the batches grow by themselves, and without
+load nothing waits.
 
 A waiting change is not a task, which would cost more than the rest of it. Its outcome arrives by a
 callback, and one timer handles all deadlines.
@@ -191,7 +193,10 @@ class Proposals:
                 on_attempt_done(change, error)
             else:
                 change.on_attempt_done = on_attempt_done
-        self._propose_waiting()
+        if not self._proposed or self._has_enough:
+            self._propose_waiting()
+        elif len(self._proposed) < IN_FLIGHT_MAX:
+            self._wake.set()  # under load, other streams bring changes in the same turn
 
     def _enqueue(self, change: PendingChange) -> None:
         """Errors: Refused, UsageError."""
@@ -210,7 +215,7 @@ class Proposals:
         self._timer.at(change.deadline)
 
     async def run(self) -> None:
-        """Propose the next batch when an earlier one is done, until cancelled."""
+        """Propose the changes that have waited, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._timer.run)
             while True:
@@ -221,12 +226,13 @@ class Proposals:
 
     def _propose_waiting(self) -> None:
         """Propose the changes that wait, unless they should wait for earlier batches."""
-        while self._queue and (
-            len(self._proposed) < IN_FLIGHT_MAX
-            or len(self._queue) >= BATCH_COMMANDS_ENOUGH
-            or self._queued_bytes >= BATCH_BYTES_ENOUGH
-        ):
+        while self._queue and (len(self._proposed) < IN_FLIGHT_MAX or self._has_enough):
             self._propose_batch()
+
+    @property
+    def _has_enough(self) -> bool:
+        """Whether so many changes wait that they need not wait for others."""
+        return len(self._queue) >= BATCH_COMMANDS_ENOUGH or self._queued_bytes >= BATCH_BYTES_ENOUGH
 
     def commands(self, origin: str, number: int) -> Sequence[Command] | None:
         """The commands of a batch that this voter proposed, exactly as every replica decodes them;

@@ -127,37 +127,57 @@ class Waiting:
         self.proposals.applied(decoded.number, results)
 
 
-async def test_changes_gather_while_earlier_ones_are_under_way(autojump_clock: object) -> None:
+async def busy(nursery: trio.Nursery, *, first_within_s: float = 10.0) -> Waiting:
+    """As many batches are in flight as may be, each with one change."""
     waiting = Waiting()
-    for number in range(IN_FLIGHT_MAX + 3):
+    nursery.start_soon(waiting.proposals.run)
+    for number in range(IN_FLIGHT_MAX):
+        waiting.begin(number, within_s=10.0 if number else first_within_s)
+        await trio.testing.wait_all_tasks_blocked()
+    assert len(waiting.engine.batches) == IN_FLIGHT_MAX
+    return waiting
+
+
+async def test_the_changes_of_one_turn_share_a_batch_while_another_is_in_flight(
+    autojump_clock: object, nursery: trio.Nursery
+) -> None:
+    waiting = Waiting()
+    nursery.start_soon(waiting.proposals.run)
+    for number in range(3):
         waiting.begin(number)
     batches = waiting.engine.batches
-    assert [waiting.sessions(batch) for batch in batches] == [[n] for n in range(IN_FLIGHT_MAX)]
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(waiting.proposals.run)
-        waiting.commit(batches[0])
+    assert [waiting.sessions(batch) for batch in batches] == [[0]]
+    await trio.testing.wait_all_tasks_blocked()
+    assert [waiting.sessions(batch) for batch in batches] == [[0], [1, 2]]
+
+
+async def test_changes_gather_while_earlier_ones_are_under_way(
+    autojump_clock: object, nursery: trio.Nursery
+) -> None:
+    waiting = await busy(nursery)
+    for number in (50, 51, 52):
+        waiting.begin(number)
         await trio.testing.wait_all_tasks_blocked()
-        nursery.cancel_scope.cancel()
-    assert waiting.sessions(batches[-1]) == [IN_FLIGHT_MAX, IN_FLIGHT_MAX + 1, IN_FLIGHT_MAX + 2]
+    batches = waiting.engine.batches
+    assert len(batches) == IN_FLIGHT_MAX
+    waiting.commit(batches[0])
+    await trio.testing.wait_all_tasks_blocked()
+    assert waiting.sessions(batches[-1]) == [50, 51, 52]
     assert waiting.outcomes == {0: Done(1)}
 
 
-async def test_many_changes_do_not_wait_for_earlier_ones(autojump_clock: object) -> None:
-    waiting = Waiting()
-    for number in range(IN_FLIGHT_MAX):
-        waiting.begin(number)
+async def test_many_changes_do_not_wait_for_earlier_ones(
+    autojump_clock: object, nursery: trio.Nursery
+) -> None:
+    waiting = await busy(nursery)
     waiting.begin(*range(100, 100 + BATCH_COMMANDS_ENOUGH))
     assert len(waiting.engine.batches) == IN_FLIGHT_MAX + 1
 
 
 async def test_each_change_is_notified_at_its_own_deadline(autojump_clock: object) -> None:
     """Proposed: unknown. Not proposed yet: refused, it will never be."""
-    waiting = Waiting()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(waiting.proposals.run)
-        waiting.begin(0, within_s=3.0)
-        for number in range(1, IN_FLIGHT_MAX):
-            waiting.begin(number, within_s=9.0)
+        waiting = await busy(nursery, first_within_s=3.0)
         waiting.begin(50, within_s=2.0)
         await trio.sleep(2.5)
         assert isinstance(waiting.outcomes[50], Refused)
@@ -180,26 +200,29 @@ async def test_what_nobody_waits_for_any_more_is_never_proposed(autojump_clock: 
     assert waiting.proposals.pending == 1
 
 
+@pytest.mark.parametrize("in_flight", [1, IN_FLIGHT_MAX])
 async def test_what_waits_when_the_leadership_is_lost_is_never_proposed(
-    autojump_clock: object,
+    autojump_clock: object, in_flight: int
 ) -> None:
     """Its caller decided as leader of this term. This node may lead again in the next one."""
     waiting = Waiting()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(waiting.proposals.run)
-        for number in range(IN_FLIGHT_MAX + 1):
+        for number in range(in_flight + 1):
+            await trio.testing.wait_all_tasks_blocked()
             waiting.begin(number)
         waiting.proposals.leadership_lost()
-        assert isinstance(waiting.outcomes[IN_FLIGHT_MAX], Refused)
+        assert isinstance(waiting.outcomes[in_flight], Refused)
         await trio.sleep(1.0)
-        assert len(waiting.engine.batches) == IN_FLIGHT_MAX
+        assert len(waiting.engine.batches) == in_flight
         nursery.cancel_scope.cancel()
 
 
-async def test_the_end_notifies_everybody_once(autojump_clock: object) -> None:
-    waiting = Waiting()
-    for number in range(IN_FLIGHT_MAX + 1):
-        waiting.begin(number)
+async def test_the_end_notifies_everybody_once(
+    autojump_clock: object, nursery: trio.Nursery
+) -> None:
+    waiting = await busy(nursery)
+    waiting.begin(IN_FLIGHT_MAX)
     waiting.proposals.close()
     assert isinstance(waiting.outcomes.pop(IN_FLIGHT_MAX), Refused)
     assert all(isinstance(outcome, OutcomeUnknown) for outcome in waiting.outcomes.values())
