@@ -49,6 +49,8 @@ class Outbox(msgspec.Struct, eq=False):
     async def send(self, *, timeout_s: float, timeout_message: str) -> None:
         """Send the messages. Errors: as `PeerConnection.send`; RemoteError(`timeout_message`) if
         the other side does not read a frame in time."""
+        if self.waiting and self.send_at_once():  # that saves a timeout, two locks and a turn
+            return
         connection = self.connection
         frames = commands.frames_of(self.waiting)
         self.waiting = []

@@ -479,10 +479,9 @@ async def test_a_request_leaves_at_once_unless_others_are_under_way(
         channel.call(lambda number: encode(AskConfiguration(number)), ask)
         channel.send()
         assert heard(connection.sent) == [AskConfiguration(1)]
-    later = Requests()
-    connection.send = later.send
     await trio.sleep(0.1)
-    assert heard(later.sent) == [AskConfiguration(2)]
+    assert heard(connection.sent) == [AskConfiguration(1), AskConfiguration(2)]
+    assert not connection.has_unsent
 
 
 async def test_reads_are_answered_beside_changes(autojump_clock: object) -> None:
