@@ -98,5 +98,8 @@ class Machine(Protocol):
 
 def earliest(*deadlines: float | None) -> float | None:
     """The first of several deadlines, or None if there is none."""
-    due = [deadline for deadline in deadlines if deadline is not None]
-    return min(due) if due else None
+    first = None
+    for deadline in deadlines:
+        if deadline is not None and (first is None or deadline < first):
+            first = deadline
+    return first

@@ -543,6 +543,8 @@ class Agent(Acting):
             effects = self._run(self.action(command.action), command.params, context, strict=True)
         except (Refused, UsageError) as error:
             return (Fail(asked.request, error),)
+        if len(effects) == 1 and type(effects[0]) is Reply and effects[0].request == asked.request:
+            return effects  # what nearly all actions return
         if not any(is_answer(effect, asked.request) for effect in effects):
             effects += (Reply(asked.request),)
         return tuple(effect for effect in effects if not isinstance(effect, AnswerLater))

@@ -195,6 +195,10 @@ class Entries(MutableMapping[str, bytes]):
 
     def begin_save(self) -> dict[str, bytes]:
         """A save begins. Returns the changes for it; b"" deletes an entry."""
+        if not (self._next or self._has_marker):  # most agents have no entries
+            self._sent = {}
+            self._is_purging = self._gets_marker = False
+            return {}
         keys = list(itertools.islice(self._next, SAVE_MAX if self._is_purging else None))
         self._sent = {key: self._next.pop(key) for key in keys}
         changes = {key: self._all.get(key, b"") for key in keys}

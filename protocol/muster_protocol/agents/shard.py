@@ -63,6 +63,9 @@ class Timers:
     def __contains__(self, key: str) -> bool:
         return key in self._due
 
+    def __len__(self) -> int:
+        return len(self._due)
+
     def put(self, key: str, at: float | None) -> None:
         """This agent is due at this time; None for never."""
         if at is None:
@@ -107,6 +110,11 @@ class AwakeAgents:
         """Before this time, `step` does nothing."""
         self._clock_offset = -math.inf
         """The wall clock minus the clock of `now`, at the last step."""
+
+    @property
+    def is_steady(self) -> bool:
+        """No agent has to wake, or to leave its place to another one."""
+        return not self._asleep and len(self._active) <= self._awake_max
 
     def listed(self, due: Mapping[str, float]) -> None:
         """The store has listed the sleeping agents that have something to do. Those that are awake,

@@ -187,10 +187,10 @@ class DurableMailbox:
 
     @property
     def deadline(self) -> float | None:
-        if self._entries.is_save_full or self.turn.holds_timers:
-            return None  # the end of the save, or of the turn, comes first
         due = self._backoff_until if self._has_unsaved_plans else self._next_due()
-        return None if due is None else max(due, self._backoff_until)
+        if due is None or self._entries.is_save_full or self.turn.holds_timers:
+            return None  # the end of the save, or of the turn, comes first
+        return max(due, self._backoff_until)
 
     def _next_due(self) -> float | None:
         return earliest(self._timers.next_due, self.agent.deadline)

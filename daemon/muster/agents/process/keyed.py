@@ -201,15 +201,13 @@ class KeyedRun(AgentRun):
     def has_ended(self, *, is_late: bool) -> bool:
         """Whether it has ended after a `stop`, with all saved. `is_late`: its `async` actions have
         had enough time."""
+        if not self._stopping.is_set():
+            return False
         host = self._host
         mailbox = self._mailbox
         if self._lost or host is None or mailbox is None:
-            return self._stopping.is_set()
-        if (
-            not self._stopping.is_set()
-            or not mailbox.gate.is_settled
-            or (host.is_acting and not is_late)
-        ):
+            return True
+        if not mailbox.gate.is_settled or (host.is_acting and not is_late):
             return False
         if not self._rests and mailbox.is_idle:
             self._rests = True

@@ -90,6 +90,8 @@ class Plans:
 
     def saved(self) -> tuple[SavedTimer, ...]:
         """All that is planned, as it is saved. Traces are left out if they do not fit."""
+        if not self._actions:
+            return tuple(self._schedules.saved())
         size = len(self._state.value) + self.size + ID_CHARS * len(self._actions)
         with_traces = self._agent.own_entries.stores_traces and size <= STATE_BYTES_MAX
         return (*self._schedules.saved(), *self._actions.saved(with_traces=with_traces))

@@ -11,6 +11,7 @@ version of the code, its calls are refused, and its state stays as it is.
 from __future__ import annotations
 
 import collections
+import functools
 import math
 import traceback
 from collections.abc import Callable
@@ -36,7 +37,7 @@ from muster_protocol.agents.link import (
 )
 from muster_protocol.agents.planned import RESET
 from muster_protocol.agents.process_control import StartAgent
-from muster_protocol.agents.shard import AwakeAgents, PutToSleep, Timers, Wake
+from muster_protocol.agents.shard import IDLE_TIMEOUT_S, AwakeAgents, PutToSleep, Timers, Wake
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.agent_names import key_of
@@ -140,7 +141,7 @@ class ShardRun:
                 CallReply(0, encode(CallOutcome(refusal="failed", why=reason, is_forgotten=True)))
             )
         else:
-            self._post(lambda: self._deliver(key, (call, caller)))
+            self._post(functools.partial(self._deliver, key, (call, caller)))
 
     def caller_left(self, cancel: CancelCall) -> bool:
         """As `AgentRun.caller_left`."""
@@ -157,8 +158,7 @@ class ShardRun:
             if not (self._is_stopping or key in self._incompatible):
                 self._post(lambda: self._deliver(key, message))
         else:
-            key = key_of(message.agent)
-            self._post(lambda: self._forward(key, message))
+            self._post(functools.partial(self._forward, key_of(message.agent), message))
 
     def _post(self, event: Callable[[], object]) -> None:
         """Handle this in the task of this shard, or in its place."""
@@ -169,9 +169,17 @@ class ShardRun:
         """Do one turn of `run`, and wake that only if something is left for it."""
         if not self._is_stopping:
             self._handle_events()
+            if not self._events and self._wakes_in_time():
+                return
             self._step()
         if self._events or self._is_stopping or self._due(self._next_step()) < self._sleeps_until:
             self._wakeup.set()
+
+    def _wakes_in_time(self) -> bool:
+        """Whether only idle timeouts are ahead, and `run` wakes before one that begins now. This is
+        the usual case, and it costs less than the next deadline."""
+        is_steady = self._agents.is_steady and not self._timers
+        return is_steady and self._sleeps_until <= self._clock.now() + IDLE_TIMEOUT_S
 
     # --- agents -------------------------------------------------------------------------------
 
@@ -212,8 +220,9 @@ class ShardRun:
         """Handle some of the events that have come."""
         for _ in range(min(TURN_MAX, len(self._events))):
             self._events.popleft()()
-        for key in self._timers.due(self._clock.now(), TURN_MAX):
-            self._handle(key, self._awake[key].deadline_reached)
+        if self._timers:
+            for key in self._timers.due(self._clock.now(), TURN_MAX):
+                self._handle(key, self._awake[key].deadline_reached)
 
     def _deliver(self, key: str, delivery: Delivery) -> None:
         if not self._is_stopping:
@@ -222,11 +231,11 @@ class ShardRun:
         if self._is_stopping or key not in self._awake:
             self._reject(delivery)
         else:
-            self._handle(key, lambda: self._awake[key].deliver(delivery))
+            self._handle(key, functools.partial(self._awake[key].deliver, delivery))
 
     def _forward(self, key: str, message: ToAgent) -> None:
         if (run := self._awake.get(key)) is not None:
-            self._handle(key, lambda: run.receive(message))
+            self._handle(key, functools.partial(run.receive, message))
 
     def _do(self, step: Wake | PutToSleep) -> None:
         if isinstance(step, PutToSleep):

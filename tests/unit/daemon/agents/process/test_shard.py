@@ -158,6 +158,17 @@ async def test_a_sleeping_agent_wakes_for_what_it_has_planned(dies, autojump_clo
         assert (woken, cluster.state("cart", "anna").items) == (["anna"] * 2, ["tea"])
 
 
+async def test_an_agent_sleeps_in_time_although_its_shard_waited_for_a_later_plan(autojump_clock):
+    async with Cluster(Cart) as cluster:
+        anna = cluster.agent("cart", "anna")
+        await anna.call("AddLater", item="tea")
+        await cluster.advance(61.0)
+        await anna.call("Leave")
+        await cluster.advance(61.0)
+        assert await anna.call("Count") == 0
+        assert woken == ["anna"] * 3
+
+
 @pytest.mark.slow
 async def test_what_was_due_while_no_host_ran_it_is_done_at_once(autojump_clock):
     async with Cluster(Cart) as cluster:
