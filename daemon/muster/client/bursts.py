@@ -249,14 +249,15 @@ class _Window:
         self._in_flight = 0
         self._queue: list[tuple[int, _Ticket]] = []
         """A heap. Cancelled calls stay in it until it is their turn."""
-        self._progress = Progress()
+        self._progress: Progress | None = None
         self._is_probing = self._is_watching = False
         self.pinger: _Ticket | None = None
         """The queued call that pings the agent."""
         self._replies = self._pings = 0
         """The replies since the last check for a stall, and the pings since the last progress."""
         self._failures = 0
-        self._not_found = NotFound("")
+        self._not_found: NotFound
+        """The error of the last failure."""
 
     def try_enter(self, ticket: _Ticket) -> bool:
         """Count a call as in flight, or else put it into the queue."""
@@ -302,6 +303,7 @@ class _Window:
         self._in_flight -= 1
         self._limit = self._in_flight
         self.replied_at = self._backend.now()
+        self._progress = self._progress or Progress()
         if self._progress.is_new(progress):
             self.progress_at = self.replied_at
         self._probe_later()
@@ -347,7 +349,7 @@ class _Window:
         self._backend.call_soon(self._admit)  # the pinger is back in the queue by then
 
     def _admit(self) -> None:
-        while self._in_flight + 1 <= self._limit and self._wake_next() is not None:
+        while self._queue and self._in_flight + 1 <= self._limit and self._wake_next():
             self._in_flight += 1
 
     def _wake_next(self) -> _Ticket | None:

@@ -62,6 +62,8 @@ class Called:
         return self._converted(item, "has yielded an item of")
 
     def _converted(self, value: Any, what: str) -> Any:
+        if self._reply_type is Any:
+            return payloads.decoded(value)
         try:
             return values.convert(payloads.decoded(value, self._reply_type), self._reply_type)
         except msgspec.ValidationError as error:
