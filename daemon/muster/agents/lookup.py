@@ -32,7 +32,6 @@ from muster_protocol.programs.records import (
     Program,
     allocation_key,
 )
-from muster_protocol.store.commands import Done, Get, KeyValue
 from muster_protocol.types import NodeId
 
 if TYPE_CHECKING:
@@ -216,14 +215,13 @@ class AgentFinder:
     def _local_placement(self, name: str) -> tuple[Program, NodeOf] | None:
         """A program and its instances, as this node's replica of the store has them."""
         replica = self._store.current().applied
-        entry = _entry(replica, PROGRAMS + name)
-        if entry is None:
+        if replica is None or (entry := replica.entry(PROGRAMS + name)) is None:
             return None
         return self._program(entry.value), functools.partial(self._node_of, replica, name)
 
-    def _node_of(self, replica: Registry | None, name: str, slot: str) -> NodeId | None:
+    def _node_of(self, replica: Registry, name: str, slot: str) -> NodeId | None:
         """As `NodeOf`."""
-        entry = _entry(replica, allocation_key(name, slot))
+        entry = replica.entry(allocation_key(name, slot))
         allocation = self._allocation(entry.value) if entry is not None else None
         return NodeId(allocation.node) if allocation is not None and allocation.session else None
 
@@ -265,8 +263,3 @@ def _unloadable(overview: Overview) -> dict[tuple[str, int], str]:
         else:
             starting.add(key)
     return {key: reason for key, reason in reasons.items() if key not in starting}
-
-
-def _entry(replica: Registry | None, key: str) -> KeyValue | None:
-    result = replica.read(Get(key)) if replica is not None else None
-    return result.entry if isinstance(result, Done) else None

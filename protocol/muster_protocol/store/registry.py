@@ -230,6 +230,10 @@ class Registry:
             return _repeated(session.result)
         return commands.Rejected(self.revision, "an older request of this session", is_unknown=True)
 
+    def entry(self, key: str) -> commands.KeyValue | None:
+        """The present entry of a key; None if there is none."""
+        return self._entries.get(key)
+
     def read(self, operation: commands.Operation) -> commands.StoreResult:
         """Answer a Get or List from the present state. This changes nothing."""
         if isinstance(operation, commands.Get):
