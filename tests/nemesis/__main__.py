@@ -81,7 +81,7 @@ def main() -> int:
     parser.add_argument("--clients", type=int, default=10)
     parser.add_argument("--rate", type=float, default=200.0, help="operations a second together")
     parser.add_argument("--only", default="", metavar="WORD", help="in the names of the faults")
-    parser.add_argument("--failover", choices=("default", "fast"), help="also run programs")
+    parser.add_argument("--failover", choices=("default", "fast"), help="judge programs, not keys")
     parser.add_argument("--history", default="nemesis.jsonl", metavar="FILE")
     args = parser.parse_args()
     if missing := _missing():
@@ -107,9 +107,11 @@ def main() -> int:
         wrong += logs.bad
         if wrong:
             print(f"what the nodes logged: {made.keep_logs(Path(args.history))}")
-    lines = "".join(f"{line}\n" for line in load.history.to_lines())
-    Path(args.history).write_text(lines, encoding="utf-8")
-    wrong += load.bugs + _judged(load, args.history)
+    wrong += load.bugs
+    if not args.failover:  # the checker needs all changes of the store, also the scheduler's
+        lines = "".join(f"{line}\n" for line in load.history.to_lines())
+        Path(args.history).write_text(lines, encoding="utf-8")
+        wrong += _judged(load, args.history)
     _report(load, faults, logs)
     for line in wrong:
         print(f"WRONG: {line}")
