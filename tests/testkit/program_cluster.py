@@ -53,6 +53,7 @@ from muster_protocol.programs.records import record_bytes
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.overview import Overview, OverviewRequest
 from muster_protocol.store.commands import Command, StoreResult, is_read
+from muster_protocol.store.registry import Registry
 from muster_protocol.store.versions import NEWEST
 from muster_protocol.types import Address, NodeId
 from muster_protocol.worker.machine import WorkerMachine
@@ -291,6 +292,10 @@ class _Store:
             replica=SimpleNamespace(registry=daemon.cluster.registry),
             core=SimpleNamespace(guard=SimpleNamespace(complete_at=lambda now: now)),
         )
+
+    @property
+    def applied(self) -> Registry:
+        return self._daemon.cluster.registry
 
     def revision(self) -> int:
         return self._daemon.cluster.registry.revision

@@ -347,6 +347,7 @@ ROWS: Final = (
 
 BY_PATH: Final = {option.path: option for option in ROWS if option.path}
 
+_VERSIONED: Final = tuple(option for option in ROWS if option.since)
 _AFTER_STACKS: Final = tuple(option for option in ROWS if option.since > STACKS_SINCE)
 
 
@@ -364,10 +365,9 @@ def needed_versions(program: Program) -> dict[int, str]:
     needed: dict[int, str] = {}
     if task.blobs and not any(each.artifacts for each in (task, *task.members)):
         needed[BY_PATH["task.blobs"].since] = "code of more than 256 KiB"
-    for option in _in_use(program, ROWS):
+    for option in _in_use(program, _VERSIONED):
         name = f"--{option.key}" if option.help else f"`{option.key or option.field}`"
-        if option.since:
-            needed.setdefault(option.since, name)
+        needed.setdefault(option.since, name)
     if program.has_many_agents or program.is_paused:
         needed.setdefault(GROUPS_SINCE, "this program")
     if any(task.data or member.once for member in task.members):
@@ -393,11 +393,12 @@ def is_too_new(program: Program, worker_version: int) -> bool:
         return True
     if program.task.command == records.INGRESS_COMMAND and worker_version < ROUTES_SINCE:
         return True
-    return any(option.since > worker_version for option in _in_use(program, _AFTER_STACKS))
+    unknown = tuple(option for option in _AFTER_STACKS if option.since > worker_version)
+    return any(_in_use(program, unknown))
 
 
 def _in_use(program: Program, options: tuple[Option, ...]) -> Iterator[Option]:
+    parts = (program, *(Program(task=member) for member in program.task.members))
     for option in options:
-        members = (Program(task=member) for member in program.task.members)
-        if any(option.value_in(each) is not None for each in (program, *members)):
+        if any(option.value_in(each) is not None for each in parts):
             yield option

@@ -18,7 +18,11 @@ from muster.scheduler.handlers.leader import LeaderHandlers
 from muster.scheduler.handlers.removed_volumes import check_removed, check_removed_image
 from muster.scheduler.handlers.route_claims import claimed
 from muster.scheduler.handlers.versions import Versions
-from muster.store.handlers.stored_records import StoredRecords, until_cluster_version
+from muster.store.handlers.stored_records import (
+    StoredRecords,
+    consistency_of,
+    until_cluster_version,
+)
 from muster_protocol.control import programs as p
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.declarations import DeclarationItem, DeclarationsParams
@@ -50,6 +54,7 @@ from muster_protocol.programs.records import (
 from muster_protocol.programs.rules.storage import size_note
 from muster_protocol.scheduler.instances import may_move
 from muster_protocol.scheduler.stored import no_program
+from muster_protocol.store.commands import Done, Get
 
 if TYPE_CHECKING:
     from muster.control.requests import Caller
@@ -293,6 +298,13 @@ class DeclarationHandlers(LeaderHandlers):
 
     async def _prepare_store(self, records: StoredRecords) -> None:
         """Prepare the store for one more program. Errors: Refused if there are too many."""
+        replica = consistency_of(self._node).applied
+        if replica is not None:
+            # This node's replica may be behind, but each revision adds at most one program.
+            behind = max(0, records.revision - replica.revision)
+            has_capacity = replica.count(PROGRAMS.removesuffix("/")) + behind < PROGRAMS_MAX
+            if has_capacity and isinstance(replica.read(Get(CLUSTER)), Done):
+                return
         if len(await records.list_prefix(PROGRAMS)) >= PROGRAMS_MAX:
             raise Refused(
                 "full", f"a cluster has at most {PROGRAMS_MAX} programs: remove some first"

@@ -92,10 +92,13 @@ class Versions:
 
     async def _read_allocations(self) -> list[Allocation]:
         """The program's allocations, with their updates."""
+        prefix = allocation_key(self._name, "")
+        if self.program is None and not await self._records.list_prefix(prefix):
+            return []  # this saves each new program a read
         listed = await self._records.list_prefix(update_key(self._name, ""))
         updates = [DECODERS[UPDATES].decode(each.value) for each in listed]
         allocations = []
-        for item in await self._records.list_prefix(allocation_key(self._name, "")):
+        for item in await self._records.list_prefix(prefix):
             allocation = DECODERS[ALLOCATIONS].decode(item.value)
             for update in updates:
                 allocation = update.applied(allocation, item.revision)
@@ -150,7 +153,8 @@ class Versions:
         that of an agent which has run last."""
         good = self.rollout.good if self.rollout is not None else None
         found = [good] if good is not None and after.on_failure == "rollback" else []
-        if after.task.agent is not None and (entry := await self._records.read(UNDO + self._name)):
+        has_run = after.task.agent is not None and self.allocations
+        if has_run and (entry := await self._records.read(UNDO + self._name)):
             earlier: Program = DECODERS[PROGRAMS].decode(entry.value)
             if any(allocation.version <= earlier.version for allocation in self.allocations):
                 found.append(earlier)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 from types import SimpleNamespace
 from typing import Any
 
@@ -213,6 +214,19 @@ async def test_the_number_of_programs_is_limited(
     with pytest.raises(Refused, match="a cluster has at most 1 programs"):
         await put(daemon, "more")
     await put(daemon, replace=True, replicas=2)
+
+
+async def test_the_limit_of_programs_holds_on_a_node_whose_replica_is_behind(
+    daemon: ProgramsDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("muster.scheduler.handlers.declarations.PROGRAMS_MAX", 2)
+    await put(daemon)
+    monkeypatch.setattr(
+        type(daemon.node.store()), "applied", copy.deepcopy(daemon.cluster.registry)
+    )
+    await put(daemon, "second")
+    with pytest.raises(Refused, match="a cluster has at most 2 programs"):
+        await put(daemon, "third")
 
 
 async def test_listings_of_keys_leave_the_records_out(daemon: ProgramsDaemon) -> None:
