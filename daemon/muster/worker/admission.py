@@ -214,10 +214,11 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
         for limit, value in (("memory", task.memory_bytes_max), ("cpu", task.cpus_max)):
             if value and limit not in self.processes.limits:
                 return f"it cannot limit {limit}: that needs a worker under systemd, and cgroup v2"
-        memory_bytes = if_available(lambda: psutil.virtual_memory().total)
-        if memory_bytes is not None and task.memory_bytes_max > memory_bytes:
-            return f"it has {mib(memory_bytes)} of memory, and the limit is above that"
-        mounted = [mount.path for mount in mounts()]
+        if task.memory_bytes_max:
+            memory_bytes = if_available(lambda: psutil.virtual_memory().total)
+            if memory_bytes is not None and task.memory_bytes_max > memory_bytes:
+                return f"it has {mib(memory_bytes)} of memory, and the limit is above that"
+        mounted = [mount.path for mount in mounts()] if task.mounts else []
         missing = [path for path in task.mounts if path.rstrip("/") not in mounted]
         return f"{missing[0]} is not mounted" if missing else ""
 

@@ -427,6 +427,8 @@ class Worker:
     def _find_runner(self, check: CheckProgram) -> health.RunCommand | None:
         """`run_beside` for an instance that only needs a new health check; None if there is
         none."""
+        if not check.alike_since:
+            return None
         alike = (instance for instance in self._instances.values() if check.is_alike(instance.run))
         instance = next(alike, None)
         return partial(self._runner.run_beside, instance) if instance is not None else None
