@@ -28,7 +28,13 @@ from muster_protocol.health import remedies as recovery
 from muster_protocol.health import sign_rules
 from muster_protocol.health.problems import Problem
 from muster_protocol.health.sign_rules import ERROR, ProblemRule
-from muster_protocol.programs.exchange import ASK_TO_STOP_S, EXPIRY_TIMEOUT_S, HostLoad
+from muster_protocol.programs.exchange import (
+    ASK_TO_STOP_S,
+    EXPIRY_TIMEOUT_S,
+    HostLoad,
+    RenewalReply,
+)
+from muster_protocol.programs.orders import Orders, RecentOrders
 from muster_protocol.programs.records import Program, Task
 from muster_protocol.scheduler.overview import OverviewRequest
 from muster_protocol.scheduler.problems import WAITING_S
@@ -218,6 +224,34 @@ async def test_a_program_moves_when_its_host_dies(autojump_clock: object) -> Non
         await here.cluster.until(here.on, MOVED_S)
         events = [event.words for event in leader.running.event_store.events()]
         assert f"web moved from {holder.name} to {here.on()[0].name}" in events
+
+
+async def test_the_orders_for_many_programs_grow_only_with_their_number(
+    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each is checked by three hosts, started by one, and named once more without its task."""
+    programs = 120
+    replies = list[RenewalReply]()
+    restored = RecentOrders.restored
+
+    def recorded(self: RecentOrders, reply: RenewalReply) -> Orders | None:
+        replies.append(reply)
+        return restored(self, reply)
+
+    monkeypatch.setattr(RecentOrders, "restored", recorded)
+    async with site() as here:
+        cluster = here.cluster
+        await cluster.until(lambda: registry_of(cluster.nodes[0]).version == NEWEST)
+        for number in range(programs):
+            await here.ask(cluster.nodes[0], "programs.put", **{**WEB, "name": f"web{number}"})
+            await trio.sleep(0.02)
+        await cluster.until(lambda: len(list(here.workers.running())) == programs, 5.0)
+        sent = [each.changes.changed if each.changes else each.orders or () for each in replies]
+        assert sum(map(len, sent)) < 6 * programs
+        leader = cluster.leader()
+        assert leader is not None
+        await cluster.power_off(leader)
+        await cluster.until(lambda: len(list(here.workers.running())) == programs, MOVED_S + 2.0)
 
 
 @pytest.mark.parametrize("is_one_way", [False, True])

@@ -47,8 +47,9 @@ from muster_protocol.programs.exchange import (
     Poke,
     RunInstance,
     WorkerRenewal,
-    fitted,
 )
+from muster_protocol.programs.orders import fitted
+from muster_protocol.programs.pacing import DECISION_PAUSE_S, pause_s
 from muster_protocol.programs.records import FENCES, OWN_GRANTS_SINCE, PREFIX, Fence, record_bytes
 from muster_protocol.scheduler.changes import NOTHING, ClusterSignal, PlannedChange
 from muster_protocol.scheduler.director import Director
@@ -134,8 +135,12 @@ class ProgramLeader(Agent):
         self._term: _Term | None = None
         self._term_lock = trio.Lock()
         self._news = trio.Event()
+        self._urgent_news = trio.Event()
+        """Ends the pause after a decision."""
         self._reseal_at = -math.inf
         self._poke_at = -math.inf
+        self._pause_s = 0.0
+        """How long news wait after a decision (`programs.pacing`)."""
         self._send: dict[str, SendToWorker] = {}
         """How to reach the worker of each session."""
 
@@ -169,6 +174,7 @@ class ProgramLeader(Agent):
     def wake(self) -> None:
         """Decide now: this node has just become the leader, or its observer has news."""
         self._news.set()
+        self._urgent_news.set()
 
     def lacks_renewal(self, session: str) -> bool:
         """Whether this node leads, and has had no renewal of this session in its term. An idle
@@ -226,9 +232,15 @@ class ProgramLeader(Agent):
             return  # another node may lead by now
         stored = self._stored(term.leadership)
         reply = term.director.answer(renew, stored, now=self._clock.now())
-        if reply is not None:
+        if reply is None:
+            return
+        if reply.orders is not None:
             secrets_of = functools.partial(self._secrets, term.leadership)
-            send(fitted(reply, renew, secrets_of, functools.partial(self._token, term.leadership)))
+            token_of = functools.partial(self._token, term.leadership)
+            reply = fitted(reply, renew, secrets_of, token_of)
+            sent = worker_sessions.workers[renew.session].sent_orders
+            reply = sent.shortened(reply, renew, cluster_version=self._node.cluster_version())
+        send(reply)
 
     async def _is_confirmed(self, leadership: Leadership) -> bool:
         """Whether a majority confirms this leader, in a round that begins now."""
@@ -279,12 +291,18 @@ class ProgramLeader(Agent):
     async def _schedule_forever(self) -> None:
         while True:
             self._news = trio.Event()
+            self._urgent_news = trio.Event()
             if not self._node.verdict().may_act:
                 self._quorate_since = math.inf
             elif self._quorate_since == math.inf:
                 self._quorate_since = self._clock.wall()
-            if not await self._schedule():
-                with self._clock.move_on_at(self._decide_at()):
+            has_committed = await self._schedule()
+            decide_at = self._decide_at()
+            if self._pause_s:
+                with self._clock.move_on_after(self._pause_s):
+                    await self._urgent_news.wait()
+            if not has_committed:
+                with self._clock.move_on_at(decide_at):
                     await self._news.wait()
 
     def _decide_at(self) -> float:
@@ -301,6 +319,7 @@ class ProgramLeader(Agent):
         """As leader, commit the director's next decisions. Returns whether there were any, because
         further decisions may follow from them."""
         leadership = self._node.leadership()
+        self._pause_s = 0.0
         if leadership is None:
             return False
         await self._reseal(leadership)
@@ -317,8 +336,13 @@ class ProgramLeader(Agent):
         steps = term.director.decide(stored, names, now=now, wall=wall, quorate_since=since)
         if self._node.config.cluster.auto_rebalance:
             steps += term.director.rebalance(stored, names, now=now)
+        self._pause_s = pause_s(len(stored.programs), each_s=DECISION_PAUSE_S)
         self._publish(term.director.alerts)
         if await self._commit(term, steps):
+            if self._pause_s and self._stored(term.leadership).sessions is stored.sessions:
+                self._poke(term)  # the workers need not wait for the next decision
+            else:
+                self._pause_s = 0.0  # the instances of a closed session need other hosts now
             return True
         self._poke(term)
         for host in to_try(term.director.to_fence, stored.fences, wall):
@@ -433,7 +457,8 @@ class ProgramLeader(Agent):
 
     def _stored(self, leadership: Leadership) -> StoredPrograms:
         """The records in this node's replica of the store."""
-        stored = self._reader.read(leadership.read, self._node.cluster_identity.cluster)
+        cluster = self._node.cluster_identity.cluster
+        stored = self._reader.read(leadership.read, cluster, entries=leadership.entries)
         for key, reason in self._reader.damaged.items():
             if key not in self._damaged:
                 fields = {"key": key.removeprefix(PREFIX), "reason": reason}

@@ -61,6 +61,10 @@ class Leadership:
         """As `Registry.count`, of what this node has applied."""
         return self._voter.replica.registry.count(directory)
 
+    def entries(self, directory: str) -> list[commands.KeyValue]:
+        """As `Registry.entries`, of what this node has applied."""
+        return self._voter.replica.registry.entries(directory)
+
     async def confirm(self, *, deadline: float) -> None:
         """Wait until a majority has confirmed this leader, in a round that begins now.
 

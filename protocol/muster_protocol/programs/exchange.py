@@ -7,27 +7,20 @@ reply.
                                                    worker ◀── Poke ── "renew now, there is news"
 
 A worker with instances renews once a second, an idle one every 5 s. A renewal reports the state of
-all its instances, and a reply lists all that the worker has to do, so a lost message needs no
-retry.
+all its instances, and a reply stands for all that the worker has to do (`orders`), so a lost
+message needs no retry.
 
 Only the leader answers, after a majority has confirmed it in a round that began after the renewal
 arrived. Answers may overtake each other, also those of two leaders. So each names the revision of
 the store that it shows, and the worker takes none with a lower revision than the last one.
 Otherwise an old answer could start an instance again that has ended since, and that runs elsewhere.
-
-**Orders.** Make the leader's orders fit one message, and add the secrets that a new instance needs.
-
-A program may take 64 KiB with its secrets, so the orders of a busy host could exceed a frame. For
-an instance that the worker already has, the epoch is enough. New orders that do not fit are left
-out, and come with the next answer. Orders about instances that the worker has are never left out,
-since it would forget how they ended.
 """
 
 from __future__ import annotations
 
 import enum
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
@@ -36,7 +29,6 @@ from msgspec.structs import replace
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.base.wire.heartbeats import Heartbeat, HeartbeatAck
 from muster_protocol.effects import Effect
-from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.programs.failover import DaemonNotice, FailoverTime
 from muster_protocol.programs.images import ImageLookup, ImageReplies, is_unresolved
 from muster_protocol.programs.reasons import Cause, Reason, cause_of
@@ -373,6 +365,8 @@ class WorkerRenewal(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The newest one that the worker has, for its own daemon."""
     extension: Extension = Extension()
     failover: FailoverTime = FailoverTime()
+    orders_tag: bytes = b""
+    """The `RenewalReply.tag` of the orders that this worker has."""
 
 
 class DataOrder(msgspec.Struct, frozen=True, array_like=True):
@@ -470,11 +464,24 @@ class CheckProgram(msgspec.Struct, frozen=True, array_like=True, tag="check"):
 
 Order = RunInstance | StopInstance | CheckProgram
 
+CheckKey = tuple[str, int]
+OrderKey = int | CheckKey
+"""What an order is about: the epoch of an instance, or the name and version of a program."""
+
+
+class OrderChanges(msgspec.Struct, frozen=True, array_like=True):
+    """How a worker's orders differ from the earlier ones with the tag `base`."""
+
+    base: bytes
+    changed: tuple[Order, ...] = ()
+    """The new orders, and those that replace one with the same key."""
+    withdrawn: tuple[OrderKey, ...] = ()
+
 
 class RenewalReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The reply to renewal `number`. `orders`: all orders for this worker; None if it has them
-    already. `is_closed`: this session is over, and the worker must open another one. `revision`:
-    that of the leader's replica of the store."""
+    already, or gets `changes`. `is_closed`: this session is over, and the worker must open another
+    one. `revision`: that of the leader's replica of the store."""
 
     number: UInt
     session: HexId
@@ -483,11 +490,14 @@ class RenewalReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     is_closed: bool = False
     revision: UInt = 0
     lookups: tuple[ImageLookup, ...] = ()
-    """They come with `orders`."""
+    """They come with `orders` or `changes`."""
     address: str = ""
     """The worker's own daemon adds the address at which the other hosts reach this one."""
     extension: Extension = Extension()
     """As in the session's record."""
+    tag: bytes = b""
+    """A hash of all orders, as the worker has them after this reply (`orders`)."""
+    changes: OrderChanges | None = None
 
 
 class Poke(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -520,49 +530,6 @@ def digest_of(inputs: object) -> bytes:
     """A short value for `WorkerRenewal.orders_digest`. `inputs`: all that the orders follow
     from."""
     return hashlib.blake2b(encode(inputs), digest_size=8).digest()
-
-
-NEW_BYTES_MAX: Final = FRAME_BYTES_MAX // 2
-"""The size of all orders about instances and programs that are new to the worker. The other half is
-for the instances that it has: ten thousand of them."""
-
-
-def fitted(
-    reply: RenewalReply,
-    renew: WorkerRenewal,
-    secrets_of: Callable[[RunInstance], dict[str, bytes]],
-    token_of: Callable[[str], bytes] = lambda _name: b"",
-) -> RenewalReply:
-    """The reply to `renew` as it is sent. `secrets_of`: the contents of an instance's secret
-    files. `token_of`: the token of the program with this name."""
-    if reply.orders is None:
-        return reply
-    known = {state.epoch: state.version for state in renew.states}
-    orders: list[Order] = []
-    free_bytes = NEW_BYTES_MAX
-    for order in reply.orders:
-        if isinstance(order, StopInstance):
-            orders.append(order)
-        elif (
-            isinstance(order, RunInstance)
-            and order.epoch in known
-            and not order.updates(known[order.epoch])
-        ):
-            orders.append(replace(order, task=Task(), digests=None))
-        else:
-            complete = order
-            if isinstance(order, RunInstance) and order.task.secrets:
-                complete = replace(order, secrets=secrets_of(order))
-            if order.task.may if isinstance(order, RunInstance) else order.needs_token:
-                complete = replace(complete, token=token_of(order.name))
-            free_bytes -= len(encode(complete))
-            if free_bytes >= 0:
-                orders.append(complete)
-            elif isinstance(order, RunInstance) and order.epoch in known:
-                orders.append(replace(order, task=Task(), digests=None))
-    # Without a digest, the worker gets all orders again.
-    digest = reply.digest if free_bytes >= 0 else b""
-    return replace(reply, digest=digest, orders=tuple(orders))
 
 
 # --- events of `WorkerMachine` --------------------------------------------------------------------

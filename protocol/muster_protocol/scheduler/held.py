@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import functools
 
 from muster_protocol.programs.exchange import InstanceState, Phase
 from muster_protocol.programs.records import Allocation, Program, StoredRecord
@@ -12,32 +13,49 @@ from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 
 
 class HeldInstances:
-    """The instances that workers hold, by session and by node."""
+    """The instances that workers hold, by session and by node. A reply to a renewal needs only
+    `by_session`, so the rest is computed when a decision asks for it."""
 
     def __init__(self, stored: StoredPrograms) -> None:
         self.allocations = stored.allocations
         self.programs = stored.programs
-        records = {name: entry.record for name, entry in stored.programs.items()}
-        self.classes = {name: each.version for name, each in records.items() if each.keyed}
-        """The versions of the keyed classes, by name."""
         self.by_session: dict[str, list[tuple[InstanceKey, StoredRecord[Allocation]]]] = (
             collections.defaultdict(list)
         )
         for instance, entry in self.allocations.items():
             if entry.record.session:
                 self.by_session[entry.record.session].append((instance, entry))
-        self.by_node: collections.Counter[str] = collections.Counter()
+
+    @functools.cached_property
+    def classes(self) -> dict[str, int]:
+        """The versions of the keyed classes, by name."""
+        programs = self.programs.items()
+        return {name: each.record.version for name, each in programs if each.record.task.keyed}
+
+    @functools.cached_property
+    def by_node(self) -> collections.Counter[str]:
+        """The number of instances. All shards of a class count as one."""
+        counts: collections.Counter[str] = collections.Counter()
         for held in self.by_session.values():
-            counted = {(n, "" if n in self.classes else slot) for (n, slot), _ in held}
-            self.by_node[held[0][1].record.node] += len(counted)
+            shards = [name for (name, _), _ in held if name in self.classes]
+            counts[held[0][1].record.node] += len(held) - len(shards) + len(set(shards))
+        return counts
+
+    @functools.cached_property
+    def turns(self) -> dict[str, int]:
+        """The nodes in the order in which they got their newest instance: 1 waits longest."""
         newest = {
             held[0][1].record.node: max(entry.revision for _, entry in held)
             for held in self.by_session.values()
         }
-        self.turns = {node: n for n, node in enumerate(sorted(newest, key=newest.__getitem__), 1)}
-        """The nodes in the order in which they got their newest instance: 1 waits longest."""
-        allocations = ((name, entry.record) for (name, _), entry in self.allocations.items())
-        self.gpus = GpuUsage(allocations, records)
+        return {node: n for n, node in enumerate(sorted(newest, key=newest.__getitem__), 1)}
+
+    @functools.cached_property
+    def gpus(self) -> GpuUsage:
+        entries = self.allocations.items()
+        allocations = [(name, entry.record) for (name, _), entry in entries if entry.record.gpus]
+        known = (name for name, _ in allocations if name in self.programs)
+        return GpuUsage(allocations, {name: self.programs[name].record for name in known})
 
 
 def may_stay(state: InstanceState, stored: StoredPrograms) -> bool:

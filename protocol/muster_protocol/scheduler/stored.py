@@ -104,6 +104,8 @@ class _Listing(msgspec.Struct, frozen=True):
     items: list[KeyValue] = []
     entries: dict[Any, StoredRecord[Any]] = {}
     damaged: dict[str, str] = {}
+    keys: dict[str, Any] = {}
+    """The keys of `entries`, by those of the store."""
 
 
 class StoredReader:
@@ -115,15 +117,22 @@ class StoredReader:
         self.damaged: dict[str, str] = {}
         """Keys with a value that is no such record, each with the reason. They count as missing."""
 
-    def read(self, read: Callable[[Operation], StoreResult], cluster: str) -> StoredPrograms:
-        """All records at the present revision. `cluster`: the id of this cluster."""
+    def read(
+        self,
+        read: Callable[[Operation], StoreResult],
+        cluster: str,
+        *,
+        entries: Callable[[str], list[KeyValue]] | None = None,
+    ) -> StoredPrograms:
+        """All records at the present revision. `cluster`: the id of this cluster. `entries`: see
+        `Registry.entries`, which lists many keys in a fifth of the time."""
         revision, home = _text(read(Get(CLUSTER)))
         if self._stored is not None and revision == self._stored.revision:
             return self._stored
-        listings = {
-            prefix: _listed(prefix, list(items(read, prefix)), before)
-            for prefix, before in self._listings.items()
-        }
+        listings = {}
+        for prefix, before in self._listings.items():
+            listed = entries(prefix.removesuffix("/")) if entries else list(items(read, prefix))
+            listings[prefix] = _listed(prefix, listed, before)
         is_same = all(listings[each] is self._listings[each] for each in (ALLOCATIONS, UPDATES))
         allocations = self._stored.allocations if self._stored and is_same else _updated(listings)
         self._listings = listings
@@ -165,9 +174,8 @@ def _listed(prefix: str, current: list[KeyValue], before: _Listing) -> _Listing:
         return before
     entries = {}
     damaged = {}
-    for item in current:
-        rest = item.key.removeprefix(prefix)
-        key = _instance_key(rest) if prefix in (ALLOCATIONS, MOVES, UPDATES) else rest
+    keys = {item.key: before.keys.get(item.key) or _key(prefix, item.key) for item in current}
+    for item, key in zip(current, keys.values(), strict=True):
         entry = before.entries.get(key)
         if entry is None or entry.revision != item.revision:
             try:
@@ -176,7 +184,7 @@ def _listed(prefix: str, current: list[KeyValue], before: _Listing) -> _Listing:
                 damaged[item.key] = str(error)
                 continue
         entries[key] = entry
-    return _Listing(current, entries, damaged)
+    return _Listing(current, entries, damaged, keys)
 
 
 def no_program(name: str) -> Refused:
@@ -190,9 +198,10 @@ def _text(result: StoreResult) -> tuple[int, str]:
     return result.revision, entry.value.decode(errors="replace") if entry is not None else ""
 
 
-def _instance_key(key: str) -> tuple[str, str]:
-    name, _, slot = key.partition("/")
-    return name, slot
+def _key(prefix: str, stored_key: str) -> str | InstanceKey:
+    rest = stored_key.removeprefix(prefix)
+    name, _, slot = rest.partition("/")
+    return (name, slot) if prefix in (ALLOCATIONS, MOVES, UPDATES) else rest
 
 
 class PendingPrograms:

@@ -26,6 +26,7 @@ import msgspec
 from muster_protocol.programs.exchange import Fit, HostData, InstanceState, Phase, WorkerRenewal
 from muster_protocol.programs.failover import EXTENDED_TIMEOUT_S
 from muster_protocol.programs.images import HostImage, ImageLookup
+from muster_protocol.programs.orders import RecentOrders
 from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import StoredRecord, WorkerSession
 from muster_protocol.scheduler.observer import Observer
@@ -70,6 +71,7 @@ class ReportedWorker(msgspec.Struct):
     data: Mapping[str, HostData] = {}
     """The volumes of programs on its host, by program."""
     images: Mapping[ImageLookup, HostImage] = {}
+    sent_orders: RecentOrders = msgspec.field(default_factory=RecentOrders)
 
     def update(self, renew: WorkerRenewal) -> list[str]:
         """Take a newer renewal. Returns the programs of which an instance has another phase."""

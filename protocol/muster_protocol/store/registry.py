@@ -192,6 +192,12 @@ class Registry:
         after = bisect.bisect_left(self._keys, directory + "0")  # "0" comes next after "/"
         return after - first
 
+    def entries(self, directory: str) -> list[commands.KeyValue]:
+        """The entries that `count` counts, without the pages of a `List`."""
+        first = bisect.bisect_left(self._keys, directory + "/")
+        after = bisect.bisect_left(self._keys, directory + "0")
+        return [self._entries[key] for key in self._keys[first:after]]
+
     @property
     def sessions(self) -> int:
         """The number of remembered sessions."""

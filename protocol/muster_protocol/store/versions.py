@@ -30,7 +30,7 @@ Additions of each version:
      `Task.like_cron`; `Program.has_stack_options`; the history and the trial of versions;
      `Program.has_model_options`; the traces of planned actions and jobs
   6  the digests of images (`programs.images`); `Place.may`; `Task.data_engine`;
-     heartbeats and extended leases (`programs.failover`)
+     heartbeats and extended leases (`programs.failover`); `OrderChanges` (`programs.orders`)
 
 etcd and CockroachDB also use the minimum of all versions, but etcd cannot hold it back.
 """

@@ -22,7 +22,11 @@ an instance again.
 are busy already. Each of them has news for the leader, and each renewal describes all instances. So
 only `UNANSWERED_MAX` renewals a second leave without a reply, and the next one takes all news
 along. The worker starts or checks `BATCH_MAX` instances, and goes on after the next answer: by then
-its lease is longer, and daemon and leader have kept up.
+its lease is longer, and daemon and leader have kept up. Other news wait for a moment after a large
+renewal (`programs.pacing`).
+
+**An event visits only what it concerns.** Only a renewal and new orders take a time that grows with
+the number of instances.
 
 **Instances with a volume** end in two steps. After `Killed`, nothing of such an instance runs on,
 so the lease need not kill this worker. The instance ends when other hosts have its volume, and a
@@ -35,7 +39,7 @@ without the leader if they fail meanwhile. The next session continues them under
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -68,7 +72,6 @@ from muster_protocol.programs.exchange import (
     LookUpImages,
     Measured,
     NewCheck,
-    Order,
     Phase,
     Poke,
     RenewalReply,
@@ -84,24 +87,17 @@ from muster_protocol.programs.exchange import (
     WorkerRenewal,
 )
 from muster_protocol.programs.failover import DaemonNotice, FailoverTime
-from muster_protocol.programs.images import ImageLookup, ImageReplies, is_unresolved
-from muster_protocol.programs.reasons import LOADS, Code, Reason, code_of
+from muster_protocol.programs.images import ImageLookup, ImageReplies
+from muster_protocol.programs.orders import Orders, RecentOrders, differences
+from muster_protocol.programs.pacing import RENEWAL_PAUSE_S, pause_s
+from muster_protocol.programs.reasons import Code, Reason
 from muster_protocol.programs.records import Task
 from muster_protocol.programs.wording import say
 from muster_protocol.types import Severity
+from muster_protocol.worker.checks import CheckSchedule
 from muster_protocol.worker.lease import SessionLease
-from muster_protocol.worker.tracked import TrackedInstance
+from muster_protocol.worker.tracked import RunningInstances, TrackedInstance
 from muster_protocol.worker.wanted_agents import WantedAgents
-
-FIT_INTERVAL_S: Final = 10.0
-"""How often a host checks again whether it can run a program: its disk may be mounted by then."""
-
-FAST_FIT_INTERVAL_S: Final = 2.0
-"""A host checks these tasks more often: those with `where`, which run where its command succeeds,
-and systemd units that already run here, until somebody stops them."""
-
-PENDING_FIT_INTERVAL_S: Final = 0.05
-"""The delay before the next check of an agent that is loading. The check itself waits a second."""
 
 UNANSWERED_MAX: Final = 3
 """How many renewals of the last `RENEW_INTERVAL_S` may wait for a reply. Notice then wait, too."""
@@ -130,6 +126,7 @@ class WorkerMachine:
         self._may_escape = may_escape
         self.instances: dict[int, TrackedInstance] = {}
         """By epoch. An ended instance stays here until no order names it."""
+        self._live = RunningInstances()
         self._facts = facts
         self._fresh_id = fresh_id
         self._replaces = replaces
@@ -161,21 +158,25 @@ class WorkerMachine:
         self._sent: dict[int, float] = {}
         """When each renewal was sent that can still be answered, by number."""
         self._last_sent = now
+        self._paused_until: float | None = None
+        """Until when news wait, because the newest renewal was large."""
         self._batch = BATCH_MAX
         """How many more instances may start or be checked before the next answer."""
         self._orders_digest = b""
-        self._orders: tuple[Order, ...] = ()
-        self._fits: dict[tuple[str, int], Fit] = {}
-        self._fit_at: dict[tuple[str, int], float] = {}
-        """When to check again whether this host can run a program."""
-        self._asked: dict[tuple[str, int], tuple[float, bool]] = {}
-        """`CheckProgram.asked` and `only_build` of the present checks."""
+        self._orders_tag = b""
+        self._orders: Orders = {}
+        self._recent_orders = RecentOrders()
+        self._unstarted: dict[int, RunInstance] = {}
+        """The orders to run an epoch that has no instance yet."""
+        self._checks = CheckSchedule()
 
     # --- the machine ------------------------------------------------------------------------
 
     def handle(self, event: Any, *, now: float) -> tuple[Effect, ...]:
         """Take one event."""
         self._sent = {n: at for n, at in self._sent.items() if now < at + LEASE_S}
+        if self._paused_until is not None and now >= self._paused_until:
+            self._paused_until = None
         self._dispatch(event, now)
         self._check_lease(now)
         if self._heartbeat_at is not None and now >= self._heartbeat_at:
@@ -190,14 +191,15 @@ class WorkerMachine:
         return tuple(effects)
 
     def _next_deadline(self) -> float | None:
-        kills = (instance.kill_at for instance in self._running())
-        limits = (instance.limit_at for instance in self._running())
+        kills = (instance.kill_at for instance in self._live.timed.values())
+        limits = (instance.limit_at for instance in self._live.timed.values())
         alone = (
             instance.ended + ALONE_RESTART_DELAY_S for instance in self._failed_without_leader()
         )
-        fits = self._fit_at.values() if self._is_leased and self._batch else ()
+        check = self._checks.next_at() if self._is_leased and self._batch else None
+        news = self._paused_until if self._has_changes else None
         session = self._renew_at, self._heartbeat_at, self._lease_deadline
-        return earliest(*session, *kills, *limits, *alone, *fits)
+        return earliest(*session, news, check, *kills, *limits, *alone)
 
     def _dispatch(self, event: Any, now: float) -> None:
         if isinstance(event, RenewalReply):
@@ -230,13 +232,15 @@ class WorkerMachine:
             self._has_changes = True
         elif isinstance(event, WorkerReloaded):
             self._facts = replace(self._facts, labels=event.labels, gpus=event.gpus)
-            self._fit_at = dict.fromkeys(self._fit_at, now)
+            self._checks.repeat_all(now)
             self._has_changes = True
         elif isinstance(event, Poke):
             self._has_changes = True
         elif isinstance(event, StopRequested):
             self._is_stopping = True
             self._has_changes = True
+            for instance in self._running():
+                self._stop(instance, now)
         else:
             assert isinstance(event, DeadlineReached), event
 
@@ -255,7 +259,8 @@ class WorkerMachine:
         # The last renewal of a worker, or the first ones of a session, wait for no other.
         is_urgent = self.lease.renewed_at is None or (self._is_stopping and not self._running())
         unanswered = sum(now < at + RENEW_INTERVAL_S for at in self._sent.values())
-        return self._has_changes and (is_urgent or unanswered < UNANSWERED_MAX)
+        may_send = unanswered < UNANSWERED_MAX and self._paused_until is None
+        return self._has_changes and (is_urgent or may_send)
 
     @property
     def _lease_deadline(self) -> float | None:
@@ -294,7 +299,9 @@ class WorkerMachine:
         self._last_sent = now
         self._has_changes = False
         self._reported = self.lease.failover
-        named = {order.name for order in self._orders}
+        if pause := pause_s(len(self.instances) + len(self._checks), each_s=RENEWAL_PAUSE_S):
+            self._paused_until = now + pause
+        named = {order.name for order in self._orders.values()}
         renew = WorkerRenewal(
             number=self._number,
             session=self.session,
@@ -304,7 +311,7 @@ class WorkerMachine:
             states=tuple(
                 instance.state(self._measured, now) for instance in self.instances.values()
             ),
-            fits=tuple(self._fits.values()),
+            fits=self._checks.fits(),
             orders_digest=self._orders_digest,
             replaces=self._replaces,
             is_leaving=self._is_stopping,
@@ -314,6 +321,7 @@ class WorkerMachine:
             notice=self.lease.notice,
             extension=self.lease.extension,
             failover=self._reported,
+            orders_tag=self._orders_tag,
         )
         self._effects.append(SendRenewal(renew))
         if self._is_stopping and not self._running():
@@ -336,11 +344,13 @@ class WorkerMachine:
         self.lease.renewed(sent_at, reply.extension, now=now)
         self._has_changes |= self.lease.failover != self._reported
         self._batch = BATCH_MAX
-        if reply.orders is not None:
+        if (orders := self._recent_orders.restored(reply)) is not None:
             self._orders_digest = reply.digest
-            self._orders = reply.orders
-            self._apply_orders(now)
+            self._orders_tag = reply.tag
+            self._apply_orders(orders, now)
             self._look_up(reply.lookups)
+        elif reply.changes is not None:
+            self._has_changes = True  # the next renewal names orders that this worker has
         self._set_watchdog()
 
     def _check_lease(self, now: float) -> None:
@@ -392,48 +402,36 @@ class WorkerMachine:
 
     # --- orders -----------------------------------------------------------------------------
 
-    def _apply_orders(self, now: float) -> None:
-        """Follow the leader's new orders."""
+    def _apply_orders(self, orders: Orders, now: float) -> None:
+        """Follow the leader's new orders, as far as they differ from the last ones."""
+        changed, withdrawn = differences(self._orders, orders)
+        self._orders = orders
         # If no order names an ended instance, the leader knows of its end. So forget the instance.
-        named = {order.epoch for order in self._orders if not isinstance(order, CheckProgram)}
         self.instances = {
             epoch: instance
             for epoch, instance in self.instances.items()
-            if epoch in named or not instance.has_ended
+            if epoch in orders or not instance.has_ended
         }
-        wanted = {order.epoch for order in self._orders if isinstance(order, RunInstance)}
-        adoptable = {
-            (instance.run.name, instance.run.slot, instance.run.version): epoch
-            for epoch, instance in self.instances.items()
-            if instance.may_overlap
-            and not (instance.has_ended or instance.was_asked_to_stop or epoch in wanted)
+        self._unstarted = {
+            order.epoch: order
+            for order in orders.values()
+            if isinstance(order, RunInstance) and order.epoch not in self.instances
         }
-        for order in self._orders:
+        for run in list(self._unstarted.values()):
+            self._adopt(run)
+        for order in changed:
             if isinstance(order, RunInstance):
-                self._adopt(order, adoptable)
                 self._update_volume_order(order)
                 self._update_members(order)
             elif isinstance(order, StopInstance):
                 self._stop_epoch(order, now)
-        self._agents.follow(self._orders)
-        # A new `muster explain` is checked at once. The others keep their time.
-        checks = [order for order in self._orders if isinstance(order, CheckProgram)]
-        self._send_volumes(tuple(replace(check, asked=0.0) for check in checks if check.send))
-        before = self._asked
-        self._asked = {(each.name, each.version): (each.asked, each.only_build) for each in checks}
-        self._fits = {key: fit for key, fit in self._fits.items() if key in self._asked}
-        self._fit_at = {
-            key: self._fit_at[key] if before.get(key) == asked else now
-            for key, asked in self._asked.items()
-        }
-        for check in checks:
-            self._repeat_if_resolved(check, now)
-
-    def _repeat_if_resolved(self, check: CheckProgram, now: float) -> None:
-        """Check a program again at once if it has got its digests since the last answer."""
-        fit = self._fits.get((check.name, check.version))
-        if fit is not None and fit.is_unresolved and not is_unresolved(check.task):
-            self._fit_at[check.name, check.version] = now
+            else:
+                self._checks.follow(order, now)
+        for key in withdrawn:
+            if isinstance(key, tuple):
+                self._checks.withdraw(key)
+        self._agents.follow(orders.values())
+        self._send_volumes(self._checks.sends())
 
     def _look_up(self, lookups: tuple[ImageLookup, ...]) -> None:
         if lookups != self._lookups:
@@ -447,20 +445,23 @@ class WorkerMachine:
 
     def _keep_agents(self, now: float) -> None:
         versions = self._agents.versions(now)
-        if versions != self._agent_versions:
-            self._agent_versions = versions
+        if versions is not self._agent_versions and versions != self._agent_versions:
             self._effects.append(KeepAgents(versions))
+        self._agent_versions = versions
 
-    def _adopt(self, order: RunInstance, adoptable: dict[tuple[str, str, int], int]) -> None:
+    def _adopt(self, order: RunInstance) -> None:
         """Let an instance from an earlier session go on under this epoch, if its program is the
-        same. The orders may also stop its former epoch, which then has no instance here.
-        `adoptable`: the epochs of such instances, by name, slot and version."""
-        epoch = adoptable.pop((order.name, order.slot, order.version), None)
-        if epoch is not None:
-            instance = self.instances.pop(epoch)
-            instance.run = order
-            self.instances[order.epoch] = instance
-            self._has_changes = True
+        same. The orders may also stop its former epoch, which then has no instance here."""
+        for instance in self._live.of_program(order.name):
+            run = instance.run
+            is_wanted = isinstance(self._orders.get(run.epoch), RunInstance)
+            is_free = instance.may_overlap and not (instance.was_asked_to_stop or is_wanted)
+            if is_free and (run.slot, run.version) == (order.slot, order.version):
+                del self.instances[run.epoch], self._unstarted[order.epoch]
+                self.instances[order.epoch] = instance
+                self._live.update(instance, order)
+                self._has_changes = True
+                return
 
     def _update_volume_order(self, order: RunInstance) -> None:
         """Other hosts than before may get the volume of an instance, or somebody wants a
@@ -475,7 +476,7 @@ class WorkerMachine:
         if instance is None or instance.phase not in (Phase.STARTING, Phase.RUNNING):
             return
         if order.updates(instance.run.version):
-            instance.run = replace(order, data=instance.run.data)
+            self._live.update(instance, replace(order, data=instance.run.data))
             self._effects.append(ReplaceMembers(instance.key, instance.run))
 
     def _stop_epoch(self, order: StopInstance, now: float) -> None:
@@ -491,9 +492,7 @@ class WorkerMachine:
 
     def _start_and_kill(self, now: float) -> None:
         """Start, stop, kill and check whatever is due."""
-        for instance in self._running():
-            if self._is_stopping:
-                self._stop(instance, now)
+        for instance in self._live.timed.values():
             if instance.limit_at is not None and now >= instance.limit_at:
                 self._fail(instance, now, say(Code.TIME_LIMIT, limit_s=instance.run.task.limit_s))
             # It was asked to stop, and has not ended in time.
@@ -508,37 +507,35 @@ class WorkerMachine:
 
     def _start_batch(self, now: float) -> None:
         """Start or check what the leader has ordered, until this batch is full."""
-        running = {(instance.run.name, instance.run.slot) for instance in self._running()}
         # Later, an instance would have to stop at once.
-        may_start = now < self.lease.stop_at
-        for order in self._orders:
-            if isinstance(order, RunInstance):
-                # Each epoch runs once, and only after the earlier epochs of the same instance.
-                name_and_slot = order.name, order.slot
-                if order.epoch in self.instances or name_and_slot in running or not may_start:
-                    continue
-                if not self.lease.admits(order.task, now=now):
-                    continue
-                running.add(name_and_slot)
-                self._launch(order, now)
-            elif isinstance(order, CheckProgram) and now >= self._fit_at[order.name, order.version]:
-                self._fit_at[order.name, order.version] = now + _fit_interval_s(order)
-                self._effects.append(TryFit(order))
-            else:
-                continue
+        runs = self._unstarted.values() if now < self.lease.stop_at else ()
+        started = []
+        for run in runs:
+            # Each epoch runs once, and only after the earlier epochs of the same instance.
+            is_taken = any(each.run.slot == run.slot for each in self._live.of_program(run.name))
+            if not is_taken and self.lease.admits(run.task, now=now):
+                self._launch(run, now)
+                started.append(run.epoch)
+                if len(started) == self._batch:
+                    break
+        for epoch in started:
+            del self._unstarted[epoch]
+        self._batch -= len(started)
+        while self._batch and (check := self._checks.begin_next(now)) is not None:
+            self._effects.append(TryFit(check))
             self._batch -= 1
-            if not self._batch:
-                self._has_changes = True  # the reply to the next renewal allows another batch
-                return
+        if not self._batch:  # the reply to the next renewal allows another batch
+            self._has_changes = True
+            self._paused_until = None
 
     # --- instances --------------------------------------------------------------------------
 
-    def _running(self) -> list[TrackedInstance]:
-        return [instance for instance in self.instances.values() if not instance.has_ended]
+    def _running(self) -> Collection[TrackedInstance]:
+        return self._live.all.values()
 
-    def _lease_bound(self) -> list[TrackedInstance]:
+    def _lease_bound(self) -> Collection[TrackedInstance]:
         """The running instances that must end with the lease."""
-        return [instance for instance in self._running() if not instance.may_overlap]
+        return self._live.lease_bound.values()
 
     @property
     def _is_leased(self) -> bool:
@@ -560,13 +557,12 @@ class WorkerMachine:
 
     def _launch(self, run: RunInstance, now: float) -> None:
         self.instances[run.epoch] = TrackedInstance(run, run.epoch, now)
+        self._live.add(self.instances[run.epoch])
         self.lease.started(run.epoch, run.task)
         self._has_changes = True
         self._set_watchdog()
-        if run.task.units:  # from now on, the unit runs here for the cluster
-            for key, fit in self._fits.items():
-                if fit.name == run.name:
-                    self._fits[key] = replace(fit, runs_unit=False)
+        if run.task.units:
+            self._checks.claim_unit(run.name)
         self._effects.append(Launch(run))
 
     def _stop(
@@ -585,6 +581,7 @@ class WorkerMachine:
         if not instance.was_asked_to_stop and instance.phase is not Phase.STOPPING:
             self._effects.append(AskToStop(instance.key))
             instance.kill_at = by
+            self._live.timed[instance.key] = instance
             instance.phase = Phase.STOPPING
             self._has_changes = True
         elif instance.kill_at is not None:  # it is stopping already, but may have less time now
@@ -598,10 +595,11 @@ class WorkerMachine:
         instance.was_asked_to_stop = False
 
     def _exited(self, event: Exited, now: float) -> None:
-        instance = next((each for each in self._running() if each.key == event.epoch), None)
+        instance = self._live.all.get(event.epoch)
         if instance is None:
             return
         self.lease.ended(instance.key)
+        self._live.remove(instance)
         instance.phase = Phase.ENDED
         instance.ended = now
         instance.code = event.code
@@ -613,22 +611,20 @@ class WorkerMachine:
         self._open_next(now)
 
     def _was_killed(self, event: Killed, now: float) -> None:
-        for instance in self._running():
-            if instance.key == event.epoch:
-                instance.killed = now
-                instance.kill_at = None
-                instance.phase = Phase.STOPPING
-                self._has_changes = True
+        if (instance := self._live.all.get(event.epoch)) is not None:
+            instance.killed = now
+            instance.kill_at = None
+            instance.phase = Phase.STOPPING
+            self._has_changes = True
         self._set_watchdog()
 
     def _described(self, event: Described, now: float) -> None:
-        for instance in self._running():
-            if instance.key == event.epoch:
-                instance.describe(event, now)
-                self._has_changes = True
+        if (instance := self._live.all.get(event.epoch)) is not None:
+            instance.describe(event, now)
+            self._has_changes = True
 
     def _health_checked(self, event: HealthChecked, now: float) -> None:
-        instance = next((each for each in self._running() if each.key == event.epoch), None)
+        instance = self._live.all.get(event.epoch)
         if instance is None or instance.phase is Phase.STOPPING:
             return
         instance.problem = event.why  # the leader learns of this with the next renewal
@@ -643,36 +639,17 @@ class WorkerMachine:
             self._has_changes = True
 
     def _fit_checked(self, fit: Fit, now: float) -> None:
-        key = fit.name, fit.version
-        if key not in self._asked:
-            return
-        if (fit.asked, fit.only_build) != self._asked[key]:
-            self._fit_at[key] = now  # this answer is older than the request
-            return
-        if fit.runs_unit:  # somebody should stop the unit: see that soon
-            self._fit_at[key] = now + FAST_FIT_INTERVAL_S
-        if code_of(fit.reason) is Code.CONVERTING:
-            self._fit_at[key] = now + FAST_FIT_INTERVAL_S
-        if code_of(fit.reason) in (*LOADS, Code.LOAD_BLOCKED):
-            self._fit_at[key] = now + PENDING_FIT_INTERVAL_S
-        if self._fits.get(key) != fit:
-            self._fits[key] = fit
-            self._has_changes = True
-        for order in self._orders:
-            if isinstance(order, CheckProgram) and (order.name, order.version) == key:
-                self._update_health_check(order, why_not=fit.why_not)
-                self._repeat_if_resolved(order, now)
+        before = self._checks.newest((fit.name, fit.version))
+        if (order := self._checks.answered(fit, now)) is not None:
+            self._has_changes |= fit != before
+            self._update_health_check(order, why_not=fit.why_not)
 
     def _update_health_check(self, order: CheckProgram, *, why_not: str) -> None:
         """Give running instances the new health check of their program, which has just
         succeeded."""
-        for instance in self._running():
+        for instance in self._live.of_program(order.name):
             if order.is_alike(instance.run) and not why_not:
                 task = replace(instance.run.task, health=order.task.health)
                 instance.run = replace(instance.run, version=order.version, task=task)
                 self._has_changes = True
                 self._effects.append(NewCheck(instance.key, order.version, task.health))
-
-
-def _fit_interval_s(check: CheckProgram) -> float:
-    return FAST_FIT_INTERVAL_S if check.task.where else FIT_INTERVAL_S

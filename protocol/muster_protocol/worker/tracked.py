@@ -1,6 +1,9 @@
-"""What `WorkerMachine` knows about one instance."""
+"""What `WorkerMachine` knows about its instances."""
 
 from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -14,6 +17,8 @@ from muster_protocol.programs.exchange import (
     Usage,
 )
 from muster_protocol.programs.reasons import Reason, cause_of
+
+_UNMEASURED: Final = Usage()
 
 
 class TrackedInstance(msgspec.Struct):
@@ -68,9 +73,9 @@ class TrackedInstance(msgspec.Struct):
         """The report to the leader."""
         run = self.run
         until = self.ended if self.has_ended else now
-        usage = measured.usage.get(self.key, Usage())
+        usage = measured.usage.get(self.key, _UNMEASURED)
         members = tuple(
-            replace(each, **asdict(measured.of_members.get((self.key, each.name), Usage())))
+            replace(each, **asdict(measured.of_members.get((self.key, each.name), _UNMEASURED)))
             for each in self.described.members
         )
         checks = (each.health for each in (run.task, *run.task.members))
@@ -97,3 +102,41 @@ class TrackedInstance(msgspec.Struct):
             start_s=self.start_s,
             down_s=0.0 if self.killed is None else max(0.0, until - self.killed),
         )
+
+
+class RunningInstances:
+    """The instances that have not ended, by `key`. The indexes let an event find those that it
+    concerns, without a visit to the hundreds of others."""
+
+    def __init__(self) -> None:
+        self.all: dict[int, TrackedInstance] = {}
+        self.lease_bound: dict[int, TrackedInstance] = {}
+        """Those that must end with the lease."""
+        self.timed: dict[int, TrackedInstance] = {}
+        """Those that may have a `kill_at` or a `limit_at`."""
+        self._by_name: dict[str, dict[int, TrackedInstance]] = {}
+
+    def add(self, instance: TrackedInstance) -> None:
+        self.all[instance.key] = instance
+        self._by_name.setdefault(instance.run.name, {})[instance.key] = instance
+        self.update(instance, instance.run)
+
+    def update(self, instance: TrackedInstance, run: RunInstance) -> None:
+        """Let an instance go on under another order, whose task may differ."""
+        instance.run = run
+        if instance.may_overlap:
+            self.lease_bound.pop(instance.key, None)
+        else:
+            self.lease_bound[instance.key] = instance
+        if instance.limit_at is not None:
+            self.timed[instance.key] = instance
+
+    def remove(self, instance: TrackedInstance) -> None:
+        siblings = self._by_name[instance.run.name]
+        for index in (self.all, self.lease_bound, self.timed, siblings):
+            index.pop(instance.key, None)
+        if not siblings:
+            del self._by_name[instance.run.name]
+
+    def of_program(self, name: str) -> Collection[TrackedInstance]:
+        return self._by_name.get(name, {}).values()

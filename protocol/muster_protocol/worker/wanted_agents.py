@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable
 from typing import Final
 
 from muster_protocol.programs.exchange import CheckProgram, Order, StopInstance
@@ -22,16 +22,15 @@ class WantedAgents:
         self._ordered: dict[str, int] = {}
         self._orphaned: dict[str, int] = {}
         self._orphaned_until = 0.0
+        self._with_orphaned: dict[str, int] = {}
 
     def versions(self, now: float) -> dict[str, int]:
-        """The wanted version of each, by program."""
-        if self._orphaned and now < self._orphaned_until:
-            return self._orphaned | self._ordered
-        return self._ordered
+        """The wanted version of each, by program. This is the same object until it may differ."""
+        return self._with_orphaned if now < self._orphaned_until else self._ordered
 
-    def follow(self, orders: Sequence[Order]) -> None:
+    def follow(self, orders: Iterable[Order]) -> None:
         """Take the leader's new orders. An instance that has started needs no trial process, and
-        its order has no task any more (`exchange.fitted`)."""
+        its order has no task any more (`orders.fitted`)."""
         self._ordered = {}
         for order in orders:
             if isinstance(order, CheckProgram) and order.only_build:
@@ -41,10 +40,12 @@ class WantedAgents:
                 continue
             if isinstance(order, CheckProgram) or order.name not in self._ordered:
                 self._ordered[order.name] = order.version
+        self._with_orphaned = self._orphaned | self._ordered
 
     def orphan(self, now: float) -> None:
         """The session has ended, so no orders come for a while."""
         if self._ordered:
-            self._orphaned = self.versions(now)
+            self._with_orphaned = self.versions(now)
+            self._orphaned = dict(self._with_orphaned)
             self._ordered = {}
             self._orphaned_until = now + ORPHANED_S

@@ -359,6 +359,8 @@ class ProgramCluster(WorkerHosts):
         reply = leader.director.answer(renew, leader.stored, now=now)
         if reply is not None and not reply.is_closed:
             self._check_open(leader, renew.session)
+            sent = leader.director.worker_sessions.workers[renew.session].sent_orders
+            reply = sent.shortened(reply, renew, cluster_version=self.registry.version)
         if reply is not None and self.reaches(leader.host, host):
             self.later(host, self._deliver, host, machine, reply)
 

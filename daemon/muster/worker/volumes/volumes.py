@@ -54,7 +54,7 @@ from muster_protocol.programs.records import LIVE, DataRules, Task
 from muster_protocol.programs.rules.paths import container_mounts
 from muster_protocol.programs.wording import say
 from muster_protocol.types import NodeId
-from muster_protocol.worker.machine import FIT_INTERVAL_S
+from muster_protocol.worker.checks import FIT_INTERVAL_S
 from muster_protocol.worker.messages import DATA_STREAMS, DataStream
 
 CONNECT_TIMEOUT_S: Final = 15.0

@@ -39,7 +39,7 @@ from muster_protocol.scheduler.director import NEW_LEADER_DELAY_S
 from muster_protocol.scheduler.overview import OverviewRequest
 from muster_protocol.scheduler.secret_files import seal
 from muster_protocol.scheduler.stored import items
-from muster_protocol.store.commands import Command, Operation, Put, StoreResult
+from muster_protocol.store.commands import Command, KeyValue, Operation, Put, StoreResult
 from muster_protocol.store.registry import Registry
 from muster_protocol.types import NodeId, Scope
 from testkit.fake_node import FakeNode
@@ -66,6 +66,9 @@ class Term:
 
     def read(self, operation: Operation) -> StoreResult:
         return self.registry.read(operation)
+
+    def entries(self, directory: str) -> list[KeyValue]:
+        return self.registry.entries(directory)
 
     async def confirm(self, *, deadline: float) -> None:
         self.asked.set()

@@ -15,17 +15,18 @@ from muster.volumes.messages import Begin
 from muster.worker.instances import STOPPED_EARLY, OrderedInstance
 from muster.worker.volumes import snapshots
 from muster.worker.volumes.volumes import Volumes
+from muster_protocol.effects import DeadlineReached
 from muster_protocol.programs.exchange import (
     HealthChecked,
     HostFacts,
     HostLoad,
     Measured,
     Phase,
+    RenewalReply,
     RunInstance,
 )
 from muster_protocol.programs.records import Task
 from muster_protocol.worker.machine import WorkerMachine
-from muster_protocol.worker.tracked import TrackedInstance
 
 RUN = RunInstance("app", "0", 7, 1, Task(command=("serve",), data="/srv/app"))
 
@@ -69,7 +70,9 @@ async def test_a_stop_ends_the_copy_whose_progress_the_instance_shows(tmp_path, 
 
 def test_the_copy_does_not_count_towards_the_age_of_an_instance():
     machine = WorkerMachine(facts=HostFacts(boot="b"), fresh_id=lambda: "1" * 32, now=0.0)
-    instance = machine.instances[RUN.epoch] = TrackedInstance(RUN, RUN.epoch, began=-3600.0)
+    machine.handle(DeadlineReached(), now=0.0)
+    machine.handle(RenewalReply(1, machine.session, orders=(RUN,)), now=0.0)
+    instance = machine.instances[RUN.epoch]
     machine.handle(HealthChecked(RUN.epoch, "", is_preparing=True), now=1.0)
     state = instance.state(Measured(HostLoad()), 3.0)
     assert (state.phase, state.age_s) == (Phase.STARTING, 2.0)

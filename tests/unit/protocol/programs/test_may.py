@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from muster_protocol.errors import UsageError
 from muster_protocol.programs import declare, exchange
 from muster_protocol.programs.options import needed_versions
+from muster_protocol.programs.orders import fitted
 from muster_protocol.programs.records import Program, Task
 
 COMMAND = Task(command=("serve",))
@@ -62,5 +63,5 @@ def test_a_token_goes_only_to_hosts_that_run_commands_of_its_program() -> None:
     )
     renew = exchange.WorkerRenewal(1, "0" * 32, False, exchange.HostFacts(""), exchange.HostLoad())
     answer = exchange.RenewalReply(1, renew.session, b"", orders)
-    sent = exchange.fitted(answer, renew, lambda _: {}, str.encode).orders
+    sent = fitted(answer, renew, lambda _: {}, str.encode).orders
     assert [order.token for order in sent] == [b"web", b"", b"", b"address"]

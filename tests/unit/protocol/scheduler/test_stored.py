@@ -46,7 +46,10 @@ class Store:
             self.listed += isinstance(operation, List)
             return self.registry.read(operation)
 
-        return self.reader.read(read, HERE)
+        stored = self.reader.read(read, HERE)
+        unpaged = StoredReader().read(self.registry.read, HERE, entries=self.registry.entries)
+        assert unpaged == stored
+        return stored
 
 
 @pytest.fixture

@@ -1,6 +1,9 @@
-"""Orders fit one message, however much a host has to do."""
+"""Orders fit one message, however much a host has to do, and only their changes travel."""
 
 from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
 
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.limits import FRAME_BYTES_MAX
@@ -9,13 +12,14 @@ from muster_protocol.programs.exchange import (
     HostFacts,
     HostLoad,
     InstanceState,
+    OrderChanges,
     Phase,
     RenewalReply,
     RunInstance,
     StopInstance,
     WorkerRenewal,
-    fitted,
 )
+from muster_protocol.programs.orders import CHANGES_SINCE, RECENT_MAX, RecentOrders, fitted
 from muster_protocol.programs.records import Task
 
 SESSION = "5" * 32
@@ -69,3 +73,39 @@ def test_what_does_not_fit_comes_with_later_answers() -> None:
         assert len(named) > len(running)
         running = named
     assert named == list(range(1, 101))
+
+
+def shortened(
+    leader: RecentOrders,
+    *epochs: int,
+    tag: bytes = b"",
+    worker: int = CHANGES_SINCE,
+    cluster: int = CHANGES_SINCE,
+) -> RenewalReply:
+    renew = replace(renewal(), orders_tag=tag, version=worker)
+    return leader.shortened(answer(*map(run, epochs)), renew, cluster_version=cluster)
+
+
+def test_a_reply_has_only_the_orders_that_differ() -> None:
+    leader = RecentOrders()
+    first = shortened(leader, *range(1, 100))
+    second = shortened(leader, *range(2, 101), tag=first.tag)
+    assert second.orders is None, "a daemon that drops the changes must not pass them on as all"
+    assert second.changes == OrderChanges(first.tag, (run(100),), (1,))
+
+
+@pytest.mark.parametrize("older", ["worker", "cluster"])
+def test_changes_wait_for_the_cluster_version_and_the_worker(older: str) -> None:
+    leader = RecentOrders()
+    tag = shortened(leader, 1, 2, 3).tag
+    reply = shortened(leader, 1, 2, 3, 4, tag=tag, **{older: CHANGES_SINCE - 1})
+    assert reply == answer(*map(run, (1, 2, 3, 4)))
+
+
+def test_a_leader_sends_all_orders_if_it_does_not_know_those_of_the_worker() -> None:
+    leader = RecentOrders()
+    tag = shortened(leader, 1, 2, 3).tag
+    assert shortened(RecentOrders(), 1, 2, 3, 4, tag=tag).orders is not None
+    for epoch in range(4, 4 + RECENT_MAX):
+        assert shortened(leader, 1, 2, 3, epoch, tag=tag).orders is None
+    assert shortened(leader, 1, 2, 3, 4, tag=tag).orders is not None
