@@ -80,7 +80,7 @@ class Versions:
         entry = await records.read(PROGRAMS + self._name)
         self._revision = entry.revision if entry is not None else NEW
         self.program = DECODERS[PROGRAMS].decode(entry.value) if entry is not None else None
-        listed = await records.list_prefix(history_key(self._name))
+        listed = await records.list_again(history_key(self._name))
         declarations = (DECLARATIONS.decode(each.value) for each in listed)
         self._stored = {each.program.number: each for each in declarations}
         self.allocations = await self._read_allocations()
@@ -93,7 +93,7 @@ class Versions:
     async def _read_allocations(self) -> list[Allocation]:
         """The program's allocations, with their updates."""
         prefix = allocation_key(self._name, "")
-        if self.program is None and not await self._records.list_prefix(prefix):
+        if self.program is None and not await self._records.list_again(prefix):
             return []  # this saves each new program a read
         listed = await self._records.list_prefix(update_key(self._name, ""))
         updates = [DECODERS[UPDATES].decode(each.value) for each in listed]

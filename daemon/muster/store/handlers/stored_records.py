@@ -18,6 +18,7 @@ from muster_protocol.errors import (
 from muster_protocol.store import commands
 from muster_protocol.store.history import Compacted, Page, WatchKeys
 from muster_protocol.store.leases import LOCKS, LockQueues
+from muster_protocol.store.listing import items
 from muster_protocol.store.versions import upgrade_blockers
 
 if TYPE_CHECKING:
@@ -74,6 +75,15 @@ class StoredRecords:
             entries += page.entries
             if not page.more:
                 return entries
+
+    async def list_again(self, prefix: str) -> list[commands.KeyValue]:
+        """`list_prefix` after another read. If this node's replica is as new as that reply, it has
+        all writes that were acknowledged before the request, and the leader is not asked."""
+        replica = consistency_of(self._node).applied
+        if replica is None or not 0 < self.revision <= replica.revision:
+            return await self.list_prefix(prefix)
+        self.revision = replica.revision
+        return list(items(replica.read, prefix))
 
     async def write(self, key: str, value: bytes | None, *, expected: int | None = None) -> bool:
         """Write a key; None deletes it. False if its revision is not the expected one."""
