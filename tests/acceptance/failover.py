@@ -109,7 +109,7 @@ def lose_packets(hosts: Site, arguments: argparse.Namespace) -> str:
 
 
 def keep_busy(hosts: Site, arguments: argparse.Namespace) -> str:
-    with busy_loops(os.cpu_count() or 1):
+    with busy_loops(arguments.loops):
         return watch(hosts, arguments.busy)
 
 
@@ -216,6 +216,7 @@ def main() -> int:
     parser.add_argument("--times", type=int, default=10, help="of each fault")
     parser.add_argument("--loss", type=float, default=300.0, metavar="SECONDS")
     parser.add_argument("--busy", type=float, default=1800.0, metavar="SECONDS")
+    parser.add_argument("--loops", type=int, default=os.cpu_count(), help="0: other work is busy")
     arguments = parser.parse_args()
     require("failover")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so clean-up runs
