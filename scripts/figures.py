@@ -192,6 +192,22 @@ def programs(records: Records) -> str:
     return table("condition | runs | median | worst", rows)
 
 
+def crowd(records: Records) -> str:
+    samples = records["crowd"].samples
+    agents = records["crowd"].options["agents"]
+    rows = [
+        [f"CPU time to start {count} agents{release}", *spread(got["cpu_s"])]
+        for case, count in (("start a tenth", agents // 10), ("start", agents))
+        for side, got in sorted(samples[case].items(), reverse=True)
+        for release in ["" if side == "muster" else ", release 0.4.0"]
+    ]
+    quiet = samples["killed, quiet"]["muster"]
+    what = f"{median(quiet['moved']):.0f} agents run again, from the end of their host's lease"
+    return table(
+        "many agents | runs | median | worst", [*rows, [what, *spread(quiet["after_lease_s"])]]
+    )
+
+
 def takeovers(records: Records) -> dict[tuple[str, str], list[float]]:
     """The times after a power cut of the leader or a follower, by side and figure."""
     series: dict[tuple[str, str], list[float]] = {}
@@ -398,6 +414,7 @@ BLOCKS: Final[Mapping[str, Callable[[Records], str]]] = {
         for each in (
             outages,
             programs,
+            crowd,
             takeover,
             leases,
             leader,

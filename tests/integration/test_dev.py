@@ -255,6 +255,21 @@ def test_the_demo_shows_a_service_and_an_agent_on_other_hosts(network: str) -> N
         assert re.search(rf"^{name} +running +n[23] ", after, flags=re.MULTILINE), after
 
 
+def test_fast_failover_is_set_in_the_files_of_the_nodes(tmp_path: Path, network: str) -> None:
+    def run(*argv: str) -> str:
+        program = (sys.executable, "-m", "muster.control.cli.main")
+        socket = ("--socket", str(tmp_path / "n1/muster.sock"))
+        return subprocess.check_output([*program, *socket, *argv], text=True)
+
+    for setting, shown in (("fast", "after 2.5 s (fast)"), ("default", "after 10 s (default)")):
+        run("dev", "--dir", str(tmp_path), "--network", network, "--failover", setting, "-d")
+        try:
+            wait_for(lambda shown=shown: shown in run("status"), 60.0, f"not {shown}")
+        finally:
+            run("dev", "stop")
+        assert (tmp_path / "n1/muster.toml").read_text().count("\nfailover = ") == 1
+
+
 def test_addresses_in_use_are_refused_with_the_options_that_help(
     tmp_path: Path, network: str
 ) -> None:

@@ -17,7 +17,7 @@ from muster.worker.host import host_command as module
 from muster.worker.host.host_command import Accounts, Commands
 from muster.worker.instances import CannotStart
 from muster_protocol.programs.exchange import RunInstance
-from muster_protocol.programs.records import Task
+from muster_protocol.programs.records import Container, Task
 
 ME = pwd.getpwuid(os.geteuid())
 OWN = {"PATH": "/bin", "MUSTER_SOCKET": "/n1.sock", "NOTIFY_SOCKET": "/run/systemd/notify"}
@@ -162,3 +162,18 @@ def test_a_program_with_grants_does_not_start_without_its_token(commands: Comman
         commands.of_instance(run(may=("use:cart",))),
     ):
         pass
+
+
+@pytest.mark.parametrize(
+    ("allowed", "task", "is_root"),
+    [
+        (["root"], Task(command=("x",)), True),
+        (["nobody", "root"], Task(command=("x",)), False),
+        (["nobody", "root"], Task(members=(Task(command=("x",), user="root"),)), True),
+        (["root"], Task(command=("x",), container=Container(image="x")), False),
+        (["root"], Task(address="192.0.2.1/24"), False),
+        ([], Task(command=("x",)), False),
+    ],
+)
+def test_only_a_command_as_root_can_leave_its_control_group(allowed, task, is_root) -> None:
+    assert Accounts(allowed).is_root(task) is is_root
