@@ -217,7 +217,8 @@ def test_muster_doctor_checks_all_releases_from_each(
 
     def is_well(found: Diagnosis) -> None:
         assert found.code == 0, found.report
-        assert {check for check, _ in found.ill("WARN", "SKIP")} == {"release"}
+        assert {check for check, _ in found.ill("WARN")} == {"release"}
+        assert {check for check, _ in found.ill("SKIP")} <= {"fast-failover"}
 
     for node in cluster.nodes:
         doctor_until(node, is_well)

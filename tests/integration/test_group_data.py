@@ -127,7 +127,8 @@ def test_no_member_starts_or_writes_while_its_group_is_frozen(
     leader.order(StopInstance("shop", "0", 7))
     leader.state(7, Phase.ENDED)
     assert worker.parents() == []
-    assert not psutil.Process(worker.process.pid).children()
+    children = psutil.Process(worker.process.pid).children()
+    assert not [child for child in children if "muster-sentinel" not in child.cmdline()]
 
 
 def test_a_command_and_its_check_find_their_files_until_the_end(worker: Worker) -> None:

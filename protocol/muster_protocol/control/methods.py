@@ -413,7 +413,8 @@ class DiagnosisResult(Result, frozen=True, kw_only=True):
     unasked: int = 0
     label: str = ""
     cluster: str = ""
-    is_failover_fast: bool = False
+    is_failover_fast: bool | None = None
+    """None from a release that does not know the setting, and sends no `pings`."""
 
 
 class JoinResult(Result, frozen=True, kw_only=True):

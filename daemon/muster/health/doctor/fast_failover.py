@@ -49,6 +49,8 @@ def evaluate(here: DiagnosisResult) -> Finding:
     """One finding for all other voters. It is a warning only if this host wants fast failover."""
     if not here.back:
         return skip(CHECK, "not checked: this node's daemon is not running")
+    if here.is_failover_fast is None:
+        return skip(CHECK, "not checked: this node's daemon is an older release")
     samples = {peer.name: peer.pings for peer in here.peers if peer.pings is not None}
     lossy = [
         f"{each.lost} of {each.sent} packets to {name}"

@@ -54,7 +54,12 @@ def well(daemon: FakeDaemon, config: Path, *peers: PeerSeen) -> None:
     )
     daemon.answers("upgrade", upgrade)
     diagnosis = DiagnosisResult(
-        node=NODE, back="10.0.0.1:7411", key_ids=[], settings={}, peers=list(peers)
+        node=NODE,
+        back="10.0.0.1:7411",
+        key_ids=[],
+        settings={},
+        peers=list(peers),
+        is_failover_fast=False,
     )
     daemon.answers("doctor", diagnosis)
 

@@ -39,6 +39,7 @@ def diagnosis(*lost: int, is_fast: bool) -> DiagnosisResult:
         ((0, 0), False, "OK", "good enough"),
         ((0, 20), True, "WARN", "20 of 50 packets to n1"),
         ((0, 20), False, "SKIP", "is off, and would not work well"),
+        ((), None, "SKIP", "older release"),
         ((0,), True, "WARN", "needs 2 other voters"),
     ],
 )
