@@ -23,6 +23,9 @@ from muster_protocol.errors import MusterError
 from testkit.rolling import elections, restart_one_by_one
 from testkit.takeover import ADDRESS, TIMEOUT_S, TIMEOUTS_S, Site, has_address, site
 
+NO_STREAMS_S: Final = 2.0
+"""Longer than an election timeout. After a few seconds more, the ordinary lease would lapse."""
+
 STALL_S: Final = 1.0
 LOSS_PERCENT: Final = 5
 RESTART_LOOPS: Final = 20
@@ -64,12 +67,14 @@ def hold_elections(hosts: Site, arguments: argparse.Namespace) -> str:
     before = elections(hosts.cluster)
     for _ in range(arguments.times):
         hosts.settle()
-        leader = hosts.cluster.wait_for_leader()
-        others = [node for node in hosts.nodes if node is not leader]
-        hosts.network.drop_streams(hosts.number(leader))
-        wait_for(lambda others=others: hosts.cluster.leader(others), TIMEOUT_S, "no new leader")
-        hosts.network.hear(hosts.number(leader))
-    return f"{elections(hosts.cluster) - before} elections"
+        leader = hosts.number(hosts.cluster.wait_for_leader())
+        hosts.network.drop_streams(leader)
+        time.sleep(NO_STREAMS_S)
+        hosts.network.hear(leader)
+    hosts.settle()
+    if not (held := elections(hosts.cluster) - before):
+        raise MusterError("there was no election")
+    return f"{held} elections"
 
 
 def restart_all(hosts: Site, _arguments: argparse.Namespace) -> str:
