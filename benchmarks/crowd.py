@@ -18,6 +18,7 @@ import argparse
 import collections
 import contextlib
 import os
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -36,7 +37,6 @@ from support.counter_agent import counter
 from support.turns import compiled_release, three_nodes
 from testkit.recording import Record, add_record_option, recording
 from testkit.releases import RELEASES
-from testkit.settled import SETTLE_S
 
 EARLIER: Final = RELEASES[3][:8]
 PARTS: Final = ("start", "quiet", "busy")
@@ -69,15 +69,18 @@ def main() -> int:
         if arguments.release:
             with new_cluster(arguments.network, release) as cluster:
                 others_s[EARLIER] = start(cluster, agents, record, side=EARLIER)
-        with new_cluster(arguments.network) as cluster:
-            cpu_s = start(cluster, agents, record)
-            for other, other_s in others_s.items():
-                print(f"ratio: CPU time of the start, muster/{other}: {cpu_s / other_s:.2f}")
-            for part in ("quiet", "busy"):
-                for _ in range(arguments.runs if part in arguments.parts else 0):
-                    fail_over(
-                        cluster, agents, record, is_leader=arguments.leader, is_busy=part == "busy"
-                    )
+        failovers = [part for part in arguments.parts if part != "start"] * arguments.runs
+        times_s = []
+        for part in failovers or ["start"]:
+            # After a failover, the hosts have other numbers of agents, and one may have none.
+            with new_cluster(arguments.network) as cluster:
+                times_s.append(start(cluster, agents, record))
+                if part != "start":
+                    is_busy = part == "busy"
+                    fail_over(cluster, agents, record, is_leader=arguments.leader, is_busy=is_busy)
+        cpu_s = statistics.median(times_s)
+        for other, other_s in others_s.items():
+            print(f"ratio: CPU time of the start, muster/{other}: {cpu_s / other_s:.2f}")
     return 1 if record.failures else 0
 
 
@@ -165,10 +168,6 @@ def fail_over(
         f"workers that ended: {', '.join(ended) or 'none'}; other agents that stopped: {stopped}",
         flush=True,
     )
-    for node in cluster.nodes:
-        node.start_host()
-    cluster.wait_for_leader()
-    time.sleep(SETTLE_S)
 
 
 def wait_until_all_run(nodes: list[LocalNode], agents: int) -> None:
