@@ -106,7 +106,7 @@ sim: $(STAMP) ## random simulations: SEEDS=100 START=7 WITHIN=60 ONLY=raft
 sim-mutants: $(STAMP) ## check that the simulations find each planted defect
 	@$(BIN)/python scripts/sim_mutants.py
 
-nemesis: $(STAMP) ## real daemons, random faults (root): FOR=10m SEED=7 ONLY=clock FAILOVER=fast
+nemesis: $(STAMP) ## random faults (root): FOR=10m SEED=7 ONLY=clock FAILOVER=fast
 	@$(WITH_TESTKIT) -m nemesis $(call option,--for,FOR) $(call option,--seed,SEED) \
 		$(if $(ONLY),--only "$(ONLY)") $(call option,--failover,FAILOVER)
 

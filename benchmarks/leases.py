@@ -1,4 +1,4 @@
-"""CPU time of an idle host with the default and the fast failover, compared with release 0.4.0.
+"""Idle CPU time with default and fast failover, beside release 0.4.0.
 
 Run by `make bench NAME=leases`. Each side has three hosts with a daemon, a worker and a program
 that sleeps. All sides idle in the same seconds. A host's figure includes its daemon and its worker.

@@ -1,4 +1,4 @@
-"""Time from a power cut until an address, a command and an agent are back, beside keepalived.
+"""Time from a power cut until programs are back, beside keepalived.
 
 Run by `make bench NAME=takeover`, as root. A power cut unplugs a host, and then kills all of its
 processes, so no connection is closed. Every other cut hits the leader. keepalived has three hosts

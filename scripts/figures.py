@@ -174,10 +174,8 @@ def outages(records: Records) -> str:
     kinds = {
         "programs run again after a host fails": restarts(records),
         'the same with `failover = "fast"`': [
-            Times(
-                "three hosts, the leader or a follower dies",
-                takeovers(records)["fast", "command_s"],
-            )
+            Times(f"{what}, three hosts, any one dies", takeovers(records)["fast", sample])
+            for what, sample in (("a command", "command_s"), ("an agent", "agent_s"))
         ],
         "PostgreSQL on a volume serves again": postgres,
         "writes resume after the leader's process is killed": [Times("three hosts", pauses)],

@@ -48,6 +48,7 @@ def call(value: Any) -> None:
     answers = []
     calling = SimpleNamespace(begin=lambda call, answer, *, deadline: None)
     calling.steps = contextlib.nullcontext()
+    calling.has_version = lambda version: True
     node = FakeNode(clock=SimpleNamespace(now=lambda: 0.0), caller=lambda: calling)
     params = AgentCallParams(name="it", action="put", session="5" * 32, params={"data": value})
     AgentHandlers(node, Any).programs_call(

@@ -712,7 +712,9 @@ async def forget(daemon: ProgramsDaemon, *ids: str) -> Any:
         return CallOutcome(f"I forget {PARAMS.decode(asked.params)['ids']} until {deadline:g}")
 
     answers: list[Any] = []
-    daemon.node.caller = lambda: SimpleNamespace(call=call, steps=contextlib.nullcontext())
+    daemon.node.caller = lambda: SimpleNamespace(
+        call=call, steps=contextlib.nullcontext(), has_version=lambda version: True
+    )
     audit: Any = SimpleNamespace(command=lambda *_: None)
     params = AgentCallParams(name="shop", action=FORGET, params={"ids": ids}, within_s=30.0)
     ask: Any = SimpleNamespace(params=params, caller=ME, answer=answers.append)
