@@ -298,11 +298,12 @@ class VolumeMetadata:
 
     def aside(self) -> tuple[SetAside, ...]:
         """All former directories that nobody has deleted."""
-        return tuple(
-            SetAside(str(name / each.name), each.stat().st_mtime)
-            for name, path in zip(self.names, self.paths, strict=True)
-            for each in sorted(path.glob("aside-*"))
-        )
+        found = []
+        for name, path in zip(self.names, self.paths, strict=True):
+            for each in sorted(path.glob("aside-*")):
+                with contextlib.suppress(FileNotFoundError):  # an operator has just deleted it
+                    found.append(SetAside(str(name / each.name), each.stat().st_mtime))
+        return tuple(found)
 
 
 def _newest(statuses: Iterable[os.stat_result]) -> float:

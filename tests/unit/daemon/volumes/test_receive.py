@@ -185,6 +185,24 @@ def test_data_that_a_new_start_lacks_are_set_aside_as_a_whole(connect, wiki):
     assert not sender.report[-1].aside
 
 
+def test_a_former_directory_may_be_deleted_while_it_is_listed(connect, wiki, monkeypatch):
+    wiki.mkdir()
+    (wiki / "a").touch()
+    sender = connect()
+    sender.offer(3)
+    (aside,) = sender.report[0].aside
+    sender.close()
+    glob = Path.glob
+
+    def list_and_delete(path, pattern):
+        listed = list(glob(path, pattern))
+        shutil.rmtree(aside.path)
+        return listed
+
+    monkeypatch.setattr(Path, "glob", list_and_delete)
+    assert VolumeMetadata(wiki).aside() == ()
+
+
 def test_a_directory_that_somebody_else_made_is_set_aside(connect, wiki):
     wiki.mkdir()
     (wiki / "a").touch()
