@@ -74,7 +74,7 @@ def main() -> int:
             time.sleep(SETTLE_S)
             for _ in range(arguments.rounds):
                 before = {side: used_s(cluster) for side, cluster in sides.items()}
-                time.sleep(arguments.seconds)
+                time.sleep(arguments.seconds)  # the measured interval
                 for side, cluster in sides.items():
                     percent = (used_s(cluster) - before[side]) / arguments.seconds * 100
                     record.add("idle", side, cpu=percent)

@@ -102,7 +102,7 @@ def when(condition: Callable[[], object]) -> float:
     while not condition():
         if time.monotonic() > deadline:
             raise LocalError(f"nothing has taken over within {TIMEOUT_S:g} s")
-        time.sleep(0.005)
+        time.sleep(0.005)  # the resolution of the measured times
     return time.monotonic()
 
 

@@ -49,7 +49,7 @@ def watch(hosts: Site, for_s: float) -> str:
     samples = []
     until = time.monotonic() + for_s
     while time.monotonic() < until:
-        time.sleep(1.0)
+        time.sleep(1.0)  # the pause between two checks
         samples += hosts.timeouts_s()
     in_force = samples.count(TIMEOUTS_S[hosts.setting]) / len(samples)
     return f"{for_s:g} s; the short lease was in force in {in_force:.1%} of the samples"
@@ -97,10 +97,10 @@ def stall(hosts: Site, arguments: argparse.Namespace) -> str:
         pids = [both[:1], both[1:], both][(number + number // 3) % 3]
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
-        time.sleep(STALL_S)
+        time.sleep(STALL_S)  # the stall itself
         for pid in pids:
             os.kill(pid, signal.SIGCONT)
-        time.sleep(STALL_S)
+        time.sleep(STALL_S)  # a needless stop would show in this time
     return f"{arguments.times} of {STALL_S:g} s"
 
 
@@ -160,7 +160,7 @@ def lapse(hosts: Site, *, hangs: bool) -> tuple[float, float]:
             seen["new"] = min(seen["new"], time.monotonic())
         if has_address(hosts.network, number):
             seen["old"] = time.monotonic()
-        time.sleep(0.005)
+        time.sleep(0.005)  # the resolution of the measured margins
     wait_for(lambda: len(ledger.runs()) > starts, TIMEOUT_S, "web runs nowhere")
     hosts.network.heal(number)
     holder.restart_ended_worker()

@@ -62,7 +62,7 @@ REPLIES_MAX: Final = 16
 
 
 class Link(Protocol):
-    """What the relay needs of `WorkerLink`."""
+    """The part of `WorkerLink` that the relay uses."""
 
     clock: Clock
     rng: random.Random

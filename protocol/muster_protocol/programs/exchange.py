@@ -466,7 +466,7 @@ Order = RunInstance | StopInstance | CheckProgram
 
 CheckKey = tuple[str, int]
 OrderKey = int | CheckKey
-"""What an order is about: the epoch of an instance, or the name and version of a program."""
+"""Identifies an order by the epoch of an instance, or by the name and version of a program."""
 
 
 class OrderChanges(msgspec.Struct, frozen=True, array_like=True):

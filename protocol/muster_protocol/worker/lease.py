@@ -49,7 +49,7 @@ class SessionLease:
         self._may_escape = may_escape
         self.notice = notice
         self.extension = Extension()
-        """What the renewals ask for."""
+        """The worker asks for this extension in each renewal."""
         self.short = ShortLease(session)
         self.renewed_at: float | None = None
         """When the newest answered renewal was sent. None before the first reply."""

@@ -55,7 +55,7 @@ STUCK: Final = 0.3
 
 @dataclass(eq=False)
 class Daemon:
-    """What a host's daemon adds. `observer`: None while it does not run."""
+    """The simulated daemon of a host. `observer` is None while the daemon does not run."""
 
     observer: Observer | None
     is_voter: bool = True

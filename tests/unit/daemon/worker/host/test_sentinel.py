@@ -18,7 +18,7 @@ if sys.argv[2] == "stays open" and not os.fork():
     os.read(0, 1)  # like a thread that waits for a dead disk, it keeps the pipe open
     os._exit(0)
 print(shell.pid, flush=True)
-time.sleep(60)
+time.sleep(60)  # until the test kills this process
 """
 
 
