@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from muster.client.typed.leases import Lock
     from muster.client.typed.queue import AsyncJob
     from muster.runtime._artifacts import artifact
+    from muster.runtime._inference import Batch
     from muster.runtime.actions import Action, ActionContext, Backoff, action
     from muster.runtime.agent import Agent
     from muster.runtime.directives import Invoke, Schedule
@@ -121,6 +122,7 @@ _PLACES = {
     "Action": "muster.runtime.actions",
     "ActionContext": "muster.runtime.actions",
     "Backoff": "muster.runtime.actions",
+    "Batch": "muster.runtime._inference",
     "action": "muster.runtime.actions",
     "artifact": "muster.runtime._artifacts",
     "Agent": "muster.runtime.agent",
@@ -154,6 +156,7 @@ __all__ = [
     "AsyncClient",
     "AsyncJob",
     "Backoff",
+    "Batch",
     "ChangesForgotten",
     "Client",
     "Condition",

@@ -276,13 +276,16 @@ class AsyncClient(AsyncCluster):
         state = self._loop_state()
         agent = fields["name"]
 
-        async def send(action: str, within_s: float, *, may_defer: bool) -> CallResult:
+        async def send(
+            action: str, within_s: float, *, may_defer: bool, waited_s: float
+        ) -> CallResult:
             lane, session, request = self._lanes.take(agent)
             try:
                 overridden = fields | {
                     "action": action,
                     "within_s": within_s,
                     "may_defer": may_defer,
+                    "waited_s": waited_s,
                 }
                 params = AgentCallParams(**{"session": session, "request": request, **overridden})
                 timeout_s = within_s + MARGIN_S

@@ -129,7 +129,7 @@ class BaseClient:
         """Call an agent, and again while it defers the call. The timeout restarts whenever the
         agent makes progress, as in `bursts`."""
         progress = calls.Progress()
-        progress_at = time.monotonic()
+        first_sent_at = sent_at = progress_at = time.monotonic()
         wait_s = calls.RETRY_MIN_S
         while True:
             lane, session, request = self._lanes.take(params.name)
@@ -138,7 +138,11 @@ class BaseClient:
                 request = params.request
             try:
                 numbered = msgspec.structs.replace(
-                    params, session=session, request=request, may_defer=lane > 0
+                    params,
+                    session=session,
+                    request=request,
+                    may_defer=lane > 0,
+                    waited_s=sent_at - first_sent_at,
                 )
                 result: CallResult = self._request("programs.call", numbered, timeout_s)
             finally:
@@ -150,9 +154,10 @@ class BaseClient:
             limit_s = min(params.within_s, timeout_s)
             if (left_s := progress_at + limit_s - time.monotonic()) <= 0:
                 raise calls.not_begun(params.name, limit_s)
-            jittered_s = wait_s * os.urandom(1)[0] / 255
-            self._pause(min(left_s, jittered_s))
-            wait_s = ExponentialBackoff(calls.RETRY_MIN_S, calls.DEFERRED_S).after(wait_s)
+            if time.monotonic() < sent_at + calls.RETRY_MIN_S:  # it has not waited in the agent
+                self._pause(min(left_s, wait_s * os.urandom(1)[0] / 255))
+                wait_s = ExponentialBackoff(calls.RETRY_MIN_S, calls.DEFERRED_S).after(wait_s)
+            sent_at = time.monotonic()
 
     def _request(self, method: str, params: Params, timeout_s: float) -> Any:
         try:

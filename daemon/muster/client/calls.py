@@ -86,8 +86,8 @@ CROWDED_S: Final = 0.01
 dozens in each turn of its event loop."""
 
 DEFERRED_S: Final = 0.5
-"""The longest backoff of a thread whose call an agent has deferred. It has jitter, so that the
-threads do not retry together."""
+"""The longest backoff of a thread whose call an agent has deferred without letting it wait. It has
+jitter, so that the threads do not retry together."""
 
 FAILOVER_RETRIES: Final = 6
 """A client with several addresses retries so often if its host has no quorum. The backoffs add up
@@ -114,6 +114,7 @@ ADDED: Final = {
     "takes_chunks": 4,
     "is_json": 5,
     "takes_blobs": 6,
+    "waited_s": 6,
 }
 """Parameters that a daemon can do without, each with the first minor version that knows it. An
 older daemon would refuse them."""

@@ -2,7 +2,8 @@
 
 An agent has `async_actions_max` slots, and each attempt of an action takes one. When an attempt
 times out, its caller gets the error at once. But a thread of it may still use a model that is not
-thread-safe, so neither the next action nor a retry gets that slot yet.
+thread-safe, so neither the next action nor a retry gets that slot yet. Each inference action has
+slots of its own, in a *slot group* with its name.
 
 One table serves a whole process, because a thread also outlives an agent that sleeps or moves.
 """
@@ -34,62 +35,66 @@ class _Attempt(msgspec.Struct, eq=False):
     """The jobs that keep its slot after its end."""
 
 
+_Owner = tuple[str, str]
+"""The name of an agent, and one of its slot groups."""
+
+
 class SlotTable:
-    """The attempts that have a slot, by the name of their agent."""
+    """The attempts that have a slot."""
 
     def __init__(self) -> None:
-        self._running: dict[str, dict[_Attempt, None]] = {}
-        self._ended: dict[str, list[_Attempt]] = {}
+        self._running: dict[_Owner, dict[_Attempt, None]] = {}
+        self._ended: dict[_Owner, list[_Attempt]] = {}
 
-    def begin(self, agent: str, attempt: _Attempt) -> None:
-        self._running.setdefault(agent, {})[attempt] = None
+    def begin(self, owner: _Owner, attempt: _Attempt) -> None:
+        self._running.setdefault(owner, {})[attempt] = None
 
-    def end(self, agent: str, attempt: _Attempt) -> None:
-        del self._running[agent][attempt]
-        if not self._running[agent]:
-            del self._running[agent]
+    def end(self, owner: _Owner, attempt: _Attempt) -> None:
+        del self._running[owner][attempt]
+        if not self._running[owner]:
+            del self._running[owner]
         if attempt.left_running:
-            self._ended.setdefault(agent, []).append(attempt)
+            self._ended.setdefault(owner, []).append(attempt)
 
-    def kept(self, agent: str) -> int:
-        """How many slots of this agent belong to attempts of which only threads are left."""
-        if agent not in self._ended:
+    def kept(self, agent: str, group: str) -> int:
+        """How many slots of this group belong to attempts of which only threads are left."""
+        if (ended := self._ended.pop((agent, group), None)) is None:
             return 0
-        ended = self._ended.pop(agent)
         kept = [each for each in ended if not all(job.done() for job in each.left_running)]
         if kept:
-            self._ended[agent] = kept
+            self._ended[agent, group] = kept
         return len(kept)
 
     def agents_with_kept(self) -> list[str]:
-        return [agent for agent in list(self._ended) if self.kept(agent)]
+        return [agent for agent, group in list(self._ended) if self.kept(agent, group)]
 
-    def taken(self, agent: str) -> int:
-        return len(self._running.get(agent, ())) + self.kept(agent)
+    def taken(self, agent: str, group: str) -> int:
+        return len(self._running.get((agent, group), ())) + self.kept(agent, group)
 
     def stuck(self, now: float) -> dict[str, str]:
         """For each agent with a thread that is long overdue, the name of that thread's action."""
-        ended = [(agent, self._ended[agent]) for agent in self.agents_with_kept()]
+        ended = [(owner, self._ended[owner]) for owner in list(self._ended) if self.kept(*owner)]
         return {
             agent: attempt.action
-            for agent, attempts in (*self._running.items(), *ended)
+            for (agent, _), attempts in (*self._running.items(), *ended)
             for attempt in attempts
             if now >= attempt.ends_at + STUCK_AFTER_S and attempt.threads.running()
         }
 
 
 class Slots(msgspec.Struct, frozen=True):
-    """The slots of one agent."""
+    """One slot group of one agent."""
 
     table: SlotTable
     agent: str
     count: int
     clock: Clock
+    group: str = ""
 
     async def wait(self, timeout_s: float) -> bool:
         """Wait for a free slot. Returns False if there is none within this time."""
         deadline = self.clock.now() + timeout_s
-        while self.table.taken(self.agent) >= self.count:
+        while self.table.taken(self.agent, self.group) >= self.count:
             if self.clock.now() >= deadline:
                 return False
             await self.clock.sleep(SLOT_POLL_INTERVAL_S)
@@ -98,7 +103,7 @@ class Slots(msgspec.Struct, frozen=True):
     async def run(self, action: str, timeout_s: float, begin: Callable[[], Awaitable[Any]]) -> Any:
         """Run one attempt in the slot that `wait` has just found."""
         attempt = _Attempt(action, self.clock.now() + timeout_s, Threads())
-        self.table.begin(self.agent, attempt)
+        self.table.begin((self.agent, self.group), attempt)
         token = THREADS.set(attempt.threads)
         try:
             result = await begin()
@@ -111,4 +116,4 @@ class Slots(msgspec.Struct, frozen=True):
         finally:
             THREADS.reset(token)
             attempt.ends_at = min(attempt.ends_at, self.clock.now())
-            self.table.end(self.agent, attempt)
+            self.table.end((self.agent, self.group), attempt)

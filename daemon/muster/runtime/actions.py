@@ -30,6 +30,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import math
 import warnings
 from collections.abc import Callable, Mapping, MutableMapping
 from dataclasses import dataclass, field
@@ -39,6 +40,7 @@ import msgspec
 import trio
 
 from muster.runtime import _constraints, asyncio_actions
+from muster.runtime._inference import Batch, checked_threads
 from muster.runtime._slots import Slots, SlotTable
 from muster.runtime.directives import Fail, Forget, Reply
 from muster.runtime.tracing import TRACE
@@ -287,6 +289,9 @@ class Action:
     """Its function is `async`."""
     is_stream: bool = False
     """Its method yields, and `answer` is the type of an item."""
+    threads: int = 0
+    """With any, it is an inference action (`_inference`)."""
+    batch: Batch | None = None
 
     def __post_init__(self) -> None:
         is_async = inspect.iscoroutinefunction(inspect.unwrap(self.function))
@@ -297,6 +302,20 @@ class Action:
     def expected(self) -> tuple[type[Exception], ...]:
         """Errors that the action may raise without a bug. A nursery raises them as a group."""
         return (*self.errors, *self.retry_on, ExceptionGroup)
+
+    @property
+    def slot_group(self) -> str:
+        """The slots that it takes: its own, or with "", those of `async_actions_max`."""
+        return self.name if self.threads else ""
+
+    @property
+    def own_slots(self) -> int:
+        """The slots of an inference action. While a batch runs, they let the next one fill."""
+        return self.threads * (2 * self.batch.size if self.batch else 1)
+
+    def timed_out(self) -> ActionTimedOut:
+        """The error of an attempt that has exceeded the timeout."""
+        return ActionTimedOut(f"action {self.name}: took longer than {self.timeout_s} s")
 
     def __call__(self, state: Any, params: Any, context: ActionContext) -> Any:
         return self.function(state, params, context)
@@ -375,6 +394,8 @@ class Options(TypedDict, total=False):
     ends_with_call: bool
     read_only: bool
     exclusive: bool
+    threads: int | None
+    batch: Batch | None
 
 
 @overload
@@ -410,6 +431,8 @@ def action(
     asyncio: bool = False,
     read_only: bool = False,
     exclusive: bool = False,
+    threads: int | None = None,
+    batch: Batch | None = None,
 ) -> Any:
     """Mark a method of an `Agent` as an action, which callers, signals and timers can run.
 
@@ -447,6 +470,11 @@ def action(
       call. It does not wait for a turn.
     - `exclusive`: this `async` method is a *turn*. It may change state and entries, plan and emit
       across `await`. All of that is saved when it ends, and dropped if it fails. Other calls wait.
+    - `threads`: this plain `read_only` method is an *inference action*. It runs in so many threads
+      of its own, which all agents of the process share, and may block. Calls wait for a thread in
+      order of arrival. `timeout_s` counts from the start of the method.
+    - `batch`: a `Batch`. An inference action, by default with one thread, gets the items of
+      concurrent calls together in its first parameter, and returns one result for each item.
     - `errors`: for the daemon's components, the exceptions that do not count as bugs.
 
     `name`, `params` and `asyncio` are for the older style, a function `(state, params, context)`
@@ -454,7 +482,8 @@ def action(
     returns only its result, and runs on trio unless `asyncio` is true.
 
     Errors: UsageError if `params` is given without `name`, or if `exclusive` is given for anything
-    but an `async` method, or with `read_only`.
+    but an `async` method, or with `read_only`; if `threads` or `batch` is given for anything but a
+    plain `read_only` method.
     """
     assert timeout_s > 0
     assert retries is None or retries >= 0
@@ -466,6 +495,7 @@ def action(
             raise UsageError("@muster.action needs `name=...`, unless it stands before a method")
         if exclusive:
             _check_turn(function, name=name, read_only=read_only)
+        own_threads = checked_threads(function, threads, batch, is_allowed=read_only and not name)
         declared = Action(
             name=name,
             function=function,
@@ -478,8 +508,10 @@ def action(
             may_repeat=bool(retries) or read_only,
             read_only=read_only,
             exclusive=exclusive,
-            ends_with_call=ends_with_call,
+            ends_with_call=ends_with_call or own_threads > 0,  # nobody else needs its result
             asyncio=asyncio,
+            threads=own_threads,
+            batch=batch,
         )
         if name:
             return declared
@@ -569,13 +601,17 @@ async def attempt(
     begin = functools.partial(asyncio_actions.run, declared) if declared.asyncio else declared
     once = functools.partial(begin, state, params, context)
     slots = slots or Slots(SlotTable(), context.agent, ACTIONS_MAX, clock)
+    timeout_s = declared.timeout_s
+    if declared.threads:  # it begins its timeout itself, when it gets a thread
+        timeout_s = math.inf
+        slots = msgspec.structs.replace(slots, count=declared.own_slots, group=declared.slot_group)
     for number in range(declared.retries + 1):
         try:
             if not await slots.wait(declared.timeout_s):
                 reason = "it got no slot, because the thread of a cancelled action still runs"
                 raise ActionTimedOut(f"action {declared.name}: {reason}")
-            with clock.move_on_after(declared.timeout_s):
-                result = await slots.run(declared.name, declared.timeout_s, once)
+            with clock.move_on_after(timeout_s):
+                result = await slots.run(declared.name, timeout_s, once)
                 if declared.read_only:
                     _check_unchanged(declared, before, state)
                 if declared.is_stream and encode(state) != before:  # its end would mean "saved"
@@ -583,7 +619,7 @@ async def attempt(
                     raise Refused("unsupported", reason)
                 lost_change = _warn_of_lost_change(declared, state, before, result)
                 return Outcome(result, None, number + 1, lost_change)
-            raise ActionTimedOut(f"action {declared.name}: took longer than {declared.timeout_s} s")
+            raise declared.timed_out()
         except Exception as raised:  # noqa: BLE001 (`_declared_error` raises bugs again)
             error = _declared_error(raised, declared)
             if number == declared.retries or not is_one_of(error, declared.retry_on):

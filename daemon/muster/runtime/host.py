@@ -400,8 +400,8 @@ class AgentHost:
             raise UsageError(f"agent {self.name}: action {declared.name} is pure; call it directly")
         assert self._nursery is not None, "effects come from a driver that runs"
         self._actions_running += 1
-        has_slot = self._slots_taken < self.agent.async_actions_max
-        if has_slot:
+        has_slot = self._slots_taken < self.agent.async_actions_max or declared.threads > 0
+        if has_slot and not declared.threads:  # an inference action waits for a slot of its own
             self._slots_taken += 1
         self._nursery.start_soon(self._act, declared, effect, cause, has_slot)
 
@@ -418,7 +418,7 @@ class AgentHost:
                 outcome = await self._outcome_for(caller, declared, effect, cause)
             else:
                 outcome = await self._outcome(declared, effect, cause)
-            if has_slot:
+            if has_slot and not declared.threads:
                 self._slots_taken -= 1  # the outcome may start the next action
             fields: dict[str, Any] = {
                 "token": effect.token,

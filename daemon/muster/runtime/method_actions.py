@@ -32,7 +32,7 @@ from typing import Any
 import msgspec
 
 from muster.base.introspection import annotations_of, parameters_of, without_alias
-from muster.runtime import _constraints, generators
+from muster.runtime import _constraints, _inference, generators
 from muster.runtime.actions import Action, ActionContext, OtherAgents, SerializationError
 from muster.runtime.actions import PureActionInvalid as PureActionInvalid
 from muster.runtime.directives import Invoke, Reply, Schedule, TurnResult, is_answer
@@ -195,17 +195,27 @@ def _completed(action: Action, method: Any, place: str, names: Mapping[str, Any]
     is_async = inspect.iscoroutinefunction(method)
     with _checking_types(place):
         values.check_annotations(params, reply)
+    if action.batch is not None:
+        _inference.check_batched(place, [types.get(each.name) for each in parameters], reply)
+    action = replace(action, name=method.__name__, params=params, answer=reply)
     return replace(
-        action,
-        name=method.__name__,
-        function=_as_effectful(method, exclusive=action.exclusive)
-        if is_async
-        else _as_pure(method),
-        params=params,
-        answer=reply,
-        asyncio=is_async,
-        is_stream=is_stream,
+        action, function=_as_function(action, method), asyncio=is_async, is_stream=is_stream
     )
+
+
+def _as_function(action: Action, method: Callable[..., Any]) -> Callable[..., Any]:
+    """The function `(state, params, context)` that calls the method."""
+    if action.threads:
+        method = _inference.Inference(
+            method,
+            threads=action.threads,
+            batch=action.batch,
+            timeout_s=action.timeout_s,
+            timed_out=action.timed_out,
+        ).as_coroutine()
+    if inspect.iscoroutinefunction(method):
+        return _as_effectful(method, action)
+    return _as_pure(method)
 
 
 def _types(annotated: Any, place: str, names: Mapping[str, Any]) -> dict[str, Any]:
@@ -252,11 +262,12 @@ def _as_pure(method: Callable[..., Any]) -> Callable[..., Any]:
     return decide
 
 
-def _as_effectful(method: Callable[..., Any], *, exclusive: bool) -> Callable[..., Any]:
+def _as_effectful(method: Callable[..., Any], action: Action) -> Callable[..., Any]:
     @functools.cache
     def warn_once(attribute: str) -> None:
         hint = "keep a model or a pool in a @muster.resource, and a count in the state"
-        what = f"action {method.__name__} is async, so its change of self.{attribute} is lost"
+        kind = "runs in a thread" if action.threads else "is async"
+        what = f"action {method.__name__} {kind}, so its change of self.{attribute} is lost"
         logging.getLogger("muster").warning("%s: %s", what, hint)
 
     async def call(agent: Any, params: Any) -> Any:
@@ -289,4 +300,4 @@ def _as_effectful(method: Callable[..., Any], *, exclusive: bool) -> Callable[..
             raise SerializationError(f"action {method.__name__}: {error}") from None
         return TurnResult(reply, after, entries.encoded.changes(), tuple(effects))
 
-    return take_turn if exclusive else act
+    return take_turn if action.exclusive else act

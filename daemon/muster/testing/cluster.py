@@ -338,8 +338,8 @@ class Cluster(Scenario):
             await self.settle()
 
     async def _request(self, call: link.AgentCall, timeout_s: float) -> link.CallOutcome:
-        async def send(action: str, within_s: float, *, may_defer: bool) -> link.CallOutcome:
-            sent = link.as_try(call, action, within_s, may_defer=may_defer)
+        async def send(action: str, within_s: float, **options: Any) -> link.CallOutcome:
+            sent = link.as_try(call, action, within_s, **options)
             outcome = await self._caller.call(sent, deadline=self.clock.now() + within_s)
             return link.for_caller(outcome, call, ADMIN)
 

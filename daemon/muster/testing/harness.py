@@ -23,7 +23,7 @@ import trio
 import trio.testing
 
 from muster.base.world import SeededEntropy, TrioClock
-from muster.runtime import asyncio_actions
+from muster.runtime import _inference, asyncio_actions
 from muster.runtime._slots import SLOT_POLL_INTERVAL_S, SlotTable
 from muster.runtime._threads import track_run_sync
 from muster.runtime.actions import Action, ActionContext, OtherAgents, action
@@ -84,7 +84,7 @@ class _Threads(trio.abc.Instrument):
     @property
     def are_busy(self) -> bool:
         limiter = trio.to_thread.current_default_thread_limiter()
-        return limiter.borrowed_tokens > 0 or asyncio_actions.are_busy()
+        return limiter.borrowed_tokens > 0 or asyncio_actions.are_busy() or _inference.are_busy()
 
     def after_task_step(self, _task: trio.lowlevel.Task) -> None:
         threshold = math.inf if self.are_busy else self._threshold

@@ -113,7 +113,8 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     name of the instance that has the call's chunks (`agents.chunks`). `takes_chunks`: the caller
     can fetch a reply that exceeds a frame. `trace_id`: of the calling agent (`agents.traces`).
     `is_json`: the values come from JSON, which has bytes as base64. `takes_blobs`: the caller can
-    fetch the reply as a blob."""
+    fetch the reply as a blob. `waited_s`: the time since a call that was deferred was first sent,
+    which gives it its place among the waiting calls; None from an earlier release."""
 
     number: UInt
     agent: CalledName
@@ -133,6 +134,7 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     trace_id: str = ""
     is_json: bool = False
     takes_blobs: bool = False
+    waited_s: Seconds | None = None
 
 
 def trace_of(call: AgentCall) -> str:
@@ -159,11 +161,14 @@ def defer_after_s(within_s: float, *, may_defer: bool) -> float:
     return within_s / 6 if may_defer else 0.0
 
 
-def as_try(call: AgentCall, action: str, within_s: float, *, may_defer: bool) -> AgentCall:
+def as_try(
+    call: AgentCall, action: str, within_s: float, *, may_defer: bool, waited_s: float
+) -> AgentCall:
     """A call as a caller sends it in a burst, or the `PING` that it sends in its place."""
     if action != call.action:  # the reply to a ping must not count as that of the call
         return replace(call, action=action, session=f"ping-{call.session}"[:64])
-    return replace(call, defer_after_s=defer_after_s(within_s, may_defer=may_defer))
+    defer_s = defer_after_s(within_s, may_defer=may_defer)
+    return replace(call, within_s=within_s, defer_after_s=defer_s, waited_s=waited_s)
 
 
 SHARED: Final = "shared"

@@ -238,7 +238,8 @@ class AgentCallParams(ChangeParams, frozen=True, kw_only=True):
     the caller sends the call again if the agent defers it, so it may do that behind slow
     actions. `prefer`: the instance that has the chunks of a large call. `takes_chunks`: the caller
     can fetch a large reply. `is_json`: the values come from JSON, which has bytes as base64.
-    `takes_blobs`: the caller can fetch a large reply as a blob."""
+    `takes_blobs`: the caller can fetch a large reply as a blob. `waited_s`: the time since the
+    call was first sent, by which it keeps its place after a deferral."""
 
     name: CalledName
     action: str
@@ -251,6 +252,7 @@ class AgentCallParams(ChangeParams, frozen=True, kw_only=True):
     takes_chunks: bool = False
     is_json: bool = False
     takes_blobs: bool = False
+    waited_s: Annotated[float, msgspec.Meta(ge=0, le=1e9)] | None = None
 
 
 class AgentsParams(Params, frozen=True, kw_only=True):

@@ -22,6 +22,7 @@ from muster.agents.process.lifecycle import AgentRun, DurableAgentHost, Ports, T
 from muster.agents.process.open_calls import Respond
 from muster.agents.process.open_streams import OpenStreams
 from muster.agents.process.shard import ShardRun
+from muster.agents.process.slot_queue import QueueCheck
 from muster.base.world import TrioClock
 from muster.runtime.actions import Action
 from muster.runtime.directives import ActionFailed, ActionSucceeded, Cause, RunAction
@@ -235,7 +236,7 @@ class _Host(KeyedHost):
     def _log(self, _notice: Notify, _cause: Cause | None) -> None:
         """Simulated failures are no news."""
 
-    def _set_timer(self, timer: LingerEnds, _cause: Cause | None) -> None:
+    def _set_timer(self, timer: LingerEnds | QueueCheck, _cause: Cause | None) -> None:
         clock: Any = self.ports.clock
         clock.process.cluster.in_process(
             clock.process, max(0.0, timer.at - clock.now()), self.tell, timer

@@ -61,6 +61,8 @@ class AgentHandlers(Handlers[AgentHandlerContext]):
                 request=params.request or 1,
                 since=params.since,
                 is_text=params.is_text,
+                within_s=params.within_s,
+                waited_s=params.waited_s,
                 is_json=params.is_json,
                 prefer=params.prefer,
                 takes_chunks=params.takes_chunks and (params.takes_blobs or not params.to_all),
@@ -125,13 +127,16 @@ async def _call_all(
             instance_call = replace(
                 call, agent=agent, session=session, trace_id=link.trace_of(call)
             )
+            sent_at = clock.now()
             outcome = await calling.call(instance_call, deadline=deadline)
             while (
                 outcome.progress is not None
                 and clock.now() + 2 * DEFERRED_RETRY_INTERVAL_S < deadline
             ):
                 await clock.sleep(DEFERRED_RETRY_INTERVAL_S)
-                outcome = await calling.call(instance_call, deadline=deadline)
+                left_s = max(deadline - clock.now(), DEFERRED_RETRY_INTERVAL_S)
+                again = replace(instance_call, within_s=left_s, waited_s=clock.now() - sent_at)
+                outcome = await calling.call(again, deadline=deadline)
         except (Refused, OutcomeUnknown) as error:
             outcome = link.failure(error)
         outcome = link.for_caller(outcome, call, rights)

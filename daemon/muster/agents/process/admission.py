@@ -5,9 +5,10 @@ The first rule that applies:
 1. The same call is open: its caller waits for that answer.
 2. It is a ping, or a question about a call that never came: it is answered at once.
 3. There is no capacity: it is deferred, and its caller tries again.
-4. It has started a step that is still planned: its caller waits for the end of that.
-5. The gate knows its reply, or that it may have been done: it gets that answer again.
-6. It is new, and the agent runs it.
+4. It is new, and gets no slot yet: it waits in the `SlotQueue`.
+5. It has started a step that is still planned: its caller waits for the end of that.
+6. The gate knows its reply, or that it may have been done: it gets that answer again.
+7. It is new, and the agent runs it.
 
 A call of a `read_only` action is never recorded. Each attempt is new, also one that is a question.
 """
@@ -18,8 +19,8 @@ from collections.abc import Callable, Container
 
 import msgspec
 
-from muster.agents.process.in_flight import InFlightActions
-from muster.agents.process.open_calls import OpenCalls, Respond
+from muster.agents.process.open_calls import Called, OpenCalls, Respond
+from muster.agents.process.slot_queue import SlotQueue
 from muster.runtime.agent import Agent
 from muster_protocol.agents.gate import CallId
 from muster_protocol.agents.link import NEW, PING, AgentCall, CallOutcome, CallReply
@@ -47,7 +48,7 @@ class Admission:
         *,
         calls: OpenCalls,
         calls_max: int,
-        in_flight: InFlightActions,
+        queue: SlotQueue,
         planned_ids: Container[str],
         look_up: Callable[[CallId], Recorded],
         join_step: Callable[[str, str, int], bool],
@@ -56,15 +57,17 @@ class Admission:
         self._agent = agent
         self._calls = calls
         self._calls_max = calls_max
-        self._in_flight = in_flight
+        self._queue = queue
         self._planned_ids = planned_ids
         self._look_up = look_up
         self._join_step = join_step
         self.waited_s: Callable[[Respond], float] = lambda _: 0.0
         """For how long this caller's call has been in the process."""
 
-    def admit(self, call: AgentCall, caller: Respond) -> Admitted | None:
+    def admit(self, called: Called, now: float) -> Admitted | None:
         """Apply the rules. None: the caller has its reply, or waits for earlier work."""
+        call = called.call
+        caller = called.caller
         if self._calls.join(call, caller):
             return None
         if (call.since is not None or call.is_question) and self._is_read_only(call):
@@ -74,6 +77,10 @@ class Admission:
         outcome = self._immediate_outcome(call, caller, is_new=recorded is None)
         if outcome is not None:
             caller(CallReply(0, encode(outcome)))
+            return None
+        must_wait = recorded is None and self._queue.must_wait(called)
+        if must_wait and call_id(call) not in self._planned_ids:
+            self._queue.hold(called, received_at=now - self.waited_s(caller))
             return None
         request = self._calls.open(id_, caller, call)
         is_retry = call.since is not None
@@ -94,14 +101,6 @@ class Admission:
         if len(self._calls) >= self._calls_max or (is_late and call.since is None):
             reason = "too many calls wait for this agent"
             return CallOutcome(self._calls.opened, "overload", reason, is_forgotten=True)
-        lacks_slot = is_new and self._in_flight.lacks_slot(call.action)
-        if lacks_slot and call_id(call) not in self._planned_ids:
-            reason = (
-                f"agent {self._agent.name} already runs {self._agent.async_actions_max} actions"
-            )
-            if self._in_flight.kept_slots():
-                reason += ", including a cancelled one whose thread has not ended"
-            return CallOutcome(self._in_flight.ended, "busy", reason, is_forgotten=True)
         return None
 
     def _is_read_only(self, call: AgentCall) -> bool:

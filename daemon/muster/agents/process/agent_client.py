@@ -192,11 +192,12 @@ class AgentClient(OtherAgents):
         return session, send
 
     async def _send(
-        self, call: AgentCall, action: str, within_s: float, *, may_defer: bool
+        self, call: AgentCall, action: str, within_s: float, *, may_defer: bool, waited_s: float
     ) -> CallOutcome:
         """Send a call until its outcome is certain. Errors: Refused, OutcomeUnknown."""
         deadline = trio.current_time() + within_s
-        attempts = CallAttempts(as_try(call, action, within_s, may_defer=may_defer), revision=0)
+        sent = as_try(call, action, within_s, may_defer=may_defer, waited_s=waited_s)
+        attempts = CallAttempts(sent, revision=0)
         outcome = None
         # The daemon ends the call in time, and knows whether it was begun.
         with trio.move_on_at(deadline + MARGIN_S):

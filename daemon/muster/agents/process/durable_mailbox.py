@@ -13,6 +13,7 @@ Each part owns its state and keeps one invariant. It gets the parts that it uses
 
 * `OpenCalls`: a call that has no reply yet has one request, however often it is retried.
 * `TurnLock`: while a turn is open, no other event changes the agent.
+* `SlotQueue`: calls get the slots of `async` actions in order of arrival.
 * `Admission`: a call reaches the agent only if it is neither open nor recorded in the gate.
 * `EventRunner`: a planned action stays until its outcome is known, and runs again only if that is
   safe.
@@ -52,6 +53,7 @@ from muster.agents.process.open_calls import (
 )
 from muster.agents.process.plans import Plans
 from muster.agents.process.schedules import Schedules
+from muster.agents.process.slot_queue import QueueCheck, SlotQueue
 from muster.agents.process.transactions import Transactions
 from muster.agents.process.turn_lock import TurnLock
 from muster.runtime.agent import Agent
@@ -132,6 +134,7 @@ class DurableMailbox:
         calls = self.calls = OpenCalls()
         self.turn = TurnLock(agent, calls, gate.look_up)
         self.in_flight = InFlightActions(agent, self.turn)
+        self.queue = SlotQueue(self.in_flight)
         schedules = Schedules(agent, wall=wall)
         self.plans = Plans(
             agent,
@@ -152,6 +155,7 @@ class DurableMailbox:
             plans=self.plans,
             schedules=schedules,
             in_flight=self.in_flight,
+            queue=self.queue,
             calls=self.calls,
             wall=wall,
         )
@@ -159,7 +163,7 @@ class DurableMailbox:
             agent,
             calls=self.calls,
             calls_max=CALLS_MAX,
-            in_flight=self.in_flight,
+            queue=self.queue,
             planned_ids=self.plans,
             look_up=gate.look_up,
             join_step=self.runner.join_step,
@@ -232,7 +236,7 @@ class DurableMailbox:
         """The agent can go to sleep: all is saved, nobody waits for a reply, and no problem would
         be forgotten."""
         return self.gate.is_settled and not (
-            self.calls or self.in_flight.has_planned or self._lasting_problem
+            self.calls or self.queue or self.in_flight.has_planned or self._lasting_problem
         )
 
     # --- for the agent's host -----------------------------------------------------------------
@@ -252,8 +256,17 @@ class DurableMailbox:
         for event in self._backlog:
             if isinstance(event, Called):
                 event.caller(NotHere(0))
-        self.turn.close()
+        self.release_waiting()
         self.calls.drop_all()
+
+    def release_waiting(self) -> None:
+        """The agent stops. Callers that wait for a turn or a slot look for its next host."""
+        self.turn.close()
+        self.queue.close()
+
+    def drop_waiting(self, session: str, request: int) -> bool:
+        """Drop a call that waits for a turn or a slot. Returns False if there is no such call."""
+        return self.turn.drop(session, request) | self.queue.drop(session, request)
 
     # --- events -------------------------------------------------------------------------------
 
@@ -261,16 +274,25 @@ class DurableMailbox:
         """Handle one event. Returns the effects that may leave now."""
         if isinstance(event, LingerEnds):
             return self._resume_saving(max(now, event.at))  # a timer may fire a little early
+        if isinstance(event, QueueCheck):
+            self.queue.check(now)
+            return self._dispatch_waiting((), now)
         if self._entries.is_save_full and not isinstance(event, Saved | NotSaved | DeadlineReached):
             self._add_to_backlog(event)
             return self.gate.save(wall=self._wall())
-        effects = self._dispatch(event, now)
-        while not self._entries.is_save_full and (waiting := self.turn.pop()):
-            for each in waiting:
-                effects += self._dispatch(each, now)
-        while self._backlog and not self._entries.is_save_full:
-            effects += self._dispatch(self._backlog.popleft(), now)
-        return effects + self._resume_saving(now)
+        return self._dispatch_waiting(self._dispatch(event, now), now)
+
+    def _dispatch_waiting(self, effects: tuple[Effect, ...], now: float) -> tuple[Effect, ...]:
+        """Handle the events that need wait no longer, and add their effects."""
+        while not self._entries.is_save_full:
+            if waiting := self.turn.pop() or self.queue.pop():
+                for each in waiting:
+                    effects += self._dispatch(each, now)
+            elif self._backlog:
+                effects += self._dispatch(self._backlog.popleft(), now)
+            else:
+                break
+        return effects + self._resume_saving(now) + self.queue.timer(now)
 
     def _add_to_backlog(self, event: Any) -> None:
         """Hold an event back until the next save has capacity for what it may change."""
@@ -334,8 +356,10 @@ class DurableMailbox:
         if self.is_closing or self.over.pop((call.session, call.request), False):
             called.caller(NotHere(0))
             return ()
-        admitted = self.admission.admit(call, called.caller)
+        admitted = self.admission.admit(called, now)
         if admitted is None:
+            if self.queue.holds(call):
+                self._large.keep_while(call, self.queue.holds)
             return ()
         if admitted.recorded is None:
             return self._run_call(call, admitted.request, now)

@@ -34,6 +34,7 @@ from muster.agents.process.in_flight import InFlightActions
 from muster.agents.process.open_calls import OpenCalls
 from muster.agents.process.plans import Plans, may_repeat, tries_of
 from muster.agents.process.schedules import Schedules
+from muster.agents.process.slot_queue import SlotQueue
 from muster.agents.process.transactions import Transactions, action_name
 from muster.runtime.actions import PureActionInvalid, SerializationError, given_arguments, is_one_of
 from muster.runtime.agent import Agent, Tick
@@ -75,6 +76,7 @@ class EventRunner:
         plans: Plans,
         schedules: Schedules,
         in_flight: InFlightActions,
+        queue: SlotQueue,
         calls: OpenCalls,
         wall: Callable[[], float],
     ) -> None:
@@ -85,6 +87,7 @@ class EventRunner:
         self._plans = plans
         self._schedules = schedules
         self._in_flight = in_flight
+        self._queue = queue
         self._calls = calls
         self._wall = wall
         self.note: Callable[[str, str], object] = lambda *_: None
@@ -168,7 +171,7 @@ class EventRunner:
         if planned.has_begun:  # a step that was interrupted
             unknown = planned.interruption()
             return self._run(ActionFailed(action, unknown, call_id=planned.id), cause, now)
-        if self._in_flight.lacks_slot(action):
+        if self._queue.planned_must_wait(action, now):
             self._plans.postpone(planned, SLOT_RETRY_INTERVAL_S, cause, now)
             return ()
         invoke = Invoke(action, planned.timer.params, planned.id)

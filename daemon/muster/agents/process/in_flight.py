@@ -2,15 +2,20 @@
 
 An action counts from the event that asks for it, also while it still waits for a save. A turn
 holds the `TurnLock` for that time.
+
+Each action takes a slot of its *slot group*. An inference action is a group of its own, with its
+name. All other `async` actions share the group "".
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 
 from muster.agents.process.turn_lock import TurnLock
 from muster.runtime.agent import Agent
 from muster.runtime.directives import RunAction
+from muster_protocol.agents.link import CallOutcome
 from muster_protocol.errors import UsageError
 
 
@@ -20,12 +25,12 @@ class InFlightActions:
     def __init__(self, agent: Agent, turn: TurnLock) -> None:
         self._agent = agent
         self._turn = turn
-        self._started = 0
-        self.ended = 0
-        """How many have ended so far. Deferred callers see progress in it."""
+        self._started = Counter[str]()
+        self._ended = Counter[str]()
+        """How many of each slot group have ended so far. Deferred callers see progress in it."""
         self._planned_ids: set[str] = set()
-        self.kept_slots: Callable[[], int] = lambda: 0
-        """How many further slots the threads of cancelled actions keep."""
+        self.kept_slots: Callable[[str], int] = lambda _: 0
+        """How many further slots of a group the threads of cancelled actions keep."""
 
     def __contains__(self, planned_id: object) -> bool:
         return planned_id in self._planned_ids
@@ -40,24 +45,43 @@ class InFlightActions:
         """Whether a turn is in flight."""
         return bool(self._turn.action)
 
-    def lacks_slot(self, action: str) -> bool:
-        """Whether this is an `async` action, and as many are in flight as the agent allows."""
-        if self._started - self.ended + self.kept_slots() < self._agent.async_actions_max:
-            return False
+    def group_of(self, action: str) -> str | None:
+        """The slot group of an action; None if it needs no slot."""
         try:
-            return self._agent.action(action).is_effectful
+            declared = self._agent.action(action)
         except UsageError:  # running it reports that
-            return False
+            return None
+        return declared.slot_group if declared.is_effectful else None
+
+    def free_slots(self, group: str) -> int:
+        """How many more actions of this slot group may start."""
+        slots = self._agent.action(group).own_slots if group else self._agent.async_actions_max
+        return slots - self._started[group] + self._ended[group] - self.kept_slots(group)
+
+    def lacks_slot(self, action: str) -> bool:
+        """Whether this action needs a slot, and none is free."""
+        group = self.group_of(action)
+        return group is not None and self.free_slots(group) <= 0
+
+    def deferral(self, group: str) -> CallOutcome:
+        """The reply to a call that has got no slot of this group."""
+        agent = self._agent
+        reason = f"agent {agent.name} already runs {agent.async_actions_max} actions"
+        if group:
+            reason = f"all threads of {agent.name} {group} are busy"
+        if self.kept_slots(group):
+            reason += ", including a cancelled one whose thread has not ended"
+        return CallOutcome(self._ended[group], "busy", reason, is_forgotten=True)
 
     def count_start(self, run: RunAction) -> None:
         """An event has asked for an action."""
-        self._started += 1
+        self._started[self.group_of(run.action) or ""] += 1
         if run.action in self._agent.exclusive_actions:
             self._turn.acquire(run)
 
     def count_end(self, action: str) -> None:
         """The host has reported the end of an action."""
-        self.ended += 1
+        self._ended[self.group_of(action) or ""] += 1
         self._turn.release(action)
 
     def track(self, planned_ids: Iterable[str]) -> None:
@@ -72,4 +96,4 @@ class InFlightActions:
         """This action never starts: the save for which it waited was refused."""
         self.untrack(run.call_id)
         self._turn.release(run.action)
-        self._started -= 1
+        self._started[self.group_of(run.action) or ""] -= 1

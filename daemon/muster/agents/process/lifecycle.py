@@ -32,6 +32,7 @@ from muster.agents.process.open_calls import OVERLOADED, Called, Respond, SendAn
 from muster.agents.process.open_streams import OpenStreams
 from muster.agents.process.plans import may_have_begun
 from muster.agents.process.services import ServiceAgent
+from muster.agents.process.slot_queue import QueueCheck
 from muster.base.world import Clock, SystemEntropy, TrioClock
 from muster.runtime._slots import Slots, SlotTable
 from muster.runtime.actions import Action, ActionContext, Outcome
@@ -162,12 +163,13 @@ class DurableAgentHost(AgentHost):
         self._driver.steps = ports.steps
 
     def _handlers(self) -> dict[type[Effect], Handler]:
-        return {**super()._handlers(), LingerEnds: self._set_timer, Notify: self._log}
+        timers = dict.fromkeys((LingerEnds, QueueCheck), self._set_timer)
+        return {**super()._handlers(), **timers, Notify: self._log}
 
     def _log(self, notice: Notify, cause: Cause | None) -> None:
         log_notice(self.agent.key, notice, cause)
 
-    def _set_timer(self, timer: LingerEnds, _cause: Cause | None) -> None:
+    def _set_timer(self, timer: LingerEnds | QueueCheck, _cause: Cause | None) -> None:
         """This is no deadline of the driver, which fires none while the agent stops."""
 
         async def fire() -> None:
@@ -339,7 +341,7 @@ class AgentRun:
         self._starting.cancel()
         self._stopping.set()
         if self._mailbox is not None:
-            self._mailbox.turn.close()
+            self._mailbox.release_waiting()
 
     async def _watch(self, ownership: Ownership) -> None:
         """Wait until the agent must end."""
@@ -394,7 +396,7 @@ class AgentRun:
 
     def caller_left(self, cancel: CancelCall) -> bool:
         """The caller of this call waits no longer. Returns whether the agent has the call."""
-        if self._mailbox is not None and self._mailbox.turn.drop(cancel.session, cancel.request):
+        if self._mailbox is not None and self._mailbox.drop_waiting(cancel.session, cancel.request):
             return True
         request = self._mailbox.calls.abandon(cancel) if self._mailbox is not None else None
         if request is not None and self._host is not None:

@@ -39,10 +39,11 @@ Respond = Callable[[Ending], object]
 
 
 class Called(msgspec.Struct, frozen=True, eq=False):
-    """An event: a call has come."""
+    """An event: a call has come. `has_waited`: it comes from the head of the `SlotQueue`."""
 
     call: AgentCall
     caller: Respond
+    has_waited: bool = False
 
 
 class SendAnswer(Effect, msgspec.Struct, frozen=True):

@@ -1,0 +1,335 @@
+"""Inference actions: plain methods that only read, and run in threads of their own.
+
+    calls ─▶ `SlotQueue` of each agent ─▶ `Inference`: jobs in order of arrival ─▶ its threads
+
+To the rest of the runtime, such an action is an `async` one. Its threads belong to the process, as
+its resources do: with `threads=1`, a model is never entered twice, however many keys or instances
+share it. The threads form the batches themselves, so the next batch never waits for the event loop.
+
+**Batches.** The first parameter is a list or an array. The items of several calls are joined, and
+the result is cut apart again. So the method has the same signature with and without batching, and
+type checkers can check its calls. A batch has calls to one agent, with equal further arguments.
+
+**Errors.** A batch that fails is halved, and each half runs again, until the calls at fault are
+alone. That is safe because the action only reads. It also helps if a GPU runs out of memory.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextvars
+import inspect
+import itertools
+import logging
+import math
+import sys
+import threading
+import time
+import typing
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from dataclasses import dataclass
+from typing import Any, Final
+
+import msgspec
+import trio
+
+from muster.runtime._threads import THREADS
+from muster_protocol.agents import arrays, values
+from muster_protocol.agents.type_hints import members
+from muster_protocol.errors import LocalError, UsageError
+
+THREADS_MAX: Final = 1_024
+BATCH_SIZE_MAX: Final = 65_536
+BATCH_WAIT_S_MAX: Final = 10.0
+"""A third of a call's default timeout."""
+
+_WORKING: Final[set[object]] = set()
+"""The jobs that an action waits for, in this process."""
+
+
+@dataclass(frozen=True, slots=True)
+class Batch:
+    """How an inference action joins concurrent calls: `@muster.action(batch=muster.Batch(32))`.
+
+    - `size`: the most items that the method gets at once. A call with more items is split.
+    - `wait_s`: how long a call waits for others to join it, if a thread is idle.
+
+    Errors: UsageError if `size` is not from 2 to 65,536, or `wait_s` not from 0 to 10.
+    """
+
+    size: int
+    wait_s: float = 0.005
+
+    def __post_init__(self) -> None:
+        if type(self.size) is not int or not 2 <= self.size <= BATCH_SIZE_MAX:
+            rule = f"a whole number from 2 to {BATCH_SIZE_MAX}"
+            raise UsageError(f"the size of a batch is {rule}, but not {self.size!r}")
+        if not (isinstance(self.wait_s, int | float) and 0 <= self.wait_s <= BATCH_WAIT_S_MAX):
+            rule = f"a number of seconds from 0 to {BATCH_WAIT_S_MAX:g}"
+            raise UsageError(f"wait_s of a batch is {rule}, but not {self.wait_s!r}")
+
+
+class BatchMismatch(LocalError):
+    """A batched method has not returned one result for each item."""
+
+
+def are_busy() -> bool:
+    """Whether an inference action is working. A virtual clock must not jump ahead meanwhile."""
+    return bool(_WORKING)
+
+
+def checked_threads(
+    function: Callable[..., Any], threads: int | None, batch: Batch | None, *, is_allowed: bool
+) -> int:
+    """The threads of an action with these options; 0 if it is no inference action. `is_allowed`:
+    it is a `read_only` method. Errors: UsageError."""
+    if threads is None and batch is None:
+        return 0
+    place = getattr(function, "__qualname__", "an action")
+    if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
+        raise UsageError(f"{place}: threads and batch are for a plain def: remove `async`")
+    if not is_allowed:
+        raise UsageError(f"{place}: threads and batch are for methods with read_only=True")
+    if not isinstance(batch, Batch | None):
+        raise UsageError(f"{place}: write batch=muster.Batch(32), not batch={batch!r}")
+    if threads is not None and (type(threads) is not int or not 1 <= threads <= THREADS_MAX):
+        rule = f"a whole number from 1 to {THREADS_MAX}"
+        raise UsageError(f"{place}: threads is {rule}, but not {threads!r}")
+    return threads or 1
+
+
+def check_batched(place: str, parameters: list[Any], reply: Any) -> None:
+    """Errors: UsageError unless a method with these annotations takes and returns many items."""
+    if not parameters or not _has_items(parameters[0]):
+        example = "such as `texts: list[str]`"
+        raise UsageError(f"{place}: with batch, the first parameter is a list or array, {example}")
+    if reply is not Any and not _has_items(reply):
+        raise UsageError(
+            f"{place}: with batch, return a list or an array: one result for each item"
+        )
+
+
+def _has_items(kind: Any) -> bool:
+    bare = (member for member, _ in members(kind))
+    return all((typing.get_origin(each) or each) is list or arrays.is_array(each) for each in bare)
+
+
+class _Job(msgspec.Struct, eq=False):
+    """One call, or one piece of a call that exceeds a batch."""
+
+    agent: Any
+    arguments: dict[str, Any]
+    items: Any
+    """The first argument; () without batching."""
+    kind: object
+    """Only jobs of the same kind share a batch."""
+    context: contextvars.Context
+    token: trio.lowlevel.TrioToken
+    scope: trio.CancelScope
+    """It gets its deadline when the job begins: to wait for a thread takes none of the timeout."""
+    future: Future[Any] = msgspec.field(default_factory=Future)
+    has_ended: trio.Event = msgspec.field(default_factory=trio.Event)
+    queued_at: float = msgspec.field(default_factory=time.monotonic)
+
+
+class Inference:
+    """The threads of one action, and the jobs that wait for them."""
+
+    def __init__(
+        self,
+        method: Callable[..., Any],
+        *,
+        threads: int,
+        batch: Batch | None,
+        timeout_s: float,
+        timed_out: Callable[[], Exception],
+    ) -> None:
+        self._method = method
+        self._threads_max = threads
+        self._batch = batch
+        self._timeout_s = timeout_s
+        self._timed_out = timed_out
+        self._changed = threading.Condition()
+        """Guards the three fields below."""
+        self._jobs = collections.deque[_Job]()
+        self._threads = 0
+        self._idle_threads = 0
+
+    def as_coroutine(self) -> Callable[..., Awaitable[Any]]:
+        """An `async` method for trio, which runs the plain one in a thread."""
+
+        async def infer(agent: Any, /, **arguments: Any) -> Any:
+            if self._batch is None:
+                return await self._submit(agent, arguments, (), None)
+            return await self._submit_pieces(agent, arguments, self._batch.size)
+
+        infer.__name__ = self._method.__name__
+        return infer
+
+    async def _submit_pieces(self, agent: Any, arguments: dict[str, Any], size: int) -> Any:
+        """The pieces of a large call run one after the other, so other calls get their turn."""
+        (name, items), *others = arguments.items()
+        if getattr(items, "ndim", 1) == 0:
+            raise UsageError(f"parameter {name!r}: expected an array with at least one dimension")
+        layout = (items.dtype, items.shape[1:]) if arrays.is_array(type(items)) else None
+        rest = values.encoded(others, "a parameter") if others else b""
+        kind = id(agent.current.instance), layout, rest, len(items) > 0
+        results = [
+            await self._submit(agent, arguments, items[start : start + size], kind)
+            for start in range(0, len(items) or 1, size)
+        ]
+        return _joined(results)
+
+    async def _submit(self, agent: Any, arguments: dict[str, Any], items: Any, kind: object) -> Any:
+        context = contextvars.copy_context()
+        token = trio.lowlevel.current_trio_token()
+        job = _Job(agent, arguments, items, kind, context, token, trio.CancelScope())
+        threads = THREADS.get()
+        threads.add(job.future)
+        _WORKING.add(job)
+        try:
+            self._enqueue(job)
+            with job.scope:
+                await job.has_ended.wait()
+                return job.future.result()
+            raise self._timed_out()
+        finally:
+            _WORKING.remove(job)
+            with self._changed:
+                threads.stop_waiting(job.future)
+                if job.future.cancelled():
+                    self._jobs.remove(job)
+
+    def _enqueue(self, job: _Job) -> None:
+        """Errors: RuntimeError if the host allows no more threads."""
+        with self._changed:
+            self._jobs.append(job)
+            if self._idle_threads < len(self._jobs) and self._threads < self._threads_max:
+                name = f"muster-{self._method.__name__}"
+                threading.Thread(target=self._serve, name=name, daemon=True).start()
+                self._threads += 1
+            self._changed.notify()
+
+    # --- in the threads -----------------------------------------------------------------------
+
+    def _serve(self) -> None:
+        """A thread never ends, because libraries such as PyTorch keep a pool for each thread."""
+        while True:
+            self._run(self._take())
+
+    def _take(self) -> list[_Job]:
+        """Wait until the oldest job is due, and take it with those that may join it."""
+        with self._changed:
+            self._idle_threads += 1
+            while True:
+                jobs, wait_s = self._next_batch()
+                if wait_s <= 0:
+                    break
+                del jobs  # their callers may leave, and their arguments may be large
+                self._changed.wait(None if wait_s == math.inf else wait_s)
+            self._idle_threads -= 1
+            for job in jobs:
+                self._jobs.remove(job)
+                job.future.set_running_or_notify_cancel()
+            if self._jobs:
+                self._changed.notify()
+            return jobs
+
+    def _next_batch(self) -> tuple[list[_Job], float]:
+        """The jobs that would run now, and how long they should wait for more."""
+        if not self._jobs:
+            return [], math.inf
+        first = self._jobs[0]
+        if self._batch is None:
+            return [first], 0.0
+        jobs = []
+        free = self._batch.size
+        for job in self._jobs:
+            if job.kind == first.kind:
+                free -= len(job.items)
+                if free >= 0:
+                    jobs.append(job)
+                if free <= 0:
+                    return jobs, 0.0
+        return jobs, first.queued_at + self._batch.wait_s - time.monotonic()
+
+    def _run(self, jobs: list[_Job]) -> bool:
+        """Give each job its result or its error. Returns whether all have succeeded at once."""
+        _in_trio(jobs, self._start_timeout)
+        try:
+            # The newest job has the newest state, which includes what each caller has written.
+            results = jobs[-1].context.run(self._call, jobs)
+        except BaseException as error:  # noqa: BLE001 (the user's code; its caller gets the error)
+            if len(jobs) == 1:
+                jobs[0].future.set_exception(_as_exception(error))
+                _in_trio(jobs, _wake)
+                return False
+            reason = f"{type(error).__name__}: {error}"
+        else:
+            for job, result in zip(jobs, results, strict=True):
+                job.future.set_result(result)
+            _in_trio(jobs, _wake)
+            return True
+        # This is outside of `except`, so that the traceback no longer holds the batch's memory.
+        middle = len(jobs) // 2
+        if self._run(jobs[:middle]) & self._run(jobs[middle:]):
+            what = f"action {self._method.__name__} has failed for {len(jobs)} calls at once"
+            text = f"{what}, but not in smaller batches: {reason}"
+            jobs[-1].context.run(logging.getLogger("muster").warning, text)
+        return False
+
+    def _start_timeout(self, job: _Job) -> None:
+        job.scope.deadline = trio.current_time() + self._timeout_s
+
+    def _call(self, jobs: list[_Job]) -> list[Any]:
+        """Call the method once. Returns the result of each job. Errors: any."""
+        newest = jobs[-1]
+        if self._batch is None:
+            return [self._method(newest.agent, **newest.arguments)]
+        items = _joined([job.items for job in jobs])
+        count = len(items)
+        first_parameter = next(iter(newest.arguments))
+        results = self._method(newest.agent, **{**newest.arguments, first_parameter: items})
+        is_array = arrays.is_array(type(results)) and results.ndim > 0
+        if not (is_array or isinstance(results, list | tuple)):
+            raise BatchMismatch(f"expected a list or an array, got a {type(results).__name__}")
+        if len(results) != count:
+            raise BatchMismatch(f"expected a result for each of {count} items, got {len(results)}")
+        # A model may write its next results into the same buffer, before these are sent.
+        results = results.copy() if is_array else list(results)
+        ends = itertools.accumulate((len(job.items) for job in jobs), initial=0)
+        return [results[start:end] for start, end in itertools.pairwise(ends)]
+
+
+def _joined(parts: list[Any]) -> Any:
+    """A new list or array, so that a method which changes it does not change a caller's items."""
+    if arrays.is_array(type(parts[0])):
+        return sys.modules["numpy"].concatenate(parts)
+    return [item for part in parts for item in part]
+
+
+def _as_exception(error: BaseException) -> Exception:
+    """`sys.exit` in a library must fail only its call."""
+    if isinstance(error, Exception):
+        return error
+    failure = RuntimeError(f"it has raised {error!r}")
+    failure.__cause__ = error
+    return failure
+
+
+def _wake(job: _Job) -> None:
+    job.has_ended.set()
+
+
+def _in_trio(jobs: list[_Job], function: Callable[[_Job], None]) -> None:
+    """Call a function for each job, in trio's thread. The jobs of a batch have the same run."""
+
+    def call_each() -> None:
+        for job in jobs:
+            function(job)
+
+    try:
+        jobs[0].token.run_sync_soon(call_each)
+    except trio.RunFinishedError:  # the process, or the test, has ended, so nobody waits
+        return

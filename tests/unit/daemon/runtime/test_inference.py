@@ -1,0 +1,318 @@
+"""Inference actions, in real threads. A gate holds the model while the next batch fills."""
+
+import random
+import sys
+import threading
+import time
+
+import msgspec
+import numpy as np
+import pytest
+import trio
+from numpy.typing import NDArray
+
+import muster
+from muster.runtime import _inference
+from muster.testing import AgentHarness, Cluster
+
+
+class Gate:
+    def __init__(self):
+        self.is_open = threading.Event()
+        self.batches = []
+
+    def enter(self, items):
+        self.batches.append(items)
+        assert self.is_open.wait(60)
+
+
+class Scale(msgspec.Struct):
+    factor: int = 1
+
+
+def model(gate, *, size=4, is_keyed=False, **options):
+    class Model(muster.Agent):
+        keyed = is_keyed
+        state: Scale
+
+        @muster.action
+        def scale(self, factor: int) -> None:
+            self.state.factor = factor
+
+        @muster.action
+        async def health(self) -> str:
+            return "well"
+
+        @muster.action(read_only=True, batch=muster.Batch(size, wait_s=0.0), **options)
+        def times(self, numbers: list[int], plus: int = 0) -> list[int]:
+            gate.enter(list(numbers))
+            if 13 in numbers:
+                raise ValueError("unlucky")
+            if 14 in numbers:
+                sys.exit(3)
+            return [self.state.factor * number + plus for number in numbers if number != 15]
+
+    return Model
+
+
+async def until(condition):
+    for _ in range(60_000):
+        if condition():
+            return
+        await trio.to_thread.run_sync(time.sleep, 0.001)  # the threads work in real time
+    pytest.fail("the condition has not come true")
+
+
+class Calls:
+    """Starts calls one after the other, each as soon as the one before waits for a thread."""
+
+    def __init__(self, nursery, agent):
+        self._nursery = nursery
+        self._agent = agent
+        self.results = {}
+
+    async def start(self, name, action, *, agent=None, **params):
+        async def call():
+            try:
+                self.results[name] = await (agent or self._agent).call(action, **params)
+            except muster.MusterError as error:
+                self.results[name] = error
+
+        before = len(_inference._WORKING)
+        self._nursery.start_soon(call)
+        await until(lambda: len(_inference._WORKING) > before)
+
+
+async def behind_a_running_call(gate, kind, *calls):
+    """The results of calls of `times` that all arrive while the model is busy."""
+    async with Cluster(model=kind) as cluster, trio.open_nursery() as nursery:
+        started = Calls(nursery, cluster.agent("model"))
+        await started.start("first", "times", numbers=[0])
+        await until(lambda: gate.batches)
+        for number, params in enumerate(calls):
+            await started.start(number, "times", **params)
+        gate.is_open.set()
+    return [started.results[number] for number in range(len(calls))]
+
+
+async def test_calls_share_a_batch_in_order_if_their_other_arguments_are_equal(autojump_clock):
+    gate = Gate()
+    calls = [([1, 2], 0), ([3], 100), ([4], 0), ([5, 6], 0), ([7], 100), ([], 0)]
+    params = [{"numbers": numbers, "plus": plus} for numbers, plus in calls]
+    results = await behind_a_running_call(gate, model(gate), *params)
+    assert results == [[1, 2], [103], [4], [5, 6], [107], []]
+    assert gate.batches == [[0], [1, 2, 4], [3, 7], [5, 6], []]
+
+
+async def test_only_the_calls_at_fault_fail(autojump_clock):
+    gate = Gate()
+    params = [{"numbers": [number]} for number in range(11, 17)]
+    results = await behind_a_running_call(gate, model(gate, size=8), *params)
+    assert [results[0], results[1], results[5]] == [[11], [12], [16]]
+    assert "ValueError: unlucky" in str(results[2])
+    assert "SystemExit(3)" in str(results[3])
+    assert "expected a result for each of 1 items, got 0" in str(results[4])
+
+
+async def test_a_batch_that_is_too_large_for_the_model_is_halved_and_logged(autojump_clock, caplog):
+    gate = Gate()
+
+    class Small(muster.Agent):
+        @muster.action(read_only=True, batch=muster.Batch(4, wait_s=0.0))
+        def times(self, numbers: list[int]) -> list[int]:
+            gate.enter(numbers)
+            if len(numbers) > 2:
+                raise MemoryError("out of memory")
+            return numbers
+
+    params = [{"numbers": [number]} for number in range(4)]
+    assert await behind_a_running_call(gate, Small, *params) == [[0], [1], [2], [3]]
+    assert "4 calls at once, but not in smaller batches: MemoryError" in caplog.text
+
+
+@pytest.mark.parametrize("seed", range(4))
+async def test_each_caller_gets_its_own_results_and_no_batch_is_too_large(autojump_clock, seed):
+    rng = random.Random(seed)
+    gate = Gate()
+    gate.is_open.set()
+    size = rng.choice([2, 5, 32])
+
+    async def call(agent, numbers, plus):
+        if 13 in numbers:
+            with pytest.raises(muster.Refused, match="unlucky"):
+                await agent.call("times", numbers=numbers, plus=plus)
+        else:
+            expected = [number + plus for number in numbers]
+            assert await agent.call("times", numbers=numbers, plus=plus) == expected
+
+    kind = model(gate, size=size, threads=rng.choice([1, 3]))
+    async with Cluster(kind) as cluster, trio.open_nursery() as nursery:
+        for _ in range(80):
+            count = rng.choice([0, 1, 1, 1, 3, 40])
+            numbers = [rng.choice([13, *range(100, 200)]) for _ in range(count)]
+            nursery.start_soon(call, cluster.agent("model"), numbers, rng.choice([0, 1000]))
+    assert max(map(len, gate.batches)) == size
+
+
+async def test_arrays_are_joined_only_with_those_of_the_same_shape(autojump_clock):
+    gate = Gate()
+    buffer = np.zeros(8)
+
+    class Sums(muster.Agent):
+        @muster.action(read_only=True, batch=muster.Batch(4, wait_s=0.0))
+        def total(self, rows: NDArray[np.float64]) -> NDArray[np.float64]:
+            gate.enter(rows.shape)
+            return np.sum(rows, axis=1, out=buffer[: len(rows)])  # each batch overwrites it
+
+    shapes = [(1, 1), (2, 3), (1, 5), (1, 3), (9, 2)]
+    async with Cluster(Sums) as cluster:
+        async with trio.open_nursery() as nursery:
+            calls = Calls(nursery, cluster.agent("sums"))
+            for shape in shapes:
+                await calls.start(shape, Sums.total, rows=np.ones(shape))
+                await until(lambda: gate.batches)
+            gate.is_open.set()
+        with pytest.raises(muster.UsageError, match="at least one dimension"):
+            await cluster.agent("sums").call(Sums.total, np.array(1.0))
+    assert gate.batches == [(1, 1), (3, 3), (1, 5), (4, 2), (4, 2), (1, 2)]
+    for rows, columns in shapes:
+        assert calls.results[rows, columns].tolist() == [columns] * rows
+
+
+async def test_keys_share_the_thread_and_each_sees_its_own_newest_state(autojump_clock):
+    gate = Gate()
+    async with Cluster(model(gate, is_keyed=True)) as cluster, trio.open_nursery() as nursery:
+        anna, bob = cluster.agent("model", "anna"), cluster.agent("model", "bob")
+        await bob.call("scale", factor=100)
+        calls = Calls(nursery, anna)
+        await calls.start("first", "times", numbers=[0])
+        await until(lambda: gate.batches)
+        await calls.start("before", "times", numbers=[1])
+        await calls.start("bob", "times", agent=bob, numbers=[2])
+        nursery.start_soon(lambda: anna.call("scale", factor=10))
+        await until(lambda: cluster.state("model", "anna").factor == 10)
+        await calls.start("after", "times", numbers=[3])
+        assert gate.batches == [[0]]
+        gate.is_open.set()
+    assert gate.batches == [[0], [1, 3], [2]]
+    assert (calls.results["bob"], calls.results["after"]) == ([200], [30])
+
+
+async def test_threads_run_side_by_side_and_take_no_slot_of_async_actions(autojump_clock):
+    barrier = threading.Barrier(4, timeout=60)
+
+    class Wide(muster.Agent):
+        async_actions_max = 1
+
+        @muster.action(read_only=True, threads=3)
+        def meet(self) -> str:
+            barrier.wait()
+            return threading.current_thread().name
+
+        @muster.action
+        async def join(self) -> None:
+            barrier.wait()
+
+    async with Cluster(Wide) as cluster, trio.open_nursery() as nursery:
+        calls = Calls(nursery, cluster.agent("wide"))
+        for number in range(3):
+            await calls.start(number, "meet")
+        await cluster.agent("wide").call("join")
+    assert set(calls.results.values()) == {"muster-meet"}
+
+
+async def test_the_timeout_begins_with_the_method_whose_thread_is_never_shared(autojump_clock):
+    gate = Gate()
+    async with Cluster(model(gate, timeout_s=2)) as cluster, trio.open_nursery() as nursery:
+        calls = Calls(nursery, cluster.agent("model"))
+        await calls.start("slow", "times", numbers=[1])
+        await until(lambda: gate.batches)
+        await calls.start("next", "times", numbers=[2])
+        await trio.testing.wait_all_tasks_blocked()
+        autojump_clock.jump(5)
+        await until(lambda: len(_inference._WORKING) == 1)
+        assert gate.batches == [[1]]
+        assert cluster._agents.ports.slots.stuck(trio.current_time() + 60) == {"model": "times"}
+        gate.is_open.set()
+    assert "took longer than 2 s" in str(calls.results["slow"])
+    assert calls.results["next"] == [2]
+
+
+async def test_a_call_whose_caller_has_left_does_not_reach_the_model(autojump_clock):
+    gate = Gate()
+    async with Cluster(model(gate)) as cluster, trio.open_nursery() as nursery:
+        calls = Calls(nursery, cluster.agent("model"))
+        await calls.start("first", "times", numbers=[1])
+        await until(lambda: gate.batches)
+        async with trio.open_nursery() as leaving:
+            await Calls(leaving, cluster.agent("model")).start("gone", "times", numbers=[2])
+            await calls.start("last", "times", numbers=[3])
+            leaving.cancel_scope.cancel()
+            nursery.start_soon(open_when, gate, lambda: len(_inference._WORKING) == 2)
+    assert gate.batches == [[1], [3]]
+
+
+async def open_when(gate, condition):
+    await until(condition)
+    gate.is_open.set()
+
+
+async def test_an_idle_thread_waits_for_a_full_batch(autojump_clock):
+    gate = Gate()
+    gate.is_open.set()
+
+    class Patient(muster.Agent):
+        @muster.action(read_only=True, batch=muster.Batch(3, wait_s=10))
+        def same(self, numbers: list[int]):
+            gate.enter(numbers)
+            return tuple(numbers)
+
+    async with AgentHarness(Patient()) as harness, trio.open_nursery() as nursery:
+        for number in range(3):
+            nursery.start_soon(lambda number=number: harness.call("same", numbers=[number]))
+    assert [sorted(batch) for batch in gate.batches] == [[0, 1, 2]]
+
+
+async def test_a_change_of_the_state_fails_the_call(autojump_clock):
+    class Careless(muster.Agent):
+        state: Scale
+
+        @muster.action(read_only=True, threads=1)
+        def change(self) -> None:
+            self.state.factor += 1
+
+    async with Cluster(Careless) as cluster:
+        with pytest.raises(muster.Refused, match="read_only, so it cannot change the state"):
+            await cluster.agent("careless").call("change")
+
+
+def many(self, texts: list[str]) -> list[str]: ...
+def one(self, text: str) -> list[str]: ...
+def count(self, texts: list[str]) -> int: ...
+async def awaits(self, texts: list[str]) -> list[str]: ...
+
+
+@pytest.mark.parametrize(
+    ("method", "options", "message"),
+    [
+        (many, {"threads": 1, "read_only": False}, "for methods with read_only=True"),
+        (many, {"threads": 1, "name": "Many"}, "for methods with read_only=True"),
+        (awaits, {"threads": 1}, "for a plain def"),
+        (many, {"threads": 0}, "threads is a whole number from 1"),
+        (many, {"threads": True}, "threads is a whole number from 1"),
+        (many, {"batch": 32}, r"write batch=muster.Batch\(32\)"),
+        (one, {"batch": muster.Batch(2)}, "the first parameter is a list or array"),
+        (count, {"batch": muster.Batch(2)}, "one result for each item"),
+    ],
+)
+def test_options_without_an_effect_are_refused(method, options, message):
+    with pytest.raises(muster.UsageError, match=message):
+        type(
+            "Bad", (muster.Agent,), {"act": muster.action(**{"read_only": True, **options})(method)}
+        )
+
+
+@pytest.mark.parametrize("arguments", [(1,), (2.0,), (8, -1), (8, float("nan")), (8, "5ms")])
+def test_a_senseless_batch_is_refused(arguments):
+    with pytest.raises(muster.UsageError, match="of a batch is a"):
+        muster.Batch(*arguments)
