@@ -1,8 +1,6 @@
 # /// script
 # requires-python = ">=3.11"
-# dependencies = [
-#   "huggingface-hub~=2.0", "numpy~=2.0", "onnxruntime~=1.20", "pydantic~=2.0", "tokenizers~=1.0",
-# ]
+# dependencies = ["huggingface-hub~=2.0", "numpy~=2.0", "onnxruntime~=1.20", "tokenizers~=1.0"]
 # ///
 """Turns texts into vectors, with all-MiniLM-L6-v2.
 
@@ -10,13 +8,11 @@ muster run --deps embed.py --replicas 2
 muster call embed similarity one='a cat' other='a kitten'
 """
 
-import asyncio
 import os
 from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
-from pydantic import BaseModel, Field
 
 import muster
 
@@ -25,10 +21,6 @@ MODEL = os.environ.get("MODEL", "Xenova/all-MiniLM-L6-v2")
 
 TOKENS_MAX = 256
 """The model was made for texts up to this length. It does not see the rest."""
-
-
-class EmbedRequest(BaseModel):
-    texts: list[str] = Field(min_length=1, max_length=64)
 
 
 def model_file(name: str) -> str:
@@ -49,7 +41,7 @@ class MiniLM:
         import tokenizers
 
         options = onnxruntime.SessionOptions()
-        options.intra_op_num_threads = 1  # one core for each call
+        options.intra_op_num_threads = 1  # one core for each batch
         self.session = onnxruntime.InferenceSession(model_file("onnx/model.onnx"), options)
         tokenizer = tokenizers.Tokenizer.from_file(model_file("tokenizer.json"))
         tokenizer.padding = tokenizers.Padding()
@@ -67,22 +59,20 @@ class MiniLM:
 
 
 class Embedder(muster.Agent):
-    async_actions_max = os.cpu_count() or 1  # further calls wait
-
     @muster.resource
     def model(self) -> MiniLM:
         model = MiniLM()
         model(["A model that cannot answer fails here, before it gets calls."])
         return model
 
-    @muster.action(read_only=True)
-    async def embed(self, request: EmbedRequest) -> NDArray[np.float32]:
-        """One vector of length 1 for each text."""
-        vectors = await asyncio.to_thread(self.model, request.texts)
+    @muster.action(read_only=True, threads=os.cpu_count(), batch=muster.Batch(32))
+    def embed(self, texts: list[str]) -> NDArray[np.float32]:
+        """One vector of length 1 for each text. Concurrent calls share a run of the model."""
+        vectors = self.model(texts)
         return vectors / np.linalg.norm(vectors, axis=1, keepdims=True)
 
-    @muster.action(read_only=True)
-    async def similarity(self, one: str, other: str) -> float:
+    @muster.action(read_only=True, threads=1)
+    def similarity(self, one: str, other: str) -> float:
         """From -1 to 1. Unrelated texts are near 0."""
-        first, second = await self.embed(EmbedRequest(texts=[one, other]))
+        first, second = self.embed([one, other])
         return first @ second

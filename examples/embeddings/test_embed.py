@@ -5,7 +5,7 @@ import pytest
 from fastapi import HTTPException
 
 import server
-from embed import Embedder, EmbedRequest
+from embed import Embedder
 from muster.testing import Cluster, simulate, with_resources
 
 
@@ -31,7 +31,7 @@ def test_a_request_survives_the_death_of_the_models_host():
         async with Cluster(embed=FakeEmbedder) as cluster:
             server.app.state.cluster = cluster
             cluster.kill_host_during("embed")
-            (vector,) = await server.embed(EmbedRequest(texts=["aaabbbb"]))
+            (vector,) = await server.embed(server.EmbedRequest(texts=["aaabbbb"]))
             assert vector == pytest.approx([0.6, 0.8])
 
     simulate(scenario)
@@ -41,6 +41,6 @@ def test_without_the_agent_the_service_is_unavailable():
     async def scenario():
         async with Cluster(other=FakeEmbedder) as server.app.state.cluster:
             with pytest.raises(HTTPException, match="503"):
-                await server.embed(EmbedRequest(texts=["a"]))
+                await server.embed(server.EmbedRequest(texts=["a"]))
 
     simulate(scenario)

@@ -21,10 +21,13 @@ PINNED: Final = {
     "celery": "5.7.0",
     "dbos": "3.9.0",
     "dramatiq": "2.2.1",
+    "huggingface_hub": "2.8.0",
     "kombu": "5.7.0",
     "numpy": "2.4.6",
+    "onnxruntime": "1.32.0",
     "ray": "2.61.0",
     "redis": "8.2.1",
+    "tokenizers": "1.0.1",
 }
 
 
@@ -52,7 +55,18 @@ def install(names: Iterable[str]) -> None:
     print(f"installing {', '.join(requirements)} into {cache()}", file=sys.stderr)
     if not (site_packages() / "pip").exists():
         _run(sys.executable, "-m", "venv", "--clear", str(cache()))
-    _run(str(cache() / "bin" / "python"), "-m", "pip", "install", "--quiet", *requirements)
+    run_python("-m", "pip", "install", "--quiet", *requirements)
+
+
+def install_extra(name: str, extra: str) -> None:
+    """Install an extra of a package. pip finds out whether it is there. Errors: LocalError."""
+    install([name])
+    run_python("-m", "pip", "install", "--quiet", f"{name}[{extra}]=={PINNED[name]}")
+
+
+def run_python(*arguments: str) -> None:
+    """Run the interpreter of the peers' environment. Errors: LocalError."""
+    _run(str(cache() / "bin" / "python"), *arguments)
 
 
 def _run(*command: str) -> None:

@@ -13,18 +13,19 @@ from support.drivers.serving import Turn
 Results = Mapping[str, Mapping[str, Sequence[Turn]]]
 """The turns of all rounds, by cell and side. Today's code is the side "muster"."""
 
-Figure = Literal["rate", "latency_ms", "cpu_us", "p99_ms"]
+Figure = Literal["rate", "latency_ms", "cpu_us", "p99_ms", "max_ms"]
 
 
 class Headline(msgspec.Struct, frozen=True):
     """A row of the last table: a figure of muster in `cell`, divided by that of `side`. That one
-    is from `other_cell`, if there is one."""
+    is from `other_cell`, and is `other_figure`, if these are given."""
 
     title: str
     cell: str
     side: str
     figure: Figure = "rate"
     other_cell: str = ""
+    other_figure: Figure | None = None
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[str]], *, text_columns: int = 1) -> str:
@@ -33,9 +34,13 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]], *, text_columns: i
     return "".join(f"| {' | '.join(row)} |\n" for row in (head, rule, *rows))
 
 
-def ratio(ours: Sequence[Turn], theirs: Sequence[Turn], figure: Figure) -> str:
+def ratio(
+    ours: Sequence[Turn], theirs: Sequence[Turn], figure: Figure, other: Figure | None = None
+) -> str:
     """The median of the rounds' ratios, and their range. Empty without that figure."""
-    pairs = [(getattr(a, figure), getattr(b, figure)) for a, b in zip(ours, theirs, strict=True)]
+    pairs = [
+        (getattr(a, figure), getattr(b, other or figure)) for a, b in zip(ours, theirs, strict=True)
+    ]
     if not all(a and b for a, b in pairs):
         return ""
     ratios = [a / b for a, b in pairs]
@@ -80,5 +85,5 @@ def headline_table(headlines: Sequence[Headline], results: Results) -> str:
         ours = results.get(each.cell, {}).get("muster")
         theirs = results.get(each.other_cell or each.cell, {}).get(each.side)
         if ours and theirs:
-            rows.append([each.title, ratio(ours, theirs, each.figure)])
+            rows.append([each.title, ratio(ours, theirs, each.figure, each.other_figure)])
     return table(["ratio", "median (range)"], rows) if rows else ""

@@ -38,7 +38,8 @@ INTERRUPTED: Final = 130
 
 class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     """One benchmark. `driver`, `after_process` and `after_host` are those of muster's `Side`.
-    `programs` packs the agents that some cells need, in a directory."""
+    `programs` packs the agents that some cells need, in a directory. `download` fetches what all
+    sides need, while there is a network. `environment` is for the drivers of all sides."""
 
     name: str
     driver: str
@@ -49,6 +50,8 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     title: Callable[[str], str]
     headlines: Sequence[Headline]
     has_p99: bool = False
+    download: Callable[[], None] = lambda: None
+    environment: Mapping[str, str] = {}
 
 
 def add_options(
@@ -88,7 +91,7 @@ def run(comparison: Comparison, arguments: argparse.Namespace) -> int:
     peers = {name: comparison.peers[name] for name in arguments.peers}
     try:
         if arguments.inside is None:
-            return _start_isolated(list(peers.values()))
+            return _start_isolated(comparison, list(peers.values()))
         require_only_loopback()
         round_s = arguments.seconds if arguments.is_timed else None
         with recording(comparison.name, arguments, round_s=round_s) as record:
@@ -101,11 +104,12 @@ def run(comparison: Comparison, arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _start_isolated(peers: Sequence[Side]) -> int:
+def _start_isolated(comparison: Comparison, peers: Sequence[Side]) -> int:
     for program in ("unshare", "ip", *(each for peer in peers for each in peer.programs)):
         find(program)
     require_namespaces()
     packages.install(each for peer in peers for each in peer.packages)
+    comparison.download()
     with tempfile.TemporaryDirectory(prefix="muster-bench-") as directory:
         Path(directory).chmod(0o711)  # PostgreSQL runs as another user
         os.environ["TMPDIR"] = directory  # killed processes leave their files
@@ -124,7 +128,9 @@ def _compare(
             sides[RELEASE] = _muster(comparison, "127.0.68", programs, release)
         for name, peer in peers.items():
             found = environment(packages.site_packages())
-            sides[name] = replace(peer, environment={**peer.environment, **found})
+            sides[name] = replace(
+                peer, environment={**peer.environment, **found, **comparison.environment}
+            )
         drivers = {  # one after the other, because Ray gives up if its start is slow
             name: stack.enter_context(started(name, side, arguments.inside / name))
             for name, side in sides.items()
@@ -157,7 +163,7 @@ def _muster(comparison: Comparison, network: str, programs: Programs, release: P
         ),
         after_process=comparison.after_process,
         after_host=comparison.after_host,
-        environment=environment(release) if release else {},
+        environment=environment(release) if release else comparison.environment,
     )
 
 
@@ -185,6 +191,7 @@ def _measure(
                     name,
                     rate=turn.rate,
                     latency_ms=turn.latency_ms,
+                    max_ms=turn.max_ms,
                     cpu_us=turn.cpu_us,
                     took_s=turn.took_s,
                 )

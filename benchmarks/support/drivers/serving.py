@@ -53,6 +53,7 @@ class Turn(msgspec.Struct, frozen=True):
     cpu_us_by_role: dict[str, float]
     p99_ms: float = 0.0
     took_s: float = 0.0
+    max_ms: float = 0.0
 
     @property
     def cpu_us(self) -> float:
@@ -127,6 +128,7 @@ def measure(workload: Workload, seconds: float, pids: Sequence[int]) -> Turn:
         took_s=took_s,
         latency_ms=1e3 * statistics.median(latencies_s),
         p99_ms=1e3 * latencies_s[len(latencies_s) * 99 // 100],
+        max_ms=1e3 * latencies_s[-1],
         cpu_us_by_role={
             role: 1e6 * each_s / done.count for role, each_s in {**used, "caller": own_s}.items()
         },
