@@ -64,6 +64,7 @@ if TYPE_CHECKING:
     from muster.runtime.triggers import Every
     from muster.runtime.variable import Variable
     from muster.version import __version__
+    from muster_protocol.agents.bandit import Bandit
     from muster_protocol.agents.search import Number
     from muster_protocol.control.store import KeyChange, KeyRow
     from muster_protocol.effects import Emit
@@ -134,6 +135,7 @@ _PLACES = {
     "every": "muster.runtime.sensors",
     "Skill": "muster.runtime.skills",
     "Variable": "muster.runtime.variable",
+    "Bandit": "muster_protocol.agents.bandit",
     "Number": "muster_protocol.agents.search",
     "Signal": "muster_protocol.signals.signal",
     "Emit": "muster_protocol.effects",
@@ -154,6 +156,7 @@ __all__ = [
     "AsyncClient",
     "AsyncJob",
     "Backoff",
+    "Bandit",
     "ChangesForgotten",
     "Client",
     "Condition",

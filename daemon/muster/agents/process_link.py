@@ -23,6 +23,7 @@ from muster.runtime.lines import Line
 from muster_protocol.agents import chunks, link, streams, traces
 from muster_protocol.agents.process_rights import ProcessRights
 from muster_protocol.agents.recent_calls import RecentCalls
+from muster_protocol.agents.search import FINE_STEPS_SINCE
 from muster_protocol.agents.state import (
     APARTS,
     SAVED_STATES,
@@ -331,6 +332,8 @@ class AgentProcessLink:
 
     def _send_opened(self, message: link.OpenAgent, entry: KeyValue | None) -> None:
         opened = as_opened(message, entry)
+        if not self._store.has_version(FINE_STEPS_SINCE):
+            opened = msgspec.structs.replace(opened, has_fine_steps=False)
         stores_traces = self._store.has_version(traces.STORED_SINCE)
         self._sender.add(msgspec.structs.replace(opened, stores_traces=stores_traces))
 

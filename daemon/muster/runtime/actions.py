@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from muster.base.world import Clock
     from muster.client.batches.futures import PicklingExecutor
     from muster.client.typed.shared import AsyncShared
+    from muster.client.typed.variable import AsyncVariableCalls
     from muster.runtime.directives import Cause, RequestId
     from muster.runtime.generators import Outlet
     from muster_protocol.types import Rng
@@ -162,8 +163,8 @@ OtherAgent = AsyncCalls
 
 
 class OtherAgents:
-    """What `self.cluster` offers: other agents, pools and shared data. Only `async` actions can
-    use it, because only they can wait for a reply."""
+    """What `self.cluster` offers: other agents, variables, pools and shared data. Only `async`
+    actions can use it, because only they can wait for a reply."""
 
     def agent(self, name: str, key: str = "") -> OtherAgent:  # noqa: ARG002 (it refuses all)
         """Return a handle to the agent `name`, or to the one with this `key` of a keyed class. Its
@@ -172,6 +173,15 @@ class OtherAgents:
         Errors: UsageError in a plain action.
         """
         raise UsageError(f"only an async action can call {name}, or any other agent")
+
+    def variable(self, name: str) -> AsyncVariableCalls:
+        """Return a handle to the `muster.Variable` called `name`, with `ask`, `tell` and `best`.
+
+        Errors: UsageError in a plain action.
+        """
+        from muster.client.typed.variable import AsyncVariableCalls  # few agents need it
+
+        return AsyncVariableCalls(self.agent(name))
 
     @property
     def shared(self) -> AsyncShared:

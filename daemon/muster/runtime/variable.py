@@ -3,15 +3,15 @@
     class Threads(muster.Variable):
         values = muster.Number(1, 64)
 
-A program asks for the value (`Get`), works with it, and reports how well that went (`Feedback`),
-which answers with the value to try next. `Set` pins a value, by default the best one so far, until
-`Adapt` lets the variable search again. `Tried` shows what it has learned. Each change is published
-as `variable.value.changed` with `name` and `value`, for agents that depend on it, and for the
-replica that every host has (`client.variable_handle`). `muster_protocol.agents.search` has the
-rules of the search, and `trials` those for several hosts and for both sides of a partition.
+A program begins a trial (`Ask`), works with its value, and reports the result (`Tell`). Or it reads
+the value (`Get`), and reports with `Feedback`, which answers with the value to try next. Each change
+of the value is published as `variable.value.changed` with `name` and `value`, for agents that depend
+on it, and for the replica that every host has (`client.variable_handle`). In
+`muster_protocol.agents`, `strategies` chooses the values, `trial_ledger` lets each trial count once,
+and `trials` has the stored form.
 
-All that a variable knows is its state, so it moves as any other agent does. Nothing is sent to stop
-or resume it:
+All that a variable knows is in its state and its entries, so it moves as any other agent does.
+Nothing is sent to stop or resume it:
 
 | the eight steps of a move      | what does it                                                |
 |--------------------------------|-------------------------------------------------------------|
@@ -28,16 +28,25 @@ or resume it:
 from __future__ import annotations
 
 import math
+import warnings
+from collections.abc import Callable, Mapping
+from functools import cached_property
 from typing import Any, ClassVar
 
 import msgspec
+from msgspec.structs import replace
 
-from muster.runtime.actions import ActionContext, action
+from muster.runtime.actions import ActionContext, NoParams, action
 from muster.runtime.agent import Agent
-from muster_protocol.agents import search
-from muster_protocol.agents.trials import Trials, joined, split
-from muster_protocol.effects import Effect, Emit
+from muster_protocol.agents import search, trial_ledger
+from muster_protocol.agents.bandit import Bandit
+from muster_protocol.agents.result_history import Point
+from muster_protocol.agents.strategies import Knowledge, Sampling, Search
+from muster_protocol.agents.trial_ledger import Issuer, Ledger
+from muster_protocol.agents.value_codes import digest
+from muster_protocol.effects import Effect, Emit, Notify
 from muster_protocol.errors import UsageError
+from muster_protocol.types import Rng, Severity
 
 
 class VariableState(msgspec.Struct, frozen=True):
@@ -64,8 +73,15 @@ class Result(msgspec.Struct, frozen=True):
     """The parameters of `Feedback`. `value`: the one that was measured; without it, the present
     one."""
 
-    result: float
+    result: float | bool
     value: Any = None
+
+
+class TrialResult(msgspec.Struct, frozen=True):
+    """The parameters of `Tell`."""
+
+    id: str
+    result: float | bool
 
 
 class Sides(msgspec.Struct, frozen=True):
@@ -85,18 +101,20 @@ class Variable(Agent):
             values = muster.Number(1, 64)
             minimize = True  # the results are seconds
 
-    Deploy it with `muster run threads.py`. Programs call these actions:
+    Deploy it with `muster run threads.py`. Agents and programs use `cluster.variable("threads")`,
+    or call these actions:
 
-    - `Get` returns the current value.
-    - `Feedback(value=..., result=...)` reports a measurement, and returns the value to try next.
-    - `Tried` lists the measured values, best first.
+    - `Ask` begins a trial, and returns its `id` and its `value`. `Tell(id=..., result=...)` reports
+      its result, a number or a boolean. Each trial counts once.
+    - `Best` returns the best value so far, and `Tried` lists the measured values, best first.
     - `Set(value=...)` pins a value; without one, the best so far. `Adapt` resumes the search.
+    - `Get` returns the current value. `Feedback(value=..., result=...)` reports a measurement
+      without a trial, and returns the value to try next.
 
-    A program that only reads the value uses `cluster.variable("threads").value`. Each change is
-    published as the signal `variable.value.changed`.
+    After `Tell`, the current value is the best one; after `Feedback`, it is the one to try next.
+    Each change is published as the signal `variable.value.changed`.
 
-    Any of the `values` may be tried, so leave out harmful ones. The search assumes that numbers
-    have a single optimum.
+    Any of the `values` may be tried, so leave out harmful ones.
     """
 
     state_schema = VariableState
@@ -108,12 +126,19 @@ class Variable(Agent):
     number, the middle of a logarithmic scale, or the first option. A saved value stays."""
     minimize: ClassVar[bool] = False
     """True if lower results are better."""
+    strategy: ClassVar[Bandit | None] = None
+    """`muster.Bandit()` for noisy results, such as success or failure. The default is a search for
+    measurements with little noise, which assumes that numbers have a single optimum."""
+    has_fine_steps = True
+    """For the runtime: the cluster has the version `search.FINE_STEPS_SINCE`."""
 
     def __init__(self, *, name: str = "", state: Any = None) -> None:
-        """Create a variable, as in a test. Errors: UsageError if `values` is empty, or does not
-        contain `start`."""
+        """Create a variable, as in a test. Errors: UsageError if `values` is empty, does not
+        contain `start`, or is too large for the strategy."""
         if hasattr(self, "minimise"):
             raise UsageError("write `minimize`, not `minimise`")
+        self._first = search.starting(self.values, self.start)
+        self._strategy = self._strategy_for(self.values)
         self.actions = (
             *self.actions,
             action(name="Get")(self._get),
@@ -122,83 +147,195 @@ class Variable(Agent):
             action(name="Adapt")(self._adapt),
             action(name="Tried")(self._tried),
         )
-        if all(declared.name != "Merge" for declared in self.actions):
-            self.actions = (*self.actions, action(name="Merge", params=Sides)(self._merge))
-        self._first = search.starting(self.values, self.start)
+        self._add_unless_own("Merge", self._merge, Sides)
+        self._add_unless_own("Ask", self._ask)  # not read-only, so that a retry gets the same trial
+        self._add_unless_own("Tell", self._tell, TrialResult)
+        self._add_unless_own("Best", self._get_best, read_only=True)
         super().__init__(name=name, state=state)
+
+    def _add_unless_own(
+        self,
+        name: str,
+        function: Callable[..., Step],
+        params: type[msgspec.Struct] = NoParams,
+        *,
+        read_only: bool = False,
+    ) -> None:
+        if name not in (*self.method_actions, *(declared.name for declared in self.actions)):
+            declared = action(name=name, params=params, read_only=read_only)(function)
+            self.actions = (*self.actions, declared)
+
+    def _strategy_for(self, values: search.Values) -> Search | Sampling:
+        given: object = self.strategy
+        if isinstance(given, Bandit):
+            return Sampling(values, given, minimize=self.minimize)
+        if given is Bandit:
+            raise UsageError("write `strategy = muster.Bandit()`, with the parentheses")
+        if given is not None:  # a class of an earlier release may use the name for something else
+            text = f"{type(self).__name__}.strategy is ignored, because it is no muster.Bandit()"
+            warnings.warn(text, stacklevel=1)
+        return Search(values, minimize=self.minimize)
 
     def mount(self, *, now: float) -> tuple[Effect, ...]:
         """Begin with a valid value, and forget the results of values that this version does not
         have. Publish the value: the signal of its last change may have got lost with its host."""
-        known, trials = split(self.state.known)
-        known = joined(search.only(known, self.values), trials.only(self.values))
-        self.state = msgspec.structs.replace(self.state, known=known)
-        if not search.fits(self.values, self.state.value):
-            self.state = msgspec.structs.replace(self.state, value=self._first, is_kept=False)
-        return (*super().mount(now=now), _changed(self.name, self.state.value))
+        known = Knowledge.of(self.state.known)
+        is_of_earlier_release = known.trials.coarse_for is None and self.state.value is not None
+        if is_of_earlier_release and self.own_entries.why_not and self.surroundings is not None:
+            known, ledger = self._ledger(known)  # that release has dropped the pages
+            ledger.expire(trial_ledger.time_name(self.surroundings.clock.wall()))
+        known = self._choose_step(known, is_of_earlier_release=is_of_earlier_release)
+        known = self._strategy.adopted(known)
+        state = self._knowing(self.state, known)
+        if not search.fits(self._strategy.values, state.value):
+            state = replace(state, value=self._first, is_kept=False)
+        self.state = state
+        return (*super().mount(now=now), _changed(self.name, state.value))
+
+    def _choose_step(self, known: Knowledge, *, is_of_earlier_release: bool) -> Knowledge:
+        """Keep the step of releases up to 0.4.0 until the values change. Also use it while the
+        variable may move to such a release, which would drop all other values."""
+        coarse = search.coarse(self.values)
+        if coarse == self.values:
+            return known.with_trials(coarse_for="")
+        parts = coarse if isinstance(coarse, Mapping) else {"": coarse}
+        mark = digest([(name, str(parts[name])) for name in sorted(parts)])
+        keeps_step = is_of_earlier_release or known.trials.coarse_for == mark
+        runs_there = isinstance(self._strategy, Search) and search.fits(coarse, self._first)
+        if keeps_step or (runs_there and not self.has_fine_steps):
+            self._strategy = self._strategy_for(coarse)
+            if not search.fits(coarse, self._first):
+                self._first = search.first(coarse)
+        return known.with_trials(coarse_for=mark if keeps_step else "")
+
+    @cached_property
+    def _rng(self) -> Rng:
+        assert self.surroundings is not None, "only a variable that runs has trials"
+        return self.surroundings.entropy.stream(f"{self.name}/{self.surroundings.clock.wall()}")
+
+    @cached_property
+    def _issuer(self) -> Issuer:
+        return Issuer(self._rng)
+
+    def _ledger(self, known: Knowledge) -> tuple[Knowledge, Ledger]:
+        """The ledger, and the knowledge to save after a change of it."""
+        entries = self.own_entries
+        if not entries.why_not:
+            return known, Ledger(entries.encoded, trial_ledger.PAGES_MAX, known.trials.pages)
+        pages = dict(known.trials.pages)
+        ledger = Ledger(pages, trial_ledger.STATE_PAGES_MAX, entries.encoded)
+        return known.with_trials(pages=pages), ledger
 
     def _get(self, state: VariableState, _params: Any, context: ActionContext) -> Step:
         return state, (context.reply(state.value),)
 
+    def _get_best(self, state: VariableState, _params: Any, context: ActionContext) -> Step:
+        value = state.value if state.is_kept else self._best(state)
+        return state, (context.reply(value),)
+
     def _set(self, state: VariableState, params: Value, context: ActionContext) -> Step:
-        value = state.value
-        known, _ = split(state.known)
-        if params.value is not None:
-            value = search.checked(self.values, params.value)
-        elif known.tried:
-            value = search.proven(known, minimize=self.minimize)
-        return _with_value(msgspec.structs.replace(state, is_kept=True), value, context)
+        if params.value is None:
+            value = self._best(state)
+        else:
+            value = search.checked(self._strategy.values, params.value)
+        return _with_value(replace(state, is_kept=True), value, context)
+
+    def _ask(self, state: VariableState, _params: Any, context: ActionContext) -> Step:
+        known = Knowledge.of(state.known)
+        value = self._next(state, known)
+        horizon = self._ledger(known)[1].horizon
+        code = self._strategy.codes.code(value)
+        trial = self._issuer.issue(code, wall=context.wall, horizon=horizon)
+        begun = self._strategy.begun(known, value, wall=context.wall)
+        if begun is not known:
+            state = replace(state, known=begun.stored)
+        return state, (context.reply({"id": trial.text(context.agent), "value": value}),)
+
+    def _tell(self, state: VariableState, params: TrialResult, context: ActionContext) -> Step:
+        trial = trial_ledger.parsed(params.id, context.agent)
+        result = search.checked_result(params.result)
+        try:
+            value = self._strategy.codes.value(trial.code)
+        except LookupError:  # an error would fail the requests that a new version has overtaken
+            fields = {"trial": params.id, "reason": "this version does not have its value"}
+            notice = Notify("variable.result.dropped", Severity.WARNING, fields)
+            return state, (notice, context.reply(value=False))
+        known, ledger = self._ledger(Knowledge.of(state.known))
+        if not ledger.record(trial):
+            return state, (context.reply(value=False),)
+        state = self._knowing(state, self._learned(known, value, result, params.id, context.wall))
+        best = state.value if state.is_kept else self._best(state)
+        changed = () if best == state.value else (_changed(context.agent, best),)
+        return replace(state, value=best), (*changed, context.reply(value=True))
 
     def _learn(self, state: VariableState, params: Result, context: ActionContext) -> Step:
         value = state.value
-        known, trials = split(state.known)
         if params.value is not None:
-            value = search.checked(self.values, params.value)
-        known = search.learned(known, value, params.result)
-        trials = trials.ended(value, params.result, wall=context.wall, call_id=context.call_id)
-        proposed = self._next(state, known, trials)
-        trials = trials.begun(proposed, wall=context.wall)
-        state = msgspec.structs.replace(state, known=joined(known, trials))
-        return _with_value(state, proposed, context)
+            value = search.checked(self._strategy.values, params.value)
+        result = search.checked_result(params.result)
+        known = Knowledge.of(state.known)
+        known = self._learned(known, value, result, context.call_id, context.wall)
+        proposed = self._next(state, known)
+        known = self._strategy.begun(known, proposed, wall=context.wall)
+        return _with_value(self._knowing(state, known), proposed, context)
 
     def _adapt(self, state: VariableState, _params: Any, context: ActionContext) -> Step:
-        state = msgspec.structs.replace(state, is_kept=False)
-        return _with_value(state, self._next(state, *split(state.known)), context)
+        state = replace(state, is_kept=False)
+        return _with_value(state, self._resumed(state), context)
 
     def _merge(self, state: VariableState, sides: Sides, context: ActionContext) -> Step:
         """Learn what the other side of a partition has learned. If only one side has called `Set`
         or `Adapt`, that counts. If both have, a value that was set wins."""
         other = sides.other
         before = sides.before
-        value = state.value
-        is_kept = state.is_kept
-        if other.kept != before.kept and (not is_kept or state.kept == before.kept):
-            value = search.checked(self.values, other.value)
-            is_kept = other.is_kept
-        _, theirs = split(other.known)
-        _, trials = split(state.known)
-        trials = trials.merged(theirs.only(self.values).results)
-        known = trials.learned()
-        state = msgspec.structs.replace(state, value=value, is_kept=is_kept)
-        value = self._next(state, known, trials)
-        state = msgspec.structs.replace(state, value=value, known=joined(known, trials))
+        if other.kept != before.kept and (not state.is_kept or state.kept == before.kept):
+            value = search.checked(self._strategy.values, other.value)
+            state = replace(state, value=value, is_kept=other.is_kept)
+        theirs = self._strategy.adopted(Knowledge.of(other.known))
+        common = self._strategy.adopted(Knowledge.of(before.known))
+        known, ledger = self._ledger(Knowledge.of(state.known))
+        ledger.merge(theirs.trials.pages)
+        history = known.trials.history.merged(theirs.trials.history, common.trials.history)
+        known = self._strategy.merged(known, theirs, common).with_trials(history=history)
+        state = self._knowing(state, known)
+        value = self._resumed(state)
         # Both sides have published a value. Now this one counts.
-        return state, (_changed(context.agent, value), context.reply(value))
+        return replace(state, value=value), (_changed(context.agent, value), context.reply(value))
 
     def _tried(self, state: VariableState, _params: Any, context: ActionContext) -> Step:
-        known, _ = split(state.known)
-        best_first = sorted(known.tried, key=lambda tried: tried.mean, reverse=not self.minimize)
         rows = [
             {"value": tried.value, "mean": tried.mean, "results": math.ceil(tried.weight)}
-            for tried in best_first
+            for tried in self._strategy.ranked(Knowledge.of(state.known))
         ]
         return state, (context.reply(rows),)
 
-    def _next(self, state: VariableState, known: search.SearchState, trials: Trials) -> Any:
-        if state.is_kept or not known.tried:
+    def _learned(
+        self, known: Knowledge, value: Any, result: float, call_id: str, wall: float
+    ) -> Knowledge:
+        known = self._strategy.learned(known, value, result, wall=wall, call_id=call_id)
+        return known.with_trials(history=known.trials.history.added(Point(wall, 1, result)))
+
+    def _knowing(self, state: VariableState, known: Knowledge) -> VariableState:
+        """The state with this knowledge, and with its summary for the status page."""
+        ranked = self._strategy.ranked(known)
+        history = known.trials.history.showing(ranked, known.weight, minimize=self.minimize)
+        return replace(state, known=known.with_trials(history=history).stored)
+
+    def _best(self, state: VariableState) -> Any:
+        ranked = self._strategy.ranked(Knowledge.of(state.known))
+        return next((tried.value for tried in ranked), state.value)
+
+    def _next(self, state: VariableState, known: Knowledge) -> Any:
+        if state.is_kept:
             return state.value
-        under_way = [value for value, _ in trials.under_way]
-        return search.proposed(self.values, known, minimize=self.minimize, under_way=under_way)
+        return self._strategy.proposed(known, state.value, self._rng)
+
+    def _resumed(self, state: VariableState) -> Any:
+        """The current value after `Adapt` or `Merge`. A bandit has no particular next value."""
+        known = Knowledge.of(state.known)
+        if state.is_kept or not known.weight:
+            return state.value
+        return self._best(state) if known.trials.arms else self._next(state, known)
 
 
 def _with_value(state: VariableState, value: Any, context: ActionContext) -> Step:
@@ -207,7 +344,7 @@ def _with_value(state: VariableState, value: Any, context: ActionContext) -> Ste
     reply = context.reply(value)
     if value == state.value:
         return state, (reply,)
-    state = msgspec.structs.replace(state, value=value)
+    state = replace(state, value=value)
     return state, (_changed(context.agent, value), reply)
 
 

@@ -29,7 +29,7 @@ import bisect
 import functools
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -66,19 +66,28 @@ LOG_STEPS_MIN: Final = 20
 LOG_STEPS_MAX: Final = 10_000
 """Such a scale is a table in memory, because rounding makes some of its numbers equal."""
 
+NARROW_STEPS: Final = 10
+"""By default, a range of floats that is too narrow for the step 1 has so many steps."""
+
+FINE_STEPS_SINCE: Final = 6
+"""The cluster version from which on no host would drop the values between the ends of such a range.
+"""
+
 MIDDLE: Final = "middle"
 """As a start: the middle of each `Number`."""
 
 
-class Number(msgspec.Struct, frozen=True):
+class Number(msgspec.Struct, frozen=True, dict=True):
     """A range of numbers for `Variable.values`: from `low` to `high` inclusive, in steps of `step`.
     They are integers if `low` and `step` are.
 
+        muster.Number(0.0, 1.0)  # 0.0, 0.1, 0.2, ...
         muster.Number(0.0, 1.0, step=0.05)
         muster.Number(1e-5, 1e-1, log=True)  # ten numbers for each power of ten
         muster.Number(1, 1024, step=2, log=True)  # 1, 2, 4, 8, ...
 
-    With `log=True`, a `step` above 1 is the factor between neighbours.
+    The default `step` is 1, or a tenth of the range if that is less than 2 wide, and one of its ends
+    is a float. With `log=True`, a `step` above 1 is the factor between neighbours.
 
     Errors: UsageError if the range is empty, or `step` is not positive or exceeds the range; with
     `log`, also if `low` is not positive, or `step` is below 1.
@@ -86,10 +95,16 @@ class Number(msgspec.Struct, frozen=True):
 
     low: float
     high: float
-    step: float = 1
+    step: float = cast("float", None)  # `__post_init__` fills it in
     log: bool = False
 
     def __post_init__(self) -> None:
+        if cast("float | None", self.step) is None:
+            width = self.high - self.low
+            is_narrow = isinstance(width, float) and 0 < width < 2 - 1e-9 and not self.log
+            step = float(f"{width / NARROW_STEPS:.12g}") if is_narrow else 1
+            msgspec.structs.force_setattr(self, "step", step)
+            vars(self)["had_step_1"] = is_narrow and width > 1 - 1e-9
         if self.step <= 0 or self.high < self.low:
             raise UsageError(f"there are no {self}")
         if self.log and not (self.low > 0 and math.isfinite(self.high / self.low)):
@@ -176,6 +191,15 @@ class SearchState(msgspec.Struct, frozen=True):
     drift: float = 0.0
 
 
+def coarse(values: Values) -> Values:
+    """The values as releases up to 0.4.0 read them, in which the default step was always 1."""
+    if isinstance(values, Mapping):
+        return {name: cast("Part", coarse(part)) for name, part in values.items()}
+    if isinstance(values, Number) and vars(values).get("had_step_1"):
+        return Number(values.low, values.high, 1)
+    return values
+
+
 def starting(values: Values, start: Any) -> Any:
     """The first value of a variable with this `start`. Errors: UsageError."""
     default = first(values, in_middle=start == MIDDLE)
@@ -247,10 +271,16 @@ def only(known: SearchState, values: Values) -> SearchState:
     return SearchState(tried, known.drift)
 
 
-def learned(known: SearchState, value: Any, result: float) -> SearchState:
-    """Add a result. Errors: UsageError."""
+def checked_result(result: float) -> float:
+    """The result as a float: True is 1. Errors: UsageError."""
     if not -RESULT_MAX < result < RESULT_MAX:
         raise UsageError(f"the result {result} must be a number between -1e100 and 1e100")
+    return float(result)
+
+
+def learned(known: SearchState, value: Any, result: float) -> SearchState:
+    """Add a result. Errors: UsageError."""
+    result = checked_result(result)
     old = next((tried for tried in known.tried if tried.value == value), None)
     if old is None:
         return SearchState((*_aged(known.tried), Tried(value, 1.0, result)), known.drift)
@@ -276,17 +306,17 @@ def _aged(table: Sequence[Tried]) -> Iterator[Tried]:
 def proposed(
     values: Values, known: SearchState, *, minimize: bool, under_way: Sequence[Any] = ()
 ) -> Any:
-    """The value to measure next. At least one result is known. `under_way`: the values that are
-    being measured."""
+    """The value to measure next. `under_way`: the values that are being measured. There is at least
+    one of these, or one result."""
     table = _expected(known.tried, under_way)
-    leader = _best(table, minimize=minimize, margins=0.0)
+    leader = _by_merit(table, minimize=minimize, margins=0.0)[0]
     if leader.weight < 1.5 and not _is_exact(known.tried):
         return leader.value
     total = sum(tried.weight for tried in table)
     is_clear = CONFIDENCE_FACTOR * _margin(table) / math.sqrt(leader.weight) <= _range(table)
     may_refine = is_clear or len(table) ** 2 < total
     new = next(_untried(values, leader.value, [t.value for t in table], may_refine), None)
-    return _best(table, minimize=minimize, margins=1.0).value if new is None else new
+    return _by_merit(table, minimize=minimize, margins=1.0)[0].value if new is None else new
 
 
 def _is_exact(table: Sequence[Tried]) -> bool:
@@ -298,7 +328,7 @@ def _is_exact(table: Sequence[Tried]) -> bool:
 def _expected(table: tuple[Tried, ...], under_way: Sequence[Any]) -> tuple[Tried, ...]:
     """The table with one more result for each value under way: its mean so far, or for a new value
     the mean of the table. So several hosts try different values."""
-    mean = sum(tried.mean for tried in table) / len(table)
+    mean = sum(tried.mean for tried in table) / max(len(table), 1)
     for value in under_way:
         old = next((tried for tried in table if tried.value == value), Tried(value, mean=mean))
         new = msgspec.structs.replace(old, weight=old.weight + 1.0)
@@ -306,17 +336,17 @@ def _expected(table: tuple[Tried, ...], under_way: Sequence[Any]) -> tuple[Tried
     return table
 
 
-def proven(known: SearchState, *, minimize: bool) -> Any:
-    """The value to keep if the search ends here: the best one even if its results were lucky. At
-    least one result is known."""
-    return _best(known.tried, minimize=minimize, margins=-1.0).value
+def ranked(known: SearchState, *, minimize: bool) -> list[Tried]:
+    """The table in the order in which its values are proven: the first is the best one even if its
+    results were lucky."""
+    return _by_merit(known.tried, minimize=minimize, margins=-1.0)
 
 
-def _best(table: Sequence[Tried], *, minimize: bool, margins: float) -> Tried:
-    """The best value, if the truth is so many margins better than the mean."""
+def _by_merit(table: Sequence[Tried], *, minimize: bool, margins: float) -> list[Tried]:
+    """The best value first, if the truth is so many margins better than the mean."""
     sign = -1.0 if minimize else 1.0
     margin = margins * _margin(table)
-    return max(table, key=lambda tried: sign * tried.mean + margin / math.sqrt(tried.weight))
+    return sorted(table, key=lambda tried: -sign * tried.mean - margin / math.sqrt(tried.weight))
 
 
 def _margin(table: Sequence[Tried]) -> float:

@@ -262,10 +262,16 @@ def as_opened(message: OpenAgent, entry: KeyValue | None) -> AgentOpened:
     """The reply to this message. `entry`: the saved state; None if there is none."""
     who = message.agent, message.epoch
     if entry is None:
-        return AgentOpened(*who, 0, None, supports_entries=True)
+        return AgentOpened(*who, 0, None, supports_entries=True, has_fine_steps=True)
     full_name = entry.key.removeprefix(STATES)
     return AgentOpened(
-        *who, entry.revision, entry.value, entry.wall, full_name, supports_entries=True
+        *who,
+        entry.revision,
+        entry.value,
+        entry.wall,
+        full_name,
+        supports_entries=True,
+        has_fine_steps=True,
     )
 
 

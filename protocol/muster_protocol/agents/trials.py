@@ -6,7 +6,8 @@ those of both sides make a new table, in the order of time.
 
 Release 0.3.0 refuses a state with fields that it does not know. So the trials are one more row of
 the table, with a value that no variable takes. That release drops the row, and goes on with the
-others.
+others. Release 0.4.0 reads the first three fields of the row, and drops the later ones. It cannot
+load a class with a bandit, and `runtime.variable` copes with the loss of the rest.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from muster_protocol.agents.bandit import Arm
+from muster_protocol.agents.result_history import History
 from muster_protocol.agents.search import SearchState, Tried, Values, fits, learned
 from muster_protocol.base.wire.framing import encode
 
@@ -54,11 +57,18 @@ class Result(msgspec.Struct, frozen=True, array_like=True):
 
 class Trials(msgspec.Struct, frozen=True, array_like=True):
     """`results`: in the order of time. `under_way`: the values that hosts are measuring, and since
-    when. `usual_s`: how long that takes; 0 if it is not known."""
+    when. `usual_s`: how long that takes; 0 if it is not known. `coarse_for`: a digest of the
+    `values` for which the variable keeps the step of an earlier release; "" if there are none, and
+    None if such a release has saved this. `arms`: the table of a bandit. `pages`: those of the
+    `trial_ledger`, if the variable has no entries."""
 
     results: tuple[Result, ...] = ()
     under_way: tuple[tuple[Any, float], ...] = ()
     usual_s: float = 0.0
+    coarse_for: str | None = None
+    history: History = History()
+    arms: dict[str, Arm] = {}
+    pages: dict[str, bytes] = {}
 
     def ended(self, value: Any, result: float, *, wall: float, call_id: str) -> Trials:
         """Note a result."""
@@ -122,6 +132,5 @@ def split(known: SearchState) -> tuple[SearchState, Trials]:
 def joined(known: SearchState, trials: Trials) -> SearchState:
     """The table with the trials in its last row. Its mean is that of another row, so that an agent
     that looks for the best mean does not find it."""
-    if not known.tried:
-        return known
-    return replace(known, tried=(*known.tried, Tried(trials, mean=known.tried[0].mean)))
+    mean = known.tried[0].mean if known.tried else 0.0
+    return replace(known, tried=(*known.tried, Tried(trials, mean=mean)))

@@ -43,6 +43,7 @@ from muster.runtime.executor import Handler, Services
 from muster.runtime.host import AgentHost
 from muster.runtime.inline import InlineSteps
 from muster.runtime.tracing import TRACE, id_of
+from muster.runtime.variable import Variable
 from muster_protocol.agents.gate import Gate, Save
 from muster_protocol.agents.linger import LingerEnds
 from muster_protocol.agents.link import (
@@ -410,6 +411,8 @@ class AgentRun:
         elif isinstance(message, AgentOpened):
             self._agent.own_entries.why_not = self._why_no_entries(message)
             self._agent.own_entries.stores_traces = message.stores_traces
+            if isinstance(self._agent, Variable):
+                self._agent.has_fine_steps = message.has_fine_steps
             if self._ownership is None:
                 self._opened = message
                 self._ownership = Ownership(message.revision, may_overlap=self.start.may_overlap)

@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from muster.client.calls import Seen
     from muster.client.job_leases import LeaseRenewer
     from muster.client.target import Target
+    from muster.client.typed.live_variable import AsyncLiveVariable
     from muster.client.typed.queue import AsyncQueue
     from muster.client.typed.transport import AsyncTransport
-    from muster.client.variable_handle import VariableHandle
 
 VOTE_MARGIN_S: Final = 25.0
 """How much longer than for its replies a vote may take: the store gets a question, and a result."""
@@ -141,20 +141,21 @@ class AsyncCluster:
         )
         return await self.call("votes.ask", params, timeout_s=within_s + VOTE_MARGIN_S)
 
-    def variable(self, name: str) -> VariableHandle:
-        """Return a handle whose attribute `value` follows the `muster.Variable` called `name`, even
-        while this host is isolated.
+    def variable(self, name: str) -> AsyncLiveVariable:
+        """Return a handle to the `muster.Variable` called `name`, with `ask`, `tell` and `best`.
+        Its attribute `value` follows the variable, even while this host is isolated.
 
+            trial = await cluster.variable("knobs").ask()
             threads = cluster.variable("threads").value
         """
-        from muster.client.variable_handle import VariableHandle  # other programs need no thread
+        from muster.client.typed.live_variable import AsyncLiveVariable  # few programs need it
 
         if name not in self._variables:
-            self._variables[name] = VariableHandle(self._target, name)
+            self._variables[name] = AsyncLiveVariable(self._target, name, self.agent(name))
         return self._variables[name]
 
     @cached_property
-    def _variables(self) -> dict[str, VariableHandle]:
+    def _variables(self) -> dict[str, AsyncLiveVariable]:
         return {}
 
     def queue(self, name: str) -> AsyncQueue:

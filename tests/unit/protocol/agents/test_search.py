@@ -20,7 +20,7 @@ from muster_protocol.agents.search import (
     fits,
     learned,
     proposed,
-    proven,
+    ranked,
     starting,
 )
 from muster_protocol.errors import UsageError
@@ -100,7 +100,7 @@ def test_a_search_finds_the_best_option_in_spite_of_noise() -> None:
 def test_a_lucky_result_is_no_proof_and_an_unlucky_one_ends_no_search() -> None:
     search = Searching(["a"], noise=0.1)
     search.run(50, {"a": 1.0}.__getitem__)
-    assert proven(learned(search.known, "b", 1.05), minimize=False) == "a"
+    assert ranked(learned(search.known, "b", 1.05), minimize=False)[0].value == "a"
     after = learned(search.known, "a", -9.0)
     assert [old.mean for old in after.tried] == [pytest.approx(1.0, abs=0.1)]
     again = learned(learned(after, "a", -9.0), "a", -9.0)
@@ -157,7 +157,7 @@ def test_numbers_without_a_choice_are_refused_unless_both_ends_are_the_same() ->
     with pytest.raises(UsageError, match="there are no numbers from 9 to 1 in steps of 1"):
         Number(9, 1)
     with pytest.raises(UsageError, match=r"only one of the numbers from 0.1 to 1 in steps of 1"):
-        Number(0.1, 1)
+        Number(0.1, 1, 1)
     assert Number(1, 1).count == 1
     assert Number(0.1, 0.3, 0.2).count == 2
 

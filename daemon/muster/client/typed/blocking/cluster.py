@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from muster.client.calls import Seen
     from muster.client.job_leases import LeaseRenewer
     from muster.client.target import Target
+    from muster.client.typed.blocking.live_variable import LiveVariable
     from muster.client.typed.blocking.queue import Queue
     from muster.client.typed.blocking.transport import Transport
-    from muster.client.variable_handle import VariableHandle
 
 VOTE_MARGIN_S: Final = 25.0
 """How much longer than for its replies a vote may take: the store gets a question, and a result."""
@@ -142,20 +142,21 @@ class Cluster:
         )
         return self.call("votes.ask", params, timeout_s=within_s + VOTE_MARGIN_S)
 
-    def variable(self, name: str) -> VariableHandle:
-        """Return a handle whose attribute `value` follows the `muster.Variable` called `name`, even
-        while this host is isolated.
+    def variable(self, name: str) -> LiveVariable:
+        """Return a handle to the `muster.Variable` called `name`, with `ask`, `tell` and `best`.
+        Its attribute `value` follows the variable, even while this host is isolated.
 
+            trial = cluster.variable("knobs").ask()
             threads = cluster.variable("threads").value
         """
-        from muster.client.variable_handle import VariableHandle  # other programs need no thread
+        from muster.client.typed.blocking.live_variable import LiveVariable  # few programs need it
 
         if name not in self._variables:
-            self._variables[name] = VariableHandle(self._target, name)
+            self._variables[name] = LiveVariable(self._target, name, self.agent(name))
         return self._variables[name]
 
     @cached_property
-    def _variables(self) -> dict[str, VariableHandle]:
+    def _variables(self) -> dict[str, LiveVariable]:
         return {}
 
     def queue(self, name: str) -> Queue:

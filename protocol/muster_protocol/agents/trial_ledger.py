@@ -1,0 +1,151 @@
+"""The ids of trials, and the ledger that lets each trial count once.
+
+An open trial costs nothing: its id contains its value, and nobody remembers it. Only a result is
+recorded, as one bit. Trials are numbered within a *page*, whose name is the time at which it began
+and a random number. Each run of a variable begins its own pages, so no counter has to be saved, and
+the two sides of a partition never issue the same id.
+
+When the ledger is full, its oldest page is dropped, and becomes the *horizon*. Results for that
+page and for older ones are refused, because they might count twice.
+
+Rejected: a record for each open trial, because most trials of a chat never get feedback.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping, MutableMapping
+from typing import Final
+
+import msgspec
+
+from muster_protocol.agents.value_codes import SEPARATOR, digest
+from muster_protocol.errors import Refused, UsageError
+from muster_protocol.types import Rng
+
+PAGE_TRIALS: Final = 4_096
+"""Each result rewrites its page, which has at most 512 bytes."""
+
+PAGES_MAX: Final = 16_384
+"""In the entries: 67 million trials, in at most 9 MiB of the store."""
+
+STATE_PAGES_MAX: Final = 64
+"""In the state, for a variable without entries: at most 36 KiB."""
+
+PREFIX: Final = "muster.trials/"
+HORIZON: Final = "muster.trials.horizon"
+
+_TIME_DIGITS: Final = 11
+
+
+class TrialId(msgspec.Struct, frozen=True):
+    """`code`: of the trial's value."""
+
+    page: str
+    index: int
+    code: str
+
+    def text(self, variable: str) -> str:
+        """The id for users. Its checksum detects a damaged id, and that of another variable."""
+        fields = SEPARATOR.join((self.page, str(self.index), self.code))
+        return f"t{digest((variable, fields))}{SEPARATOR}{fields}"
+
+
+def parsed(text: str, variable: str) -> TrialId:
+    """Errors: UsageError."""
+    try:
+        _, page, index, code = text.split(SEPARATOR, 3)
+        trial = TrialId(page, int(index), code)
+        if trial.text(variable) == text and 0 <= trial.index < PAGE_TRIALS:
+            return trial
+    except ValueError:
+        pass
+    raise UsageError(f"{text[:80]!r} is not the id of a trial of {variable}")
+
+
+def time_name(wall: float) -> str:
+    """The beginning of the name of a page that begins now. Names sort by time."""
+    return f"{int(wall * 1000):0{_TIME_DIGITS}x}"
+
+
+class Issuer:
+    """Numbers the trials of one run of a variable."""
+
+    def __init__(self, rng: Rng) -> None:
+        self._rng = rng
+        self._page = ""
+        self._count = PAGE_TRIALS
+
+    def issue(self, code: str, *, wall: float, horizon: str) -> TrialId:
+        """A new id. It is beyond the horizon, even if this host's clock is behind."""
+        if self._count == PAGE_TRIALS or self._page <= horizon:
+            last_ms = int(max(self._page, horizon)[:_TIME_DIGITS] or "0", 16)
+            begins = max(time_name(wall), f"{last_ms + 1:0{_TIME_DIGITS}x}")
+            self._page = f"{begins}{self._rng.randrange(1 << 24):06x}"
+            self._count = 0
+        self._count += 1
+        return TrialId(self._page, self._count - 1, code)
+
+
+class Ledger:
+    """Knows which trials have a result. It writes to `pages`. It also reads `earlier`, where the
+    variable kept its pages before it gained or lost `--when-alone keep`."""
+
+    def __init__(
+        self, pages: MutableMapping[str, bytes], pages_max: int, earlier: Mapping[str, bytes]
+    ) -> None:
+        self._pages = pages
+        self._pages_max = pages_max
+        self._earlier = earlier
+
+    @property
+    def horizon(self) -> str:
+        """The newest page that was dropped; "" if none was."""
+        return max(_horizon(self._pages), _horizon(self._earlier))
+
+    def record(self, trial: TrialId) -> bool:
+        """Note that the trial has a result. Returns False if it had one. Errors: Refused."""
+        if trial.page <= self.horizon:
+            raise Refused("expired", "this trial is too old: its result cannot be counted any more")
+        key = PREFIX + trial.page
+        bits = _bits(self._pages, key) | _bits(self._earlier, key)
+        if bits >> trial.index & 1:
+            return False
+        is_new = key not in self._pages
+        self._write(key, bits | 1 << trial.index)
+        if is_new:
+            self._trim()
+        return True
+
+    def merge(self, others: Mapping[str, bytes]) -> None:
+        """Add the pages of the other side of a partition."""
+        self.expire(_horizon(others))
+        for key in others:
+            if key != HORIZON:
+                self._write(key, _bits(self._pages, key) | _bits(others, key))
+        self._trim()
+
+    def expire(self, page: str) -> None:
+        """Refuse results for this page, and for all before it."""
+        if page > self.horizon:
+            self._pages[HORIZON] = msgspec.msgpack.encode(page)
+
+    def _write(self, key: str, bits: int) -> None:
+        data = zlib.compress(bits.to_bytes(PAGE_TRIALS // 8))
+        self._pages[key] = msgspec.msgpack.encode(data)  # as every entry is
+
+    def _trim(self) -> None:
+        keys = sorted(key for key in self._pages if key.startswith(PREFIX))
+        for key in keys[: -self._pages_max]:
+            del self._pages[key]
+            self.expire(key.removeprefix(PREFIX))
+
+
+def _bits(pages: Mapping[str, bytes], key: str) -> int:
+    if key not in pages:
+        return 0
+    return int.from_bytes(zlib.decompress(msgspec.msgpack.decode(pages[key])))
+
+
+def _horizon(pages: Mapping[str, bytes]) -> str:
+    return msgspec.msgpack.decode(pages[HORIZON], type=str) if HORIZON in pages else ""

@@ -1,0 +1,325 @@
+"""Trials of a variable, with both strategies: through failovers, new versions and partitions."""
+
+from __future__ import annotations
+
+import collections
+import random
+import re
+import statistics
+
+import msgspec
+import pytest
+
+import muster
+from muster.client.typed.variable import AsyncVariableCalls
+from muster.testing import AgentHarness, Cluster, simulate
+from muster_protocol.agents import trial_ledger
+from muster_protocol.agents.search import SearchState, Tried
+from muster_protocol.base.wire.framing import encode
+
+RATES = {"a": 0.5, "b": 0.6, "c": 0.7, "d": 0.8}
+BANDIT = muster.Bandit()
+both = pytest.mark.parametrize("strategy", [None, BANDIT], ids=["search", "bandit"])
+
+
+def knobs(values=tuple(RATES), strategy=BANDIT, **attributes):
+    return type("Knobs", (muster.Variable,), dict(values=values, strategy=strategy, **attributes))
+
+
+def handle(cluster, name="knobs"):
+    return AsyncVariableCalls(cluster.agent(name))
+
+
+async def counts(agent):
+    return {row["value"]: row["results"] for row in await agent.call("Tried")}
+
+
+def without_entries(variable):
+    variable.own_entries.why_not = "as with --when-alone keep"
+    return variable
+
+
+class Asker(muster.Agent):
+    @muster.action(retries=1)
+    async def answer(self, fails_once: bool = False) -> list[str]:
+        trial = await self.cluster.variable("knobs").ask()
+        await trial.tell(True)
+        if fails_once and not hasattr(type(self), "has_failed"):
+            type(self).has_failed = True
+            raise OSError("the model is away")
+        return [trial.value, await self.cluster.variable("knobs").best()]
+
+    @muster.action
+    def plain(self) -> None:
+        self.cluster.variable("knobs")
+
+
+@both
+def test_an_agent_asks_and_tells_and_its_retry_counts_once(strategy):
+    async def scenario():
+        async with Cluster(
+            knobs=knobs(strategy=strategy), asker=type("A", (Asker,), {})
+        ) as cluster:
+            value, best = await cluster.agent("asker").call("answer", fails_once=True)
+            assert await counts(cluster.agent("knobs")) == {value: 1}
+            assert best == value
+            with pytest.raises(muster.UsageError, match="only an async action"):
+                await cluster.agent("asker").call("plain")
+
+    simulate(scenario)
+
+
+@both
+@pytest.mark.parametrize("is_saved", [False, True])
+def test_a_trial_counts_once_also_after_failovers(strategy, is_saved):
+    async def scenario():
+        async with Cluster(knobs=knobs(strategy=strategy)) as cluster:
+            variable = handle(cluster)
+            early, late = await variable.ask(), await variable.ask()
+            cluster.kill_host_at_save(is_saved=is_saved)
+            await early.tell(True)
+            await cluster.kill_host()
+            await cluster.advance(3_600.0)
+            again = await variable.ask()
+            assert len({early.id, late.id, again.id}) == 3
+            told = [await variable.tell(each.id, 0.5) for each in (early, late, late)]
+            assert told == [False, True, False]
+            assert sum((await counts(cluster.agent("knobs"))).values()) == 2
+
+    simulate(scenario)
+
+
+@both
+def test_callers_that_ask_before_any_result_get_all_options(strategy):
+    async def scenario():
+        async with AgentHarness(knobs(strategy=strategy)()) as harness:
+            trials = [await AsyncVariableCalls(harness).ask() for _ in range(200)]
+            shares = collections.Counter(trial.value for trial in trials)
+            assert min(shares[option] for option in RATES) >= 25, shares
+
+    simulate(scenario)
+
+
+@both
+def test_best_set_and_tried_agree_and_distrust_one_lucky_result(strategy):
+    async def scenario():
+        async with AgentHarness(knobs(strategy=strategy, start="b")()) as harness:
+            variable = AsyncVariableCalls(harness)
+            assert await variable.best() == "b"
+            for at in range(40):
+                await harness.call("Feedback", value="c", result=at % 5 != 1)
+            await harness.call("Feedback", value="a", result=True)
+            assert [*await counts(harness)] == ["c", "a"]
+            assert await variable.best() == await harness.call("Set") == "c"
+            await harness.call("Set", value="d")
+            trial = await variable.ask()
+            assert await trial.tell(False)
+            assert trial.value == await variable.best() == await harness.call("Get") == "d"
+            await harness.call("Adapt")
+            await (await variable.ask()).tell(False)
+            assert await variable.best() == await harness.call("Get") == "c"
+            assert harness.emitted[-1].data["value"] == "c"
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("old", "new"), [(a, b) for a in (None, BANDIT) for b in (None, BANDIT)])
+def test_a_new_version_keeps_the_results_and_trials_of_the_values_that_it_has(old, new, capsys):
+    async def scenario():
+        async with Cluster(knobs=knobs(strategy=old)) as cluster:
+            agent, trials = cluster.agent("knobs"), {}
+            for option in "abd":
+                await agent.call("Set", value=option)
+                trials[option] = await handle(cluster).ask()
+                await agent.call("Feedback", result=RATES[option])
+            await trials["b"].tell(0.6)
+            await cluster.replace(knobs=knobs(["e", "d", "b"], new))
+            assert await counts(agent) == {"d": 1, "b": 2}
+            assert [await trials[option].tell(0.7) for option in "abd"] == [False, False, True]
+            assert await counts(agent) == {"d": 2, "b": 2}
+
+    simulate(scenario)
+    assert "variable.result.dropped" in capsys.readouterr().err
+
+
+@both
+def test_bad_ids_and_results_are_refused_and_leave_the_trial_open(strategy):
+    async def scenario():
+        kind = knobs(strategy=strategy)
+        async with Cluster(knobs=kind, other=kind) as cluster:
+            trial, foreign = await handle(cluster).ask(), await handle(cluster, "other").ask()
+            for wrong in ("", "t_1_2_3", trial.id[:-1], trial.id + " ", foreign.id):
+                with pytest.raises(muster.UsageError, match="not the id of a trial of knobs"):
+                    await handle(cluster).tell(wrong, 1)
+            for wrong in (float("nan"), float("inf"), None, "good"):
+                with pytest.raises(muster.UsageError, match="result"):
+                    await trial.tell(wrong)
+            assert await trial.tell(1)
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("has_entries", [True, False])
+def test_a_full_ledger_refuses_old_trials_and_counts_none_twice(monkeypatch, has_entries):
+    monkeypatch.setattr(trial_ledger, "PAGE_TRIALS", 8)
+    monkeypatch.setattr(trial_ledger, "PAGES_MAX" if has_entries else "STATE_PAGES_MAX", 3)
+    rng = random.Random(1)
+
+    async def scenario():
+        variable = knobs()() if has_entries else without_entries(knobs()())
+        async with AgentHarness(variable) as harness:
+            trials, counted, expired = [], [], 0
+            for _ in range(150):
+                trials.append(await AsyncVariableCalls(harness).ask())
+                trial = rng.choice(trials[-40:])
+                try:
+                    assert await trial.tell(True) == (trial not in counted)
+                    counted += [trial] * (trial not in counted)
+                except muster.Refused as refusal:
+                    assert (refusal.reason, trial in trials[-16:]) == ("expired", False)
+                    expired += 1
+            assert expired
+            assert sum((await counts(harness)).values()) == len(counted)
+            assert len(variable.own_entries) == (4 if has_entries else 0)
+
+    simulate(scenario)
+
+
+@both
+def test_a_merge_counts_each_result_of_both_sides_once(strategy):
+    kind = knobs(strategy=strategy)
+
+    async def scenario():
+        async with AgentHarness(without_entries(kind())) as first:
+            ids = []
+            for option in "abcd":
+                await first.call("Set", value=option)
+                ids.append((await first.call("Ask"))["id"])
+            await first.call("Tell", id=ids[0], result=True)
+            before = first.agent.state
+            async with AgentHarness(without_entries(kind(state=before)), seed="1") as second:
+                for side, told in ((first, ids[1:3]), (second, ids[2:])):
+                    for each in told:
+                        assert await side.call("Tell", id=each, result=True)
+                await second.call("Merge", other=first.agent.state, before=before)
+                assert await counts(second) == dict.fromkeys("abcd", 1)
+                assert not any([await second.call("Tell", id=each, result=0) for each in ids])
+
+    simulate(scenario)
+
+
+def test_long_prompts_leave_the_state_and_the_ids_small():
+    prompts = [f"{'Be brief. ' * 1_000}{number}" for number in range(8)]
+    kind = knobs({"prompt": prompts, "temperature": muster.Number(0.0, 1.0)})
+
+    async def scenario():
+        async with AgentHarness(kind()) as harness:
+            for at in range(300):
+                trial = await AsyncVariableCalls(harness).ask()
+                assert re.fullmatch(r"[\w.-]{1,64}", trial.id)
+                assert await trial.tell(at % 2)
+            assert len(encode(harness.agent.state)) < 36_000
+
+    simulate(scenario)
+
+
+def test_the_best_of_four_gets_95_percent_with_a_host_killed_midway():
+    """`acceptance.bandit` does this on real nodes. Here, three variables run side by side."""
+    names = [f"v{seed}" for seed in range(3)]
+    shares = []
+
+    async def requests(cluster, name):
+        rng, chosen = random.Random(name), []
+        for at in range(1_000):
+            if (at, name) == (500, "v0"):
+                await cluster.kill_host()
+            trial = await handle(cluster, name).ask()
+            await trial.tell(rng.random() < RATES[trial.value])
+            chosen.append(trial.value)
+        assert await counts(cluster.agent(name)) == collections.Counter(chosen)
+        shares.append(chosen[800:].count("d") / 200)
+
+    async def scenario():
+        async with Cluster(**dict.fromkeys(names, knobs())) as cluster:
+            for name in names:
+                await requests(cluster, name)
+
+    simulate(scenario)
+    assert statistics.median(shares) >= 0.95, shares
+
+
+@pytest.mark.parametrize(
+    ("make", "reason"),
+    [
+        (lambda: knobs(muster.Number(1, 10**12))(), "at most 1,000 values"),
+        (lambda: knobs(dict.fromkeys("abc", muster.Number(0.0, 1.0)))(), "`values` has 1,331"),
+        (lambda: knobs(strategy=muster.Bandit)(), "with the parentheses"),
+        (lambda: muster.Bandit(half_life=0.9), "number of results, at least 10"),
+        (lambda: muster.Bandit(half_life=float("nan")), "at least 10"),
+    ],
+)
+def test_a_bandit_refuses_what_it_cannot_do(make, reason):
+    with pytest.raises(muster.UsageError, match=reason):
+        make()
+
+
+def test_a_class_of_an_earlier_release_may_use_the_new_names():
+    class Own(muster.Variable):
+        values = ("a", "b")
+        strategy = "mine"
+
+        @muster.action
+        def Best(self) -> str:
+            return "mine"
+
+    async def scenario():
+        with pytest.warns(UserWarning, match="strategy is ignored"):
+            own = Own()
+        async with AgentHarness(own) as harness:
+            assert await harness.call("Best") == "mine"
+
+    simulate(scenario)
+
+
+async def takes(agent, value):
+    try:
+        return await agent.call("Set", value=value) == value
+    except muster.UsageError:
+        return False
+
+
+def test_a_stored_variable_keeps_its_step_until_its_values_change():
+    kind = knobs(muster.Number(0.0, 1.0), None)
+    state = {"value": 1.0, "known": msgspec.to_builtins(SearchState((Tried(1.0, 2.0, 0.5),)))}
+
+    async def scenario():
+        nonlocal state
+        for version, is_fine in (
+            (kind, False),
+            (kind, False),
+            (knobs(muster.Number(0.0, 1.0)), False),
+            (knobs(muster.Number(0.5, 1.5)), True),
+            (kind, True),
+        ):
+            async with AgentHarness(version(state=state)) as harness:
+                assert await counts(harness) == {1.0: 2}
+                assert await takes(harness, 0.7) == is_fine
+                state = harness.agent.state
+
+    simulate(scenario)
+
+
+def test_a_new_variable_gets_the_finer_step_once_no_host_would_drop_its_values():
+    kind = knobs(muster.Number(0.0, 1.0), None)
+
+    async def scenario():
+        early = kind()
+        early.has_fine_steps = False
+        async with AgentHarness(early) as harness:
+            assert not await takes(harness, 0.7)
+        async with AgentHarness(kind(state=early.state)) as harness:
+            assert await takes(harness, 0.7)
+        async with Cluster(knobs=kind) as cluster:
+            assert await takes(cluster.agent("knobs"), 0.7)
+
+    simulate(scenario)
