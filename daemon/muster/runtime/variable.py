@@ -4,11 +4,11 @@
         values = muster.Number(1, 64)
 
 A program begins a trial (`Ask`), works with its value, and reports the result (`Tell`). Or it reads
-the value (`Get`), and reports with `Feedback`, which answers with the value to try next. Each change
-of the value is published as `variable.value.changed` with `name` and `value`, for agents that depend
-on it, and for the replica that every host has (`client.variable_handle`). In
-`muster_protocol.agents`, `strategies` chooses the values, `trial_ledger` lets each trial count once,
-and `trials` has the stored form.
+the value (`Get`), and reports with `Feedback`, which answers with the value to try next. Each
+change of the value is published as `variable.value.changed` with `name` and `value`, for agents
+that depend on it, and for the replica that every host has (`client.variable_handle`). In
+`muster_protocol.agents`, `strategies` chooses the values, `trial_ledger` lets each trial count
+once, and `trials` has the stored form.
 
 All that a variable knows is in its state and its entries, so it moves as any other agent does.
 Nothing is sent to stop or resume it:
@@ -148,7 +148,7 @@ class Variable(Agent):
             action(name="Tried")(self._tried),
         )
         self._add_unless_own("Merge", self._merge, Sides)
-        self._add_unless_own("Ask", self._ask)  # not read-only, so that a retry gets the same trial
+        self._add_unless_own("Ask", self._ask)
         self._add_unless_own("Tell", self._tell, TrialResult)
         self._add_unless_own("Best", self._get_best, read_only=True)
         super().__init__(name=name, state=state)
@@ -246,9 +246,11 @@ class Variable(Agent):
         horizon = self._ledger(known)[1].horizon
         code = self._strategy.codes.code(value)
         trial = self._issuer.issue(code, wall=context.wall, horizon=horizon)
-        begun = self._strategy.begun(known, value, wall=context.wall)
-        if begun is not known:
-            state = replace(state, known=begun.stored)
+        # The runtime remembers the reply of a call that changes the state. So thanks to this count,
+        # a retried action gets the same trial again.
+        history = replace(known.trials.history, asked=known.trials.history.asked + 1)
+        known = self._strategy.begun(known.with_trials(history=history), value, wall=context.wall)
+        state = replace(state, known=known.stored)
         return state, (context.reply({"id": trial.text(context.agent), "value": value}),)
 
     def _tell(self, state: VariableState, params: TrialResult, context: ActionContext) -> Step:

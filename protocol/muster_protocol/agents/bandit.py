@@ -42,6 +42,9 @@ less over a few thousand trials (Chapelle and Li, "An Empirical Evaluation of Th
 PARTS_WEIGHT: Final = 8.0
 """The belief from the parts of a composite counts as this many results of the arm itself."""
 
+PARTS_SHARE: Final = 0.9
+"""The other trials ignore the parts, and so find a good combination of otherwise bad parts."""
+
 RANKING_ERRORS: Final = 2.0
 """The lower confidence bound is this many standard errors below the mean."""
 
@@ -51,7 +54,7 @@ class Bandit(msgspec.Struct, frozen=True, kw_only=True):
     uses Thompson sampling: the likelier a value is the best one, the more trials it gets.
 
         class Knobs(muster.Variable):
-            values = {"prompt": ["Be brief.", "Think first."], "temperature": muster.Number(0.0, 1.0)}
+            values = {"prompt": ["Be brief.", "Think."], "temperature": muster.Number(0.0, 1.0)}
             strategy = muster.Bandit()
 
     With `half_life`, a result loses half of its weight after that many newer results, so that the
@@ -123,8 +126,8 @@ def sampled(arms: Arms, choices: Sequence[Sequence[str]], *, sign: float, rng: R
         return mean + SAMPLE_WIDTH * error * _normal(rng)
 
     effects: list[dict[str, float]] = [dict.fromkeys(codes, 0.0) for codes in choices]
-    is_composite = sum(len(codes) > 1 for codes in choices) > 1
-    if is_composite:
+    uses_parts = sum(len(codes) > 1 for codes in choices) > 1 and rng.random() < PARTS_SHARE
+    if uses_parts:
         for effect, parts in zip(effects, _by_part(arms, len(choices)), strict=True):
             for code in effect if len(effect) > 1 else ():
                 effect[code] = sample(parts.get(code, _UNTRIED), overall.mean, 1.0) - overall.mean
@@ -132,7 +135,7 @@ def sampled(arms: Arms, choices: Sequence[Sequence[str]], *, sign: float, rng: R
     def score(codes: tuple[str, ...]) -> float:
         prior = overall.mean + sum(map(dict.__getitem__, effects, codes))
         arm = arms.get(SEPARATOR.join(codes), _UNTRIED)
-        return sign * sample(arm, prior, PARTS_WEIGHT if is_composite else 1.0)
+        return sign * sample(arm, prior, PARTS_WEIGHT if uses_parts else 1.0)
 
     return SEPARATOR.join(max(itertools.product(*choices), key=score))
 

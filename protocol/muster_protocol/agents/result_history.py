@@ -35,12 +35,13 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
 
 class History(msgspec.Struct, frozen=True, array_like=True):
     """`points`: all results, in the order of time. `rows`: the best values, the best one first.
-    `weight`: that of all values together."""
+    `weight`: that of all values together. `asked`: the number of all trials."""
 
     points: tuple[Point, ...] = ()
     rows: tuple[Row, ...] = ()
     weight: float = 0.0
     minimize: bool = False
+    asked: int = 0
 
     @property
     def count(self) -> int:
@@ -60,10 +61,12 @@ class History(msgspec.Struct, frozen=True, array_like=True):
     def merged(self, other: History, before: History) -> History:
         """Add the results that the other side of a partition has got, as one point."""
         count = other.count - before.count
+        history = replace(self, asked=self.asked + max(0, other.asked - before.asked))
         if count <= 0:
-            return self
+            return history
         wall = max(point.wall for point in (*self.points, *other.points))
-        return self.added(Point(wall, count, (_sum(other.points) - _sum(before.points)) / count))
+        mean = (_sum(other.points) - _sum(before.points)) / count
+        return history.added(Point(wall, count, mean))
 
     def showing(self, ranked: Iterable[Tried], weight: float, *, minimize: bool) -> History:
         """Replace the rows."""

@@ -86,8 +86,8 @@ class Number(msgspec.Struct, frozen=True, dict=True):
         muster.Number(1e-5, 1e-1, log=True)  # ten numbers for each power of ten
         muster.Number(1, 1024, step=2, log=True)  # 1, 2, 4, 8, ...
 
-    The default `step` is 1, or a tenth of the range if that is less than 2 wide, and one of its ends
-    is a float. With `log=True`, a `step` above 1 is the factor between neighbours.
+    The default `step` is 1, or a tenth of the range if that is less than 2 wide, and one of its
+    ends is a float. With `log=True`, a `step` above 1 is the factor between neighbours.
 
     Errors: UsageError if the range is empty, or `step` is not positive or exceeds the range; with
     `log`, also if `low` is not positive, or `step` is below 1.
