@@ -93,11 +93,14 @@ class PoolQueue(Queue):
     def unused(self, blobs: dict[str, tuple[str, bool]]) -> list[str]:
         """Return the blobs that a host may delete. Each comes with its last job, and with whether
         it is an input."""
-        return [
-            id_
-            for id_, (job, is_input) in blobs.items()
-            if job not in self._entries and not (is_input and self._is_retained(id_, job))
-        ]
+        return [id_ for id_, use in blobs.items() if not self._is_needed(id_, *use)]
+
+    def _is_needed(self, blob: str, job: str, is_input: bool) -> bool:
+        """An ended job stays until its executor confirms it, which a killed one never does. Only
+        its results wait for that."""
+        if is_input:
+            return not self._jobs.has_ended(job) or self._is_retained(blob, job)
+        return job in self._entries
 
     def _is_retained(self, blob: str, job: str) -> bool:
         ids, at = self._leases.setdefault(executor_of(job), (None, self._now))

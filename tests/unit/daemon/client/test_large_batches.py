@@ -21,6 +21,7 @@ from muster.client.batches.transfers import Transfers
 from muster.testing import Cluster, simulate
 from muster.testing.executor import InlineExecutor, MemoryBlobs
 from muster_protocol.agents.batches import BLOB_LEASE_S, ChunkResult, Collected, Returned
+from muster_protocol.agents.jobs import EndedJob
 from muster_protocol.agents.queue import JOB_BYTES_MAX
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.blobs.messages import BlobRef
@@ -158,6 +159,24 @@ def test_hosts_keep_a_blob_for_its_job_or_its_lease():
             assert await unused() == ["fetched"]
             await cluster.clock.sleep(BLOB_LEASE_S + 1)
             assert await unused() == [*blobs]
+
+    simulate(scenario)
+
+
+def test_an_ended_job_of_a_silent_executor_keeps_only_its_result():
+    """Seen: a client was killed before it confirmed its last result, and its inputs stayed."""
+
+    async def scenario():
+        async with Cluster(queue=PoolQueue) as cluster:
+            queue = cluster.agent("queue")
+            blobs = {"input": ("e-1", True), "result": ("e-1", False), "running": ("e-2", True)}
+            await queue.call("add", jobs={"e-1": 0, "e-2": 0})
+            await queue.call("retain", executor="e", blobs=["input"])
+            (job,) = await queue.call("take", worker="n1")
+            await queue.call("end", ended=[EndedJob(job["id"], job["tries"], 0)])
+            assert await queue.call("unused", blobs=blobs) == []
+            await cluster.clock.sleep(BLOB_LEASE_S + 1)
+            assert await queue.call("unused", blobs=blobs) == ["input"]
 
     simulate(scenario)
 
