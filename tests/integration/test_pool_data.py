@@ -18,6 +18,7 @@ from integration.conftest import fresh_network
 from integration.test_executor import gated, pid_at
 from muster.client.batches import flow
 from muster.node.commands.local_cluster import LocalCluster, wait_for
+from muster_protocol.agents.batches import ABANDONED_AFTER_S
 from muster_protocol.limits import BLOB_RESERVE_BYTES
 from testkit.blobs import server_of, transient_bytes
 from testkit.daemons import IN_TIME_S, muster, with_workers
@@ -80,8 +81,9 @@ import os, muster
 pool = muster.Client().executor("pool")
 data = pool.put(bytes(10**6))
 assert [*pool.map(len, [data] * 9)] == [10**6] * 9
-os.kill(os.getpid(), 9)
+pool.submit(len, data).add_done_callback(lambda _: os.kill(os.getpid(), 9))
 """
+"""The callback runs before the executor confirms the last result, so its job stays queued."""
 
 AGENT = """
 import asyncio, signal, msgspec, muster
@@ -147,8 +149,9 @@ def written(nodes):
     return np.array([s.io_counters().write_bytes if s else 0 for s in map(server_of, nodes)])
 
 
-def wait_until_empty(nodes):
-    wait_for(lambda: not transient_bytes(*nodes), 2 * IN_TIME_S, "blobs are left")
+def wait_until_empty(nodes, timeout_s=ABANDONED_AFTER_S + IN_TIME_S):
+    """By default, this also outlasts a result whose last confirmation has timed out."""
+    wait_for(lambda: not transient_bytes(*nodes), timeout_s, "blobs are left")
 
 
 def test_functions_arguments_results_and_exceptions_may_be_large(nodes, pool):
@@ -261,11 +264,19 @@ def test_an_agent_uses_a_pool_within_its_rights(nodes, tmp_path):
 
 @pytest.mark.thorough
 def test_a_killed_client_leaves_no_file(nodes):
-    assert run_script(nodes[0], KILLED) == -signal.SIGKILL
     wait_until_empty(nodes)
+    assert run_script(nodes[0], KILLED) == -signal.SIGKILL
+    wait_until_empty(nodes, 2 * IN_TIME_S)  # before the queue drops the job
+
+
+def job_states(node, without=()):
+    with node.client(IN_TIME_S) as client:
+        jobs = client.queue("pool.queue").view().jobs
+    return {job.id: job.state for job in jobs if job.id not in without}
 
 
 def test_lost_inputs_are_sent_again_and_lost_results_computed_again(nodes, pool, tmp_path):
+    earlier = job_states(nodes[0])  # a killed client leaves some
     handle = pool.put(bytes(MB))
     is_stalled, may_go_on = threading.Event(), threading.Event()
     first = pool.submit(gated(tmp_path))
@@ -278,9 +289,7 @@ def test_lost_inputs_are_sent_again_and_lost_results_computed_again(nodes, pool,
         return data * 2
 
     future = pool.submit(doubled, handle)
-    with nodes[0].client(IN_TIME_S) as client:
-        queue = client.queue("pool.queue")
-        wait_for(lambda: [j.state for j in queue.view().jobs] == ["done"] * 2, IN_TIME_S, "open")
+    wait_for(lambda: [*job_states(nodes[0], earlier).values()] == ["done"] * 2, IN_TIME_S, "open")
     for server in filter(None, map(server_of, nodes)):
         server.kill()
     may_go_on.set()
