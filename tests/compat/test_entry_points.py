@@ -18,7 +18,7 @@ from muster import Number, Program, Task
 from muster.entry_points import FORWARDED, UNMOVED, WORKER
 from muster.node.commands.local_cluster import ask, launch, wait_for
 from testkit.daemons import IN_TIME_S, muster, with_workers
-from testkit.releases import RELEASES, ROOT, environment
+from testkit.releases import RELEASES, ROOT, SHELL, environment
 
 __all__ = ["today"]
 
@@ -116,7 +116,7 @@ def test_workers_of_a_recent_release_run_on_with_todays_files(
     first = cluster.nodes[0]
     wait_for(lambda: hosts(first) == 3, IN_TIME_S, "not all hosts run programs")
     script = 'echo "$MUSTER_NODE" >>"$MUSTER_DATA/hosts"' + ALONE.format(tmp_path)
-    muster(first, "run", "--name", "app", "--data", "/srv/app", "--", "sh", "-c", script)
+    muster(first, "run", "--name", "app", "--data", "/srv/app", "--", SHELL, "-c", script)
     (tmp_path / "counter.py").write_text(COUNTER)
     muster(first, "run", str(tmp_path / "counter.py"))
     assert muster(first, "call", "counter", "Add") == "1\n"

@@ -11,9 +11,9 @@ import pytest
 from compat.test_mixed_programs import hosts
 from compat.test_mixed_releases import assert_nothing_was_skipped, lead
 from muster.entry_points import WORKER
-from muster.node.commands.local_cluster import LocalCluster, launch, wait_for
+from muster.node.commands.local_cluster import LocalCluster, LocalNode, launch, wait_for
 from testkit.daemons import IN_TIME_S, muster
-from testkit.releases import environment
+from testkit.releases import SHELL, environment
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("compat")]
 
@@ -23,6 +23,7 @@ mkdir -p "run $MUSTER_EPOCH/empty"
 head -c 300000 /dev/urandom >"run $MUSTER_EPOCH/random"
 ln -sfn "run $MUSTER_EPOCH" newest
 trap 'echo $MUSTER_NODE >>ends; cp -a . "$ENDED/$MUSTER_NODE"; exit' TERM
+touch "$READY/$MUSTER_NODE"
 while :; do sleep 0.1; done
 """
 FOUND = 'cp -a "$MUSTER_DATA" "$FOUND/$MUSTER_NODE"'
@@ -43,18 +44,25 @@ def test_a_volume_moves_to_release_3abc00f7_and_back(
     wait_for(lambda: lead(cluster, new), IN_TIME_S, "this release does not lead")
     other.start_host()
     wait_for(lambda: hosts(new) == 3, IN_TIME_S, "not all hosts run programs")
-    found = tmp_path / "found"
-    ended = tmp_path / "ended"
-    for folder in (found, ended):
+    found, ready, ended = (tmp_path / name for name in ("found", "ready", "ended"))
+    run = ["run", "--name", "app", "--data", "/srv/app"]
+    for folder in (found, ready, ended):
         folder.mkdir()
-    run = ("run", "--name", "app", "--data", "/srv/app", f"-eFOUND={found}", f"-eENDED={ended}")
+        run.append(f"-e{folder.name.upper()}={folder}")
+
+    def wait_until_ready(node: LocalNode) -> None:
+        wait_for((ready / node.name).exists, IN_TIME_S, f"app does not start on {node.name}")
+        (ready / node.name).unlink()
+
     refused = muster(new, *run, "--data", "/srv/more", "--", "true", code=1)
     assert f"{old.name} runs an older release" in refused
-    muster(new, *run, "--data-from", new.name, "--", "sh", "-c", FOUND + WRITER)
+    muster(new, *run, "--data-from", new.name, "--", SHELL, "-c", FOUND + WRITER)
+    wait_until_ready(new)
     (found / new.name).rmdir()  # it began empty
 
     for source, target in ((new, old), (old, new)):
         muster(new, "move", "app", "--to", target.name)
+        wait_until_ready(target)
         assert (found / target.name / "ends").read_text().split()[-1] == source.name
         compare = ["diff", "-r", "--no-dereference", ended / source.name, found / target.name]
         subprocess.run(compare, check=True)

@@ -20,6 +20,10 @@ RELEASES: Final = tuple((ROOT / "tests" / "compat" / "PREVIOUS").read_text().spl
 UNKNOWN: Final = {"worker": {}}
 """Settings for `LocalCluster` that leave out a section which the oldest release refuses."""
 
+SHELL: Final = "bash"
+"""The shell for a program whose volume an earlier release replicates. Dash starts commands with
+vfork, and releases up to 0.4.0 cannot freeze it at that moment: they stop the child first."""
+
 
 class Missing(Exception):
     """This checkout does not contain the commit of an earlier release."""
