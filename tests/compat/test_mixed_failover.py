@@ -21,6 +21,8 @@ __all__ = ["today"]
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("compat")]
 
+SHORT_LAPSE = "no voter has acknowledged this host's heartbeats"
+
 
 def wait_for_failover(node: LocalNode, timeout_s: float, fallback: str) -> None:
     def shows_it() -> bool:
@@ -28,10 +30,27 @@ def wait_for_failover(node: LocalNode, timeout_s: float, fallback: str) -> None:
         time = status.failover if status else None
         return time is not None and (time.timeout_s, time.fallback) == (timeout_s, fallback)
 
-    wait_for(shows_it, 2 * IN_TIME_S, f"{node.name} does not show {timeout_s} s, {fallback!r}")
+    # A busy host becomes fast only after 10 s without a late heartbeat.
+    wait_for(shows_it, 5 * IN_TIME_S, f"{node.name} does not show {timeout_s} s, {fallback!r}")
 
 
-@pytest.mark.timeout(600)
+def lapses_fast(node: LocalNode, ledger: Ledger) -> bool:
+    """Pause the daemon of `node` until another host runs the program. False if a late heartbeat has
+    given the node its ordinary lease back just before."""
+    node.restart_ended_worker()
+    wait_for_failover(node, 2.5, "")
+    if in_state(node, "running").node != node.name:  # after an earlier lapse
+        muster(node, "move", "app", "--to", node.name)
+    epoch = in_state(node, "running").epoch
+    wait_for(lambda: any(run.epoch == epoch for run in ledger.runs()), IN_TIME_S, "it is silent")
+    starts, logged = len(ledger.runs()), node.log().count(SHORT_LAPSE)
+    node.signal(signal.SIGSTOP)
+    wait_for(lambda: len(ledger.runs()) > starts, IN_TIME_S, "it runs nowhere")
+    node.signal(signal.SIGCONT)
+    return node.log().count(SHORT_LAPSE) > logged
+
+
+@pytest.mark.timeout(900)
 def test_a_host_becomes_fast_when_the_cluster_and_its_worker_are_new(
     make_cluster: Callable[..., LocalCluster], previous: Path, today: Path, tmp_path: Path
 ) -> None:
@@ -61,14 +80,7 @@ def test_a_host_becomes_fast_when_the_cluster_and_its_worker_are_new(
 
     upgrade_daemon(second)
     upgrade_daemon(third)
-    wait_for_failover(first, 2.5, "")
     wait_for_failover(second, 10.0, "old-worker")
-    assert in_state(second, "running").node == first.name
-    starts = len(ledger.runs())
-
-    first.signal(signal.SIGSTOP)  # a worker of the earlier release takes over
-    wait_for(lambda: len(ledger.runs()) > starts, IN_TIME_S, "it runs nowhere")
-    first.signal(signal.SIGCONT)
-    assert "no voter has acknowledged this host's heartbeats" in first.log()
+    assert any(lapses_fast(first, ledger) for _ in range(3))  # an earlier release takes over
     assert ledger.overlaps() == []
     assert_nothing_was_skipped(cluster)

@@ -261,10 +261,16 @@ def test_fast_failover_is_set_in_the_files_of_the_nodes(tmp_path: Path, network:
         socket = ("--socket", str(tmp_path / "n1/muster.sock"))
         return subprocess.check_output([*program, *socket, *argv], text=True)
 
+    def status() -> str:
+        try:
+            return run("status")
+        except subprocess.CalledProcessError:  # no quorum, during an election
+            return ""
+
     for setting, shown in (("fast", "after 2.5 s (fast)"), ("default", "after 10 s (default)")):
         run("dev", "--dir", str(tmp_path), "--network", network, "--failover", setting, "-d")
-        try:
-            wait_for(lambda shown=shown: shown in run("status"), 60.0, f"not {shown}")
+        try:  # a busy host becomes fast only after 10 s without a late heartbeat
+            wait_for(lambda shown=shown: shown in status(), 200.0, f"not {shown}")
         finally:
             run("dev", "stop")
         assert (tmp_path / "n1/muster.toml").read_text().count("\nfailover = ") == 1

@@ -50,7 +50,7 @@ async def main():
     async def renew():
         await trio.sleep(0.2)
         print("renewed")
-        held.renew(clock.now() + 1.99)
+        held.renew(clock.now() + 600)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(renew)

@@ -51,9 +51,10 @@ class Programs:
 
     def judge(self) -> list[str]:
         """Call this when all faults have ended. Returns a line for everything that is wrong."""
+        all_run = False
         with contextlib.suppress(LocalError):
-            wait_for(self._all_run, START_TIMEOUT_S, "")
+            all_run = wait_for(self._all_run, START_TIMEOUT_S, "")
         wrong = [line for ledger in self._ledgers for line in ledger.overlaps()]
         starts = sum(len(ledger.runs()) for ledger in self._ledgers)
         print(f"{len(self._ledgers)} programs started {starts} times, and overlapped {len(wrong)}")
-        return wrong + ([] if self._all_run() else ["not all programs run after the heal"])
+        return wrong + ([] if all_run else ["not all programs run after the heal"])

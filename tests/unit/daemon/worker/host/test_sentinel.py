@@ -22,9 +22,11 @@ time.sleep(60)  # until the test kills this process
 """
 
 
-def catches_sighup(pid: int) -> bool:
+def waits_for_sighup(pid: int) -> bool:
+    """The shell sleeps only in `read`, which misses a signal that comes between `trap` and it."""
     status = Path(f"/proc/{pid}/status").read_text()
-    return bool(int(status.partition("SigCgt:")[2].split()[0], 16) & 1)
+    is_caught = int(status.partition("SigCgt:")[2].split()[0], 16) & 1
+    return bool(is_caught) and "State:\tS" in status
 
 
 @pytest.mark.parametrize("pipe", ["closes", "stays open"])
@@ -37,7 +39,7 @@ def test_all_groups_of_instances_are_killed_when_the_worker_dies(tmp_path: Path,
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
         try:
             pid = int(worker.stdout.readline())
-            wait_for(lambda: catches_sighup(pid), 30.0, "the shell is not ready")
+            wait_for(lambda: waits_for_sighup(pid), 30.0, "the shell is not ready")
             assert [file.read_text() for file in files] == ["", "", ""]
         finally:
             worker.kill()
