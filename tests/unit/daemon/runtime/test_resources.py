@@ -7,6 +7,7 @@ import contextlib
 import contextvars
 import re
 import runpy
+import sys
 import threading
 from pathlib import Path
 
@@ -156,9 +157,13 @@ def test_a_resource_that_cannot_work_is_refused_with_its_class():
         type("Bad", (muster.Agent,), {"state": muster.resource(lambda self: 1)})
 
 
-def test_the_test_in_the_manual_passes(tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_batched", [False, True])
+def test_the_test_in_the_manual_passes(tmp_path, monkeypatch, is_batched):
     page = (Path(__file__).parents[4] / "docs/python/serve-a-model.md").read_text()
-    agent, _client, test = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    agent, _client, batched, test = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    if is_batched:
+        agent = agent[: agent.index("    @muster.action")] + batched
+    monkeypatch.delitem(sys.modules, "digits", raising=False)
     (tmp_path / "digits.py").write_text(agent)
     (tmp_path / "test_digits.py").write_text(test)
     monkeypatch.syspath_prepend(tmp_path)
