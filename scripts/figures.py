@@ -321,6 +321,27 @@ def blobs(records: Records) -> str:
     return table(head, [[what, with_range(figures[name])] for name, what in rows.items()])
 
 
+def inference(records: Records) -> str:
+    samples = records["inference"].samples
+    batched = samples["batch"]["muster"]["rate"]
+    others = {
+        "muster, without batching": samples["single"]["muster"]["rate"],
+        "Ray Serve, with batching": samples["batch"]["ray"]["rate"],
+    }
+    rows = [[side, with_range(rate), ratio(batched, rate)] for side, rate in others.items()]
+    head = "32 callers | texts a second (range) | muster with batching ÷ this (range)"
+    return table(head, [["muster, with batching", with_range(batched), ""], *rows])
+
+
+def waiting_calls(records: Records) -> str:
+    rows = []
+    for case, what in (("threads", "the model"), ("slow", "a call of 0.25 s")):
+        got = records["inference"].samples[case]["muster"]
+        times = with_range(got["latency_ms"]), with_range(got["max_ms"])
+        rows.append([what, *times, ratio(got["max_ms"], got["latency_ms"])])
+    return table("16 threads | median call, ms | longest call, ms | longest ÷ median", rows)
+
+
 def grid_search(records: Records) -> str:
     rows = []
     for case, sides in records["gridsearch"].samples.items():
@@ -434,6 +455,8 @@ BLOCKS: Final[Mapping[str, Callable[[Records], str]]] = {
     "arrays": lambda records: rates(records, "arrays"),
     "blobs": blobs,
     "gridsearch": grid_search,
+    "inference": inference,
+    "waiting-calls": waiting_calls,
     "jobs": lambda records: rates(records, "jobs"),
     "python": lambda records: rates(records, "calls", "arrays", "jobs"),
     "headlines": lambda records: rates(records, "etcd", "calls", "jobs", only=HEADLINES),

@@ -322,6 +322,9 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "calls that wait for an agent": [daemon("agents.process.durable_mailbox:CALLS_MAX")],
         "`async` actions of an agent at a time": [daemon("runtime.host:ACTIONS_MAX"),
                                                   daemon("runtime.agent:ASYNC_ACTIONS_LIMIT")],
+        "threads of an inference action": [daemon("runtime._inference:THREADS_MAX")],
+        "items of a batch; wait for a batch": [daemon("runtime._inference:BATCH_SIZE_MAX"),
+                                               daemon("runtime._inference:BATCH_WAIT_S_MAX")],
         "calls of one action that an async client has under way": [
             daemon("client.bursts:AGENT_CALLS_MAX"), daemon("client.bursts:CLASS_CALLS_MAX"),
             daemon("client.bursts:WAITS_MAX")],
