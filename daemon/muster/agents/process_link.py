@@ -30,6 +30,7 @@ from muster_protocol.agents.state import (
     as_entries,
     as_opened,
     due_times,
+    needs_bulk,
 )
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.blobs.messages import BLOBS_SINCE
@@ -46,6 +47,7 @@ from muster_protocol.programs.records import (
 )
 from muster_protocol.signals import signal as signals
 from muster_protocol.store.commands import (
+    BulkTransaction,
     Done,
     Get,
     KeyValue,
@@ -53,6 +55,7 @@ from muster_protocol.store.commands import (
     Put,
     StoreResult,
 )
+from muster_protocol.store.versions import REQUIRED
 from muster_protocol.types import Scope, Severity
 
 if TYPE_CHECKING:
@@ -62,6 +65,9 @@ if TYPE_CHECKING:
     from muster.base.world import Clock
 
 MALFORMED: Final = "its message is malformed"
+
+VERSION_POLL_INTERVAL_S: Final = 1.0
+"""How often the daemon checks whether an upgrade has raised the limits of running agents."""
 
 AskShared = Callable[[link.AgentCall, ProcessRights], Awaitable[Any]]
 """Answers a call that is a request about shared data (`link.SHARED`)."""
@@ -206,10 +212,13 @@ class AgentProcessLink:
 
     def _refuse_entries(self, write: link.SaveState) -> bool:
         """Refuse entries until every member knows them."""
-        if not write.entries or self._store.has_version(ENTRIES_SINCE):
+        if not (write.entries or write.ranges):
+            return False
+        needed = REQUIRED[BulkTransaction] if needs_bulk(write) else ENTRIES_SINCE
+        if self._store.has_version(needed):
             return False
         have = self._node.cluster_version()
-        reason = f"entries need cluster version {ENTRIES_SINCE}, and the cluster uses {have}"
+        reason = f"entries need cluster version {needed}, and the cluster uses {have}"
         self._sender.add(link.StateSaved(write.agent, write.epoch, write.expected, 0, reason))
         return True
 
@@ -414,7 +423,15 @@ class AgentProcessLink:
         if message.supports_cancel:
             self._blob_token = self._blob_token or self._node.entropy.token_bytes(32).hex()
             self._node.process_tokens[self._blob_token] = lambda: self.rights
-            self._sender.add(link.Begin(True, self._node.blob_socket(), self._blob_token))
+            in_bulk = self._store.has_version(REQUIRED[BulkTransaction])
+            self._sender.add(link.Begin(True, self._node.blob_socket(), self._blob_token, in_bulk))
+            if not in_bulk:
+                self._nursery.start_soon(self._begin_after_upgrade, message)
+
+    async def _begin_after_upgrade(self, message: link.Begin) -> None:
+        while not self._store.has_version(REQUIRED[BulkTransaction]):
+            await self._clock.sleep(VERSION_POLL_INTERVAL_S)
+        self._begin(message)
 
     def _cancel_call(self, message: link.CancelCall) -> None:
         """An agent has cancelled its call of another one."""

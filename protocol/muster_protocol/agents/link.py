@@ -212,11 +212,14 @@ class Fetched(msgspec.Struct, frozen=True, array_like=True, tag=5):
 class Begin(msgspec.Struct, frozen=True, array_like=True, tag=13):
     """The process's first message on a connection. The daemon then opens another one to the worker,
     for the next process. `supports_cancel`: the process knows `CancelCall`. A daemon that knows it,
-    too, sends the same message back, with the socket and the token for its blob server."""
+    too, sends the same message back, with the socket and the token for its blob server.
+    `saves_in_bulk`: the cluster knows `BulkTransaction`. If it learns that later, the daemon sends
+    the message again."""
 
     supports_cancel: bool = False
     blob_socket: str = ""
     blob_token: str = ""
+    saves_in_bulk: bool = False
 
 
 class ProcessScope(msgspec.Struct, frozen=True, array_like=True, tag=19):
@@ -306,7 +309,8 @@ class SaveState(msgspec.Struct, frozen=True, array_like=True, tag=8):
     timers are set; 0 from an earlier release. The next holder compares it with its own clock. The
     daemon's time would mislead it if somebody sets the clock while the save is on its way.
     `answers`: to send to their callers as soon as it is committed, which saves a round trip to the
-    process. An earlier release ignores them."""
+    process. An earlier release ignores them. `ranges`: the first and last keys of the entries to
+    delete before `entries` are written; only after `Begin.saves_in_bulk`."""
 
     agent: AgentName
     epoch: UInt
@@ -316,6 +320,7 @@ class SaveState(msgspec.Struct, frozen=True, array_like=True, tag=8):
     entries: dict[str, bytes] = {}
     wall: float = 0.0
     answers: tuple[CallReply, ...] = ()
+    ranges: tuple[tuple[str, str], ...] = ()
 
 
 class StateSaved(msgspec.Struct, frozen=True, array_like=True, tag=9):

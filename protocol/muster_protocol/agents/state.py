@@ -55,6 +55,7 @@ from muster_protocol.programs.agent_names import instance_of, key_of
 from muster_protocol.programs.records import APART, STATES, allocation_key, entries_of
 from muster_protocol.scheduler.stored import items
 from muster_protocol.store.commands import (
+    BulkTransaction,
     Command,
     Condition,
     Delete,
@@ -132,7 +133,7 @@ def transaction_groups(writes: Iterable[SaveState]) -> Iterator[list[SaveState]]
     size = 0
     wall = 0.0
     for write in writes:
-        more_keys = 2 + len(write.entries)
+        more_keys = TRANSACTION_MAX if write.ranges else 2 + len(write.entries)
         more_bytes = len(write.value) + sum(map(len, write.entries.values()))
         fits = keys + more_keys <= TRANSACTION_MAX and size + more_bytes <= GROUP_BYTES_MAX
         is_alike = abs(write.wall - wall) <= GROUP_SKEW_S and write.agent not in group
@@ -150,12 +151,19 @@ def transaction_groups(writes: Iterable[SaveState]) -> Iterator[list[SaveState]]
         yield [*group.values()]
 
 
+def needs_bulk(write: SaveState) -> bool:
+    """Whether this save does not fit an ordinary transaction."""
+    if write.ranges or len(write.entries) >= TRANSACTION_MAX:
+        return True
+    return len(write.value) + sum(map(len, write.entries.values())) > TRANSACTION_BYTES_MAX
+
+
 def _operation(writes: Sequence[SaveState]) -> Operation:
     """The change of the store that saves these states."""
     first, *others = writes
     if first.is_apart:
         return Put(APART + first.agent, first.value)
-    if not (others or key_of(first.agent) or first.entries):
+    if not (others or key_of(first.agent) or first.entries or first.ranges):
         return Put(STATES + first.agent, first.value, first.expected)
     conditions: list[Condition] = []
     shards: dict[tuple[tuple[str, str], int], None] = {}
@@ -172,6 +180,10 @@ def _operation(writes: Sequence[SaveState]) -> Operation:
     conditions += (
         Condition(allocation_key(*shard), "revision", "=", epoch) for shard, epoch in shards
     )
+    if not others and needs_bulk(first):
+        state = Put(STATES + first.agent, first.value)
+        prefix = entries_of(first.agent)
+        return BulkTransaction(tuple(conditions), state, prefix, first.ranges, first.entries)
     changes = (Put(key, value) if value else Delete(key) for key, value in changed.items())
     return Transaction(tuple(conditions), then=tuple(changes))
 

@@ -229,6 +229,7 @@ class RunningAgents:
                 self._abandon(message)
         elif isinstance(message, link.Begin):
             connection.supports_cancel = message.supports_cancel
+            self.ports.saves_in_bulk = message.saves_in_bulk
             path = message.blob_socket
             self.ports.large.blobs.target = Target(path, message.blob_token) if path else None
         elif isinstance(message, link.Fetched):
