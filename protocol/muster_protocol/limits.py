@@ -67,6 +67,10 @@ BATCH_BYTES_MAX: Final = 640 * 1024
 """One log entry, which holds all commands of one turn of the event loop. Two of the largest values
 fit, with their keys. It must be smaller than the engine's append batch size of 1 MiB."""
 
+LOG_ENTRY_BYTES_MAX: Final = 1000 * 1024
+"""One log entry that holds only a large save of an agent, from cluster version 6 on. It is still
+smaller than the engine's append batch size."""
+
 TRANSACTION_MAX: Final = 128
 """Conditions of a transaction, and changes of each of its branches, as in etcd."""
 

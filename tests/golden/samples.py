@@ -141,6 +141,23 @@ SAMPLES: Final[Mapping[str, tuple[Any, ...]]] = {
             ),
         ),
     ),
+    "batch-1.6": (
+        commands.Batch(
+            "0e" * 12,
+            3,
+            (
+                commands.Command(
+                    "5" * 32,
+                    13,
+                    8,
+                    1.5,
+                    commands.BulkTransaction(
+                        (), commands.Put("s", b"v"), "e/", (("a", "c"),), {"b": b"1", "d": b""}
+                    ),
+                ),
+            ),
+        ),
+    ),
     "forward": (
         commands.Forward(3, 2.5, COMMAND),
         commands.Committed(3, commands.Done(9, HELD, (HELD,), True, True)),

@@ -43,6 +43,7 @@ DECODED_AS: dict[str, Any] = {
     "batch": commands.Batch,
     "batch-1.1": commands.Batch,
     "batch-1.2": commands.Batch,
+    "batch-1.6": commands.Batch,
     "forward": commands.ForwardMessage | commands.MessageBundle,
     "forward-1.1": commands.ForwardMessage | commands.MessageBundle,
     "forward-1.2": commands.ForwardMessage | commands.MessageBundle,

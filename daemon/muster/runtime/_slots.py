@@ -9,6 +9,7 @@ One table serves a whole process, because a thread also outlives an agent that s
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from typing import Any, Final
@@ -16,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from muster.base.world import Clock
-from muster.runtime._threads import THREADS, Threads
+from muster.runtime._threads import THREADS, ThreadPool, Threads
 
 STUCK_AFTER_S: Final = 10.0
 """A thread that outlasts its action by this time is a problem. One that is a little late is not."""
@@ -40,6 +41,11 @@ class SlotTable:
     def __init__(self) -> None:
         self._running: dict[str, dict[_Attempt, None]] = {}
         self._ended: dict[str, list[_Attempt]] = {}
+        self._pools = weakref.WeakValueDictionary[str, ThreadPool]()
+
+    def pool(self, agent: str, slots: int) -> ThreadPool:
+        """The threads of this agent. The pool lasts while an attempt or a thread uses it."""
+        return self._pools.get(agent) or self._pools.setdefault(agent, ThreadPool(slots))
 
     def begin(self, agent: str, attempt: _Attempt) -> None:
         self._running.setdefault(agent, {})[attempt] = None
@@ -63,6 +69,11 @@ class SlotTable:
 
     def agents_with_kept(self) -> list[str]:
         return [agent for agent in list(self._ended) if self.kept(agent)]
+
+    def awaits_threads(self) -> bool:
+        """Whether a running attempt waits for a thread."""
+        attempts = (attempt for attempts in self._running.values() for attempt in attempts)
+        return any(attempt.threads.are_awaited for attempt in attempts)
 
     def taken(self, agent: str) -> int:
         return len(self._running.get(agent, ())) + self.kept(agent)
@@ -97,7 +108,8 @@ class Slots(msgspec.Struct, frozen=True):
 
     async def run(self, action: str, timeout_s: float, begin: Callable[[], Awaitable[Any]]) -> Any:
         """Run one attempt in the slot that `wait` has just found."""
-        attempt = _Attempt(action, self.clock.now() + timeout_s, Threads())
+        threads = Threads(self.table.pool(self.agent, self.count))
+        attempt = _Attempt(action, self.clock.now() + timeout_s, threads)
         self.table.begin(self.agent, attempt)
         token = THREADS.set(attempt.threads)
         try:

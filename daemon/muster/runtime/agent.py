@@ -72,6 +72,7 @@ from muster.runtime.skills import SKILL_PRIORITY, Skill
 from muster.runtime.triggers import Every as Every
 from muster.runtime.triggers import Target, Targets
 from muster.runtime.unlisted import unlist as unlist
+from muster_protocol.agents.entries import TooLarge
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE
 from muster_protocol.agents.values import as_sent
 from muster_protocol.base.wire.framing import encode
@@ -493,8 +494,10 @@ class Agent(Acting):
         return effects
 
     def _on_turn_ended(self, turn: TurnResult, request: int | None) -> tuple[Effect, ...]:
+        if turn.too_large is not None:
+            raise turn.too_large
         self.state = msgspec.msgpack.decode(turn.state, type=self.state_schema)
-        self.own_entries.encoded.apply(turn.entries)
+        self.own_entries.encoded.apply(turn.entries, turn.ranges)
         return turn.effects if request is None else (*turn.effects, Reply(request, turn.answer))
 
     def _on_action_failed(self, failed: ActionFailed, now: float) -> tuple[Effect, ...]:
@@ -555,6 +558,8 @@ class Agent(Acting):
         """Run an action for which no caller waits. If it refuses, report that to the operator."""
         try:
             return self._run(declared, params, context, strict=False)
+        except TooLarge:
+            raise  # the action has not refused, so it must not count as done
         except (Refused, UsageError) as error:
             fields = {"action": declared.name, "error": str(error)}
             return (Notify("agent.action.refused", Severity.WARNING, fields),)

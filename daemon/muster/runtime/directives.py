@@ -170,12 +170,15 @@ class Sensed:
 
 @dataclass(frozen=True, slots=True)
 class TurnResult:
-    """The result of a turn (`exclusive`). `state`, `entries`: encoded; None deletes an entry."""
+    """The result of a turn (`exclusive`). `state`, `entries`: encoded; None deletes an entry.
+    `ranges`: as in `Entries.apply`. `too_large`: the turn has ended by exceeding a limit."""
 
     answer: Any
     state: bytes
     entries: Mapping[str, bytes | None]
     effects: tuple[Effect, ...]
+    ranges: tuple[tuple[str, str], ...] = ()
+    too_large: Exception | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,7 @@ from muster.runtime import _constraints
 from muster_protocol.agents import unknown_fields
 from muster_protocol.agents.entries import Entries
 from muster_protocol.base.wire.framing import encode, encoded
-from muster_protocol.errors import Refused
+from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.agent_names import check_key
 
 
@@ -45,7 +45,8 @@ class UnreadableEntry(msgspec.ValidationError):
 
 
 class AgentEntries(MutableMapping[str, Any]):
-    """The entries of one agent, decoded."""
+    """The entries of one agent, decoded. A change that exceeds a limit raises `Refused` with the
+    reason "too-large" at once, and changes nothing."""
 
     def __init__(self, kind: Any = Any, encoded: Entries | None = None, why_not: str = "") -> None:
         """`kind`: the type of the values. `why_not`: why nobody may change them; "" if one may."""
@@ -167,12 +168,32 @@ class AgentEntries(MutableMapping[str, Any]):
                 data = self._with_unknown_fields(key, self._origins[id(value)][1], data)
             elif stored is not None:
                 data = self._with_unknown_fields(key, self._migrated(key), data)
+        self.encoded.check_change(key, data)
         self.encoded[key] = data
 
     def __delitem__(self, key: str) -> None:
         """Errors: Refused; KeyError if there is none."""
         self._check_change()
+        if key in self.encoded:
+            self.encoded.check_change(key, None)
         del self.encoded[key]
+
+    def delete_range(self, start: str | None = None, stop: str | None = None) -> int:
+        """Delete the entries with `start <= key < stop`, and return how many there were. None
+        leaves that end open. However long the range is, it counts as one change.
+
+        Errors: Refused; UsageError if a bound is not a string.
+        """
+        for bound in (start, stop):
+            if not isinstance(bound, str | None):
+                raise UsageError(f"the bounds of a range are keys or None, but not {bound!r}")
+        self._check_change()
+        return self.encoded.delete_range(start or "", stop)
+
+    def clear(self) -> None:
+        """Delete all entries, as one change. Errors: Refused."""
+        if self.encoded:
+            self.delete_range()
 
     def _check_change(self) -> None:
         if self.why_not:

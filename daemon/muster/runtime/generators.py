@@ -5,13 +5,15 @@ from __future__ import annotations
 import functools
 import typing
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any
 
 import trio
 
+from muster.runtime._capacity import check_capacity
 from muster.runtime.asyncio_actions import in_trio
 from muster_protocol.agents import payloads
+from muster_protocol.agents.entries import TooLarge
 from muster_protocol.agents.payloads import Payload
 from muster_protocol.agents.streams import ITEM_BYTES_MAX
 from muster_protocol.base.wire.framing import CannotEncode
@@ -59,13 +61,27 @@ def as_coroutine(method: Callable[..., AsyncGenerator[Any]]) -> Callable[..., An
         outlet.error = None
         try:
             async with aclosing(method(agent, **params)) as items:
-                async for item in items:
-                    await in_trio(outlet.put, _encoded(item, name, outlet.item_bytes_max))
+                with suppress(StopAsyncIteration):
+                    while True:
+                        item = await _next_item(items, agent)
+                        await in_trio(outlet.put, _encoded(item, name, outlet.item_bytes_max))
         except Exception as raised:
             outlet.error = raised
             raise
 
     return drain
+
+
+async def _next_item(items: AsyncGenerator[Any], agent: Any) -> Any:
+    """While a turn's state could not be saved, its `yield` raises TooLarge and sends nothing."""
+    item = await anext(items)
+    while True:
+        try:
+            check_capacity(agent)
+        except TooLarge as error:
+            item = await items.athrow(error)
+        else:
+            return item
 
 
 def _encoded(item: Any, action: str, bytes_max: int) -> bytes | Payload:

@@ -24,7 +24,7 @@ import functools
 import inspect
 import logging
 import typing
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -33,10 +33,13 @@ import msgspec
 
 from muster.base.introspection import annotations_of, parameters_of, without_alias
 from muster.runtime import _constraints, generators
+from muster.runtime._capacity import ActionEffects, check_capacity
 from muster.runtime.actions import Action, ActionContext, OtherAgents, SerializationError
 from muster.runtime.actions import PureActionInvalid as PureActionInvalid
 from muster.runtime.directives import Invoke, Reply, Schedule, TurnResult, is_answer
+from muster.runtime.entries import AgentEntries
 from muster_protocol.agents import values
+from muster_protocol.agents.entries import TooLarge
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE, Called, P, Plain
 from muster_protocol.agents.type_hints import is_pydantic_value
 from muster_protocol.base.wire.framing import CannotEncode, encode, encoded
@@ -65,15 +68,19 @@ class Acting:
         return self.current.cluster
 
     @functools.cached_property
-    def entries(self) -> MutableMapping[str, Any]:
+    def entries(self) -> AgentEntries:
         """A durable mapping from strings to values, sorted by key, for data that outgrows the
         state.
 
         An entry is written only when it changes, in the same commit as the state. A read returns a
         copy, so assign a changed value again. `async` actions can only read entries, unless they
         are `exclusive`. `entry_schema` declares the type of the values.
+
+        `entries.delete_range(start, stop)` deletes the entries with `start <= key < stop`, and
+        `entries.clear()` deletes all. Each counts as one change, however many entries it deletes.
+        A change that exceeds a limit raises `Refused("too-large")` at once, and changes nothing.
         """
-        return self.current.entries
+        return typing.cast("AgentEntries", self.current.entries)
 
     def do(self, effect: Effect) -> None:
         """Carry out an effect once this action has succeeded. `emit`, `plan` and `forget` cover the
@@ -81,10 +88,12 @@ class Acting:
 
         Errors: UsageError in an `async` action that is not `exclusive`.
         """
-        effects: list[Effect] | None = vars(self).setdefault("_effects", [])
+        effects: ActionEffects | None = vars(self).setdefault("_effects", ActionEffects())
         if effects is None:
             hint = "declare it with exclusive=True, or let the action that `outcomes` names do this"
             raise UsageError(f"an async action only returns a result: {hint}")
+        if isinstance(effect, Schedule) and isinstance(effect.event, Invoke):
+            check_capacity(self, effect.event)
         effects.append(effect)
 
     def emit(self, signal: str, data: Mapping[str, Any] | None = None) -> None:
@@ -113,7 +122,7 @@ class Acting:
             self.plan(60.0, Counter.add, amount=2)
 
         Errors: UsageError in an `async` action that is not `exclusive`, or if `action` has no
-        `@muster.action`.
+        `@muster.action`; Refused("too-large") if the state and the planned actions would not fit.
         """
         called = Called(action, args, params)
         self.do(Schedule(Invoke(called.name, called.params), delay_s))
@@ -232,7 +241,7 @@ def _checking_types(place: str) -> Iterator[None]:
         raise UsageError(f"{place}: {error}") from None
 
 
-def _begin(agent: Any, state: Any, context: ActionContext, effects: list[Effect] | None) -> None:
+def _begin(agent: Any, state: Any, context: ActionContext, effects: ActionEffects | None) -> None:
     attributes = {"current": context, "cluster": context.cluster, "entries": context.entries}
     vars(agent).update(attributes, state=state, _effects=effects)
 
@@ -240,7 +249,7 @@ def _begin(agent: Any, state: Any, context: ActionContext, effects: list[Effect]
 def _as_pure(method: Callable[..., Any]) -> Callable[..., Any]:
     def decide(state: Any, params: Any, context: ActionContext) -> tuple[Any, tuple[Effect, ...]]:
         agent = context.instance
-        effects = list[Effect]()
+        effects = ActionEffects()
         request = context.request
         _begin(agent, state, context, effects)
         reply = method(agent, **msgspec.structs.asdict(params))
@@ -278,15 +287,19 @@ def _as_effectful(method: Callable[..., Any], *, exclusive: bool) -> Callable[..
     async def take_turn(state: Any, params: Any, context: ActionContext) -> TurnResult:
         agent = copy.copy(context.instance)
         entries = agent.own_entries.fork()
-        effects = list[Effect]()
+        effects = ActionEffects()
         # A retry gets the same `state`, and must not see what this try has done to it.
         own_state = msgspec.msgpack.decode(encode(state), type=type(state))
         _begin(agent, own_state, replace(context, entries=entries), effects)
-        reply = await call(agent, params)
+        try:
+            reply = await call(agent, params)
+        except TooLarge as error:  # it fails like a turn whose end cannot be saved
+            return TurnResult(None, b"", {}, (), too_large=error)
         try:
             after = encoded(agent.state, "the state")
         except CannotEncode as error:  # a mistake of the agent, not of its caller
             raise SerializationError(f"action {method.__name__}: {error}") from None
-        return TurnResult(reply, after, entries.encoded.changes(), tuple(effects))
+        changed = entries.encoded
+        return TurnResult(reply, after, changed.changes(), tuple(effects), changed.deleted_ranges)
 
     return take_turn if exclusive else act

@@ -44,7 +44,12 @@ from muster.base.histogram import Histogram
 from muster.runtime.timer import DeadlineTimer
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
-from muster_protocol.limits import BATCH_BYTES_MAX, WAITING_BYTES_MAX, WAITING_COMMANDS_MAX
+from muster_protocol.limits import (
+    BATCH_BYTES_MAX,
+    LOG_ENTRY_BYTES_MAX,
+    WAITING_BYTES_MAX,
+    WAITING_COMMANDS_MAX,
+)
 from muster_protocol.store.commands import BATCH_TAG, Command, StoreResult, checked_command
 
 if TYPE_CHECKING:
@@ -207,7 +212,7 @@ class Proposals:
         if not self._has_capacity(size_bytes):
             self.overloaded += 1
             raise Refused("overload", "too many requests wait for the disk or the quorum")
-        assert size_bytes <= BATCH_BYTES_MAX - BATCH_OVERHEAD_BYTES, "it was checked before"
+        assert size_bytes <= LOG_ENTRY_BYTES_MAX - BATCH_OVERHEAD_BYTES, "it was checked before"
         self._queue.append(change)
         self._waiting_commands += 1
         self._waiting_bytes += size_bytes

@@ -84,7 +84,8 @@ class _Threads(trio.abc.Instrument):
     @property
     def are_busy(self) -> bool:
         limiter = trio.to_thread.current_default_thread_limiter()
-        return limiter.borrowed_tokens > 0 or asyncio_actions.are_busy()
+        has_threads = limiter.borrowed_tokens > 0 or self.slots.awaits_threads()
+        return has_threads or asyncio_actions.are_busy()
 
     def after_task_step(self, _task: trio.lowlevel.Task) -> None:
         threshold = math.inf if self.are_busy else self._threshold
@@ -405,6 +406,7 @@ class AgentHarness(Scenario):
                 for peer in self._peers
             }
             for peer in peers.values():
+                peer.slots = msgspec.structs.replace(peer.slots, table=self._threads.slots)
                 await nursery.start(peer.run)
             mailbox = _Mailbox(self.agent)
             self.host = _Host(
@@ -415,7 +417,7 @@ class AgentHarness(Scenario):
                 mailbox=mailbox,
             )
             self.host.peers = peers
-            self._threads.slots = self.host.slots.table
+            self.host.slots = msgspec.structs.replace(self.host.slots, table=self._threads.slots)
             await nursery.start(self.host.run)
             await self.settle()
             yield

@@ -57,13 +57,14 @@ class Output(msgspec.Struct, frozen=True):
 class Save(Effect, msgspec.Struct, frozen=True):
     """Write this value if the agent's key still has the revision `expected`, and with it these
     entries; b"" deletes one. `wall`: as in `link.SaveState`. `releases`: the effects that leave
-    when it is done, as far as they are known when it begins."""
+    when it is done, as far as they are known when it begins. `ranges`: as in `link.SaveState`."""
 
     expected: int
     value: bytes
     entries: dict[str, bytes] = {}
     wall: float = 0.0
     releases: tuple[Any, ...] = ()
+    ranges: tuple[tuple[str, str], ...] = ()
 
 
 class _HeldOutput(msgspec.Struct, frozen=True):
@@ -206,7 +207,9 @@ class Gate:
         self._unsaved_sessions = {}
         value = encode(self._being_saved)
         releases = tuple(held.output.effect for held in self._held)
-        return (Save(self._revision, value, self._entries.begin_save(), self._wall, releases),)
+        entries = self._entries.begin_save()
+        ranges = self._entries.sent_ranges
+        return (Save(self._revision, value, entries, self._wall, releases, ranges),)
 
     @property
     def is_blank(self) -> bool:

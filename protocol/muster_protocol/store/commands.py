@@ -17,8 +17,10 @@ from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.base.wire.raft import Configuration, SeatRequest
 from muster_protocol.errors import RemoteError, UsageError
 from muster_protocol.limits import (
+    BATCH_BYTES_MAX,
     KEY_BYTES_MAX,
     LIST_KEYS_MAX,
+    LOG_ENTRY_BYTES_MAX,
     TRANSACTION_BYTES_MAX,
     TRANSACTION_MAX,
     VALUE_BYTES_MAX,
@@ -27,6 +29,12 @@ from muster_protocol.types import OptionalHexId, UInt
 
 BATCH_COMMANDS_MAX = 10_000
 BATCH_TAG: Final = 1
+
+ENVELOPE_BYTES: Final = 256
+"""A log entry with one command is at most this much larger than the command's operation."""
+
+BULK_CHANGES_MAX: Final = 2_000
+"""Values and ranges of a `BulkTransaction` together. A voter applies so many in about 10 ms."""
 
 Key = Annotated[str, msgspec.Meta(min_length=1, max_length=KEY_BYTES_MAX)]
 Value = Annotated[bytes, msgspec.Meta(max_length=VALUE_BYTES_MAX)]
@@ -145,7 +153,39 @@ class EndLease(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
     lease: SessionId
 
 
-Operation = Put | Get | Delete | List | Raise | DeletePrefix | Transaction | Renew | EndLease
+KeyRange = tuple[str, str]
+"""The first and the last key of a range. Both belong to it."""
+
+
+class BulkTransaction(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
+    """Save an agent whose changes do not fit a `Transaction`. If all conditions hold, delete the
+    `ranges`, and then write `values` and `state`, all in one revision. The keys of the ranges and
+    values are relative to `prefix`. An empty value deletes its key."""
+
+    conditions: Annotated[tuple[Condition, ...], msgspec.Meta(max_length=TRANSACTION_MAX)]
+    state: Put
+    prefix: Key
+    ranges: tuple[KeyRange, ...]
+    values: dict[str, Value]
+
+    def changes(self) -> list[Put | Delete]:
+        """The changes of single keys."""
+        keys = ((self.prefix + name, value) for name, value in self.values.items())
+        return [self.state, *(Put(key, value) if value else Delete(key) for key, value in keys)]
+
+
+Operation = (
+    Put
+    | Get
+    | Delete
+    | List
+    | Raise
+    | DeletePrefix
+    | Transaction
+    | Renew
+    | EndLease
+    | BulkTransaction
+)
 """A leader proposes a new kind only if `versions` says that every member knows it."""
 
 
@@ -292,6 +332,8 @@ def check_operation(operation: Operation) -> None:
             raise UsageError(f"the value is larger than {VALUE_BYTES_MAX} bytes")
     elif isinstance(operation, Transaction):
         _check_transaction(operation)
+    elif isinstance(operation, BulkTransaction):
+        _check_bulk(operation)
     elif isinstance(operation, List):
         if max(len(operation.prefix.encode()), len(operation.after.encode())) > KEY_BYTES_MAX:
             raise UsageError(f"the prefix is longer than {KEY_BYTES_MAX} bytes")
@@ -327,6 +369,25 @@ def _check_transaction(operation: Transaction) -> None:
             size += len(change.value) if isinstance(change, Put) else 0
     if size > TRANSACTION_BYTES_MAX:
         raise UsageError(f"the values are larger than {TRANSACTION_BYTES_MAX} bytes together")
+    if size > TRANSACTION_BYTES_MAX // 4:  # with fewer, even the longest keys fit
+        _check_encoded_size(operation, BATCH_BYTES_MAX)
+
+
+def _check_bulk(operation: BulkTransaction) -> None:
+    """Errors: as `check_operation`."""
+    _check_transaction(Transaction(operation.conditions))
+    if len(operation.values) + len(operation.ranges) > BULK_CHANGES_MAX:
+        raise UsageError(f"a save can make {BULK_CHANGES_MAX} changes")
+    if operation.state.key.startswith(operation.prefix):
+        raise UsageError("a transaction can change a key only once")
+    for change in operation.changes():
+        check_operation(change)
+    _check_encoded_size(operation, LOG_ENTRY_BYTES_MAX)
+
+
+def _check_encoded_size(operation: Operation, entry_bytes_max: int) -> None:
+    if len(encode(operation)) > (bytes_max := entry_bytes_max - ENVELOPE_BYTES):
+        raise UsageError(f"the keys and values are larger than {bytes_max} bytes together")
 
 
 def is_result_of(result: StoreResult, operation: Operation) -> bool:
@@ -335,10 +396,12 @@ def is_result_of(result: StoreResult, operation: Operation) -> bool:
     if isinstance(result, Deleted):
         return isinstance(operation, DeletePrefix | EndLease)
     if isinstance(result, Transacted):
-        return isinstance(operation, Transaction)
+        return isinstance(operation, Transaction | BulkTransaction)
     if isinstance(result, Done):
         returns_no_entry = isinstance(operation, List | Raise)
-        has_own_result = isinstance(operation, DeletePrefix | Transaction | EndLease)
+        has_own_result = isinstance(
+            operation, DeletePrefix | Transaction | BulkTransaction | EndLease
+        )
         return (result.entry is None) == returns_no_entry and not has_own_result
     return True
 

@@ -70,6 +70,8 @@ READS: Final = (commands.Get, commands.List, commands.Renew)
 
 _OF_ONE_KEY: Final = (commands.Put, commands.Delete)
 
+_TRANSACTIONS: Final = (commands.Transaction, commands.BulkTransaction)
+
 _Change = tuple[commands.Put | commands.Delete, commands.KeyValue | None]
 """A change, and the entry that it meets."""
 
@@ -267,7 +269,7 @@ class Registry:
             self.revision += 1
             self._delete(operation.key)
             return commands.Done(self.revision, _without_value(existing))
-        if isinstance(operation, commands.Transaction):
+        if isinstance(operation, _TRANSACTIONS):
             return self._transact(operation, wall)
         if isinstance(operation, commands.DeletePrefix):
             return self._delete_prefix(operation)
@@ -277,13 +279,23 @@ class Registry:
         self.version = max(self.version, operation.version)
         return commands.Done(self.revision)
 
-    def _transact(self, operation: commands.Transaction, wall: float) -> commands.StoreResult:
+    def _transact(
+        self, operation: commands.Transaction | commands.BulkTransaction, wall: float
+    ) -> commands.StoreResult:
         if reason := why_not_yet(operation, self.version):
             return commands.Rejected(self.revision, reason)
         succeeded = all(map(self._holds, operation.conditions))
-        wanted = operation.then if succeeded else operation.otherwise
+        wanted: Sequence[commands.Put | commands.Delete] = ()
+        doomed: Sequence[str] = ()
+        if isinstance(operation, commands.Transaction):
+            wanted = operation.then if succeeded else operation.otherwise
+        elif succeeded:
+            wanted = operation.changes()
+            doomed = self._only_in_ranges(operation)
         changes = [(change, self._entries.get(change.key)) for change in wanted]
         growth = sum(_growth(change, existing) for change, existing in changes)
+        if doomed and self._is_over_limit(growth):
+            growth -= sum(_size(self._entries[key]) for key in doomed)
         if self._is_over_limit(growth) and not self._fits_reserve(changes, growth):
             return self._full()
         # Deleting a key that does not exist changes nothing.
@@ -294,12 +306,35 @@ class Registry:
         ]
         if changes:
             self.revision += 1
+        if doomed:
+            self._delete_sorted(doomed)
         for change, existing in changes:
             if isinstance(change, commands.Put):
                 self._write(change, existing, wall, _growth(change, existing))
             else:
                 self._delete(change.key)
         return commands.Transacted(self.revision, succeeded)
+
+    def _only_in_ranges(self, operation: commands.BulkTransaction) -> list[str]:
+        """The keys that its ranges delete and its values do not name, in order."""
+        prefix = operation.prefix
+        named = {prefix + name for name in operation.values}
+        keys: list[str] = []
+        end = 0
+        for first, last in sorted(operation.ranges):  # they may overlap
+            start = bisect.bisect_left(self._keys, prefix + first, end)
+            end = bisect.bisect_right(self._keys, prefix + last, end)
+            keys += [key for key in self._keys[start:end] if key not in named]
+        return keys
+
+    def _delete_sorted(self, keys: Sequence[str]) -> None:
+        """Delete many keys. `_delete` would move all later ones for each of them."""
+        for key in keys:
+            self._drop(key, self.revision)
+        start = bisect.bisect_left(self._keys, keys[0])
+        end = bisect.bisect_right(self._keys, keys[-1])
+        self._keys[start:end] = [key for key in self._keys[start:end] if key in self._entries]
+        self._unhashed_bytes += CHANGE_BYTES * len(keys)
 
     def _end_lease(self, operation: commands.EndLease) -> commands.StoreResult:
         if reason := why_not_yet(operation, self.version):

@@ -30,7 +30,8 @@ Additions of each version:
      `Task.like_cron`; `Program.has_stack_options`; the history and the trial of versions;
      `Program.has_model_options`; the traces of planned actions and jobs
   6  the digests of images (`programs.images`); `Place.may`; `Task.data_engine`;
-     heartbeats and extended leases (`programs.failover`); `OrderChanges` (`programs.orders`)
+     heartbeats and extended leases (`programs.failover`); `OrderChanges` (`programs.orders`);
+     `BulkTransaction`, and log entries up to `LOG_ENTRY_BYTES_MAX`
 
 etcd and CockroachDB also use the minimum of all versions, but etcd cannot hold it back.
 """
@@ -55,6 +56,7 @@ REQUIRED: Final[Mapping[type, int]] = {
     commands.Transaction: 2,
     commands.Renew: 2,
     commands.EndLease: 2,
+    commands.BulkTransaction: 6,
 }
 """The version that added each operation, without those of version 0. The leader checks separately,
 before it proposes `Raise`, that all members know it."""

@@ -10,7 +10,7 @@ import trio
 
 import muster
 from muster.testing import AgentHarness, Cluster, simulate
-from muster_protocol.agents.entries import CHANGES_MAX, SAVE_MAX
+from muster_protocol.agents.entries import BULK_MAX, CHANGES_MAX, SAVE_MAX
 
 
 class Total(msgspec.Struct):
@@ -171,10 +171,10 @@ def test_one_action_can_change_only_as_many_entries_as_fit_a_save(who):
     async def scenario():
         async with Cluster(Ledger, Ledgers) as cluster:
             agent = cluster.agent(*who)
-            keys = [str(each) for each in range(CHANGES_MAX + 1)]
-            with pytest.raises(muster.Refused, match="can change 63 entries, and this one has"):
+            keys = [str(each) for each in range(BULK_MAX + 1)]
+            with pytest.raises(muster.Refused, match="can change 1000 entries, and this one would"):
                 await agent.call("Set", keys=keys, number=1)
-            assert await agent.call("Set", keys=keys[1:], number=1) == CHANGES_MAX
+            assert await agent.call("Set", keys=keys[1:], number=1) == BULK_MAX
 
     simulate(scenario)
 

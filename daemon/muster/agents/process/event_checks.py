@@ -3,7 +3,7 @@ lines."""
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -17,8 +17,7 @@ from muster.runtime.actions import (
 from muster.runtime.directives import ActionSucceeded, Caused, Fail, Reply
 from muster_protocol.agents import payloads, traces
 from muster_protocol.agents.link import failure, is_reserved_signal
-from muster_protocol.agents.state import STATE_BYTES_MAX
-from muster_protocol.base.wire.framing import CannotEncode, encode
+from muster_protocol.base.wire.framing import CannotEncode
 from muster_protocol.effects import Effect, Emit, Notify
 from muster_protocol.errors import LocalError, OutcomeUnknown, Refused, UsageError
 from muster_protocol.signals import signal as signals
@@ -109,17 +108,3 @@ def check_not_refused(effects: tuple[Effect, ...]) -> None:
         bare = effect.effect if isinstance(effect, Caused) else effect
         if isinstance(bare, Notify) and bare.event == "agent.action.refused":
             raise Refused("refused", "{action} refuses: {error}".format_map(bare.fields))
-
-
-def check_size(state: Any, state_bytes: int, planned_bytes: int) -> None:
-    """Errors: Refused if state and timers do not fit the store."""
-    size = state_bytes + planned_bytes
-    if size <= STATE_BYTES_MAX:
-        return
-    parts = {repr(name): len(encode(getattr(state, name))) for name in state.__struct_fields__}
-    parts["what is planned"] = planned_bytes
-    largest = max(parts, key=lambda name: parts[name])
-    reason = (
-        f"the state would have {size} bytes, and {STATE_BYTES_MAX} fit: most of it is {largest}"
-    )
-    raise Refused("too-large", reason)

@@ -33,6 +33,7 @@ from muster.agents.process.open_streams import OpenStreams
 from muster.agents.process.plans import may_have_begun
 from muster.agents.process.services import ServiceAgent
 from muster.base.world import Clock, SystemEntropy, TrioClock
+from muster.runtime._capacity import enforce_capacity
 from muster.runtime._slots import Slots, SlotTable
 from muster.runtime.actions import Action, ActionContext, Outcome
 from muster.runtime.agent import Agent
@@ -42,6 +43,7 @@ from muster.runtime.directives import Cause, RunAction
 from muster.runtime.executor import Handler, Services
 from muster.runtime.host import AgentHost
 from muster.runtime.inline import InlineSteps
+from muster.runtime.mailbox import TIMERS_MAX
 from muster.runtime.tracing import TRACE, id_of
 from muster_protocol.agents.gate import Gate, Save
 from muster_protocol.agents.linger import LingerEnds
@@ -129,6 +131,8 @@ class Ports(msgspec.Struct):
     large: LargeValues = msgspec.field(default_factory=LargeValues)
     streams: OpenStreams = msgspec.field(default_factory=OpenStreams)
     slots: SlotTable = msgspec.field(default_factory=SlotTable)
+    saves_in_bulk: bool = False
+    """As in `link.Begin`."""
     simulated_pool: Callable[[str], Any] | None = None
     """In `muster.testing`: returns the executor of a pool."""
 
@@ -286,11 +290,14 @@ class AgentRun:
         wall = self._clock.wall
         saved = taken_over(opened, self.start, agent, wall=wall())
         agent.own_entries.encoded.loaded(is_new=opened.value is None)
+        ports = self._ports
+        agent.own_entries.encoded.saves_in_bulk = lambda: ports.saves_in_bulk
         gate = self._make_gate(saved, opened)
         mailbox = DurableMailbox(
             agent, gate, saved.timers, blank=blank, wall=wall, large=self._ports.large
         )
         self._mailbox = mailbox
+        enforce_capacity(agent, functools.partial(_planned_usage, mailbox))
         mailbox.plans.ended_in = self._ended_in(saved)
         mailbox.runner.note = self._ports.note
         mailbox.over = self._ports.over
@@ -458,6 +465,7 @@ class AgentRun:
                 entries=save.entries,
                 wall=save.wall,
                 answers=replies,
+                ranges=save.ranges,
             )
         )
 
@@ -469,6 +477,12 @@ class AgentRun:
             for caller, outcome in mailbox.calls.leading_answers(save.releases)
             if (number := number_of(caller))
         )
+
+
+def _planned_usage(mailbox: DurableMailbox, call_id: str) -> tuple[int, int]:
+    """A `PlannedUsage`. The record of the running action goes when that ends."""
+    own = mailbox.plans.get(call_id)
+    return TIMERS_MAX - mailbox.timers, mailbox.plans.size - (own.size if own else 0)
 
 
 def actions_grace_s(start: StartAgent) -> float:

@@ -22,7 +22,6 @@ from muster.agents.process.encoded_state import EncodedState
 from muster.agents.process.event_checks import (
     EXPECTED_ERRORS,
     check_not_refused,
-    check_size,
     checked,
     in_action,
     traceback_notice,
@@ -30,6 +29,7 @@ from muster.agents.process.event_checks import (
 from muster.agents.process.in_flight import InFlightActions
 from muster.agents.process.open_calls import OpenCalls
 from muster.agents.process.plans import Plans, may_repeat, tries_of
+from muster.runtime._capacity import check_size
 from muster.runtime.actions import given_arguments, is_one_of
 from muster.runtime.agent import Agent, StateInvalid, Tick
 from muster.runtime.directives import (

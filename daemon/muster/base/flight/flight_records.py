@@ -31,7 +31,8 @@ from muster_protocol.errors import RemoteError, UsageError
 FORMAT: Final = 2
 
 RECORD_BYTES_MAX: Final = 1024 * 1024
-"""The largest Raft frame (`BATCH_BYTES_MAX`) fits, and so does the memory of a thousand members."""
+"""The largest Raft entry (`LOG_ENTRY_BYTES_MAX`) fits, and so does the memory of 1,000 members.
+"""
 
 FILE_NAMES: Final = ("flight-0.rec", "flight-1.rec")
 

@@ -31,8 +31,8 @@ LEADER_FALLBACK_S: Final = 1.5
 timeout, so it has stepped down before the majority can elect a new leader."""
 
 APPEND_BATCH_BYTES: Final = 1024 * 1024
-"""Larger than every entry (`limits.BATCH_BYTES_MAX`). The library would send larger entries in
-pieces, and entries of some sizes would never arrive (D30)."""
+"""Larger than every entry (`limits.LOG_ENTRY_BYTES_MAX`). The library would send larger entries
+in pieces, and entries of some sizes would never arrive (D30)."""
 
 NEVER: Final = 10**12
 """For the thresholds of the engine's own compaction, which is switched off."""

@@ -13,13 +13,13 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from muster_protocol.base.wire.framing import Decoder
-from muster_protocol.limits import BARRED_MAX, BATCH_BYTES_MAX, VOTERS_MAX
+from muster_protocol.limits import BARRED_MAX, LOG_ENTRY_BYTES_MAX, VOTERS_MAX
 from muster_protocol.types import HexId, OptionalHexId, UInt
 
 ENTRIES_PER_FRAME_MAX = 20_000
 """An append holds at most 1 MiB of commands, and each entry adds a few bytes of its own."""
 
-Command = Annotated[bytes, msgspec.Meta(min_length=1, max_length=BATCH_BYTES_MAX)]
+Command = Annotated[bytes, msgspec.Meta(min_length=1, max_length=LOG_ENTRY_BYTES_MAX)]
 Generation = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{16}\Z")]
 
 
