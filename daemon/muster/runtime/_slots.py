@@ -70,10 +70,9 @@ class SlotTable:
     def agents_with_kept(self) -> list[str]:
         return [agent for agent in list(self._ended) if self.kept(agent)]
 
-    def awaits_threads(self) -> bool:
-        """Whether a running attempt waits for a thread."""
-        attempts = (attempt for attempts in self._running.values() for attempt in attempts)
-        return any(attempt.threads.are_awaited for attempt in attempts)
+    def running_threads(self) -> list[Threads]:
+        """The threads of each running attempt. Any thread may ask."""
+        return [each.threads for running in list(self._running.values()) for each in list(running)]
 
     def taken(self, agent: str) -> int:
         return len(self._running.get(agent, ())) + self.kept(agent)

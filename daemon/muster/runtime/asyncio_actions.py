@@ -43,6 +43,11 @@ class _Run:
         self.is_unwinding = False
         """It was cancelled, so it does not wait for the calls that it has made so far."""
 
+    @property
+    def is_working(self) -> bool:
+        """It does not just wait for an agent."""
+        return self.is_unwinding or not self.trio_calls
+
 
 _RUN: Final[contextvars.ContextVar[_Run]] = contextvars.ContextVar("_RUN")
 """The action to which the present task of asyncio belongs."""
@@ -52,7 +57,12 @@ _RUNNING: Final[dict[_Run, None]] = {}
 
 def are_busy() -> bool:
     """Whether an action is working, and does not just wait for an agent."""
-    return any(run.is_unwinding or not run.trio_calls for run in _RUNNING)
+    return any(run.is_working for run in list(_RUNNING))
+
+
+def running(token: trio.lowlevel.TrioToken) -> list[_Run]:
+    """The actions of one trio run. Tests may have several such runs, in threads."""
+    return [run for run in list(_RUNNING) if run.trio is token]
 
 
 @functools.cache

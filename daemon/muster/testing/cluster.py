@@ -9,12 +9,12 @@ from __future__ import annotations
 import contextlib
 import functools
 import traceback
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, cast
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import trio
 import trio.testing
+from msgspec.structs import replace
 
 from muster.agents.caller import AgentCaller
 from muster.agents.process.lifecycle import restored
@@ -26,24 +26,28 @@ from muster.client._steps import Step
 from muster.client.agents import answer
 from muster.client.bursts import Bursts
 from muster.client.errors import error_of
-from muster.client.large_calls import ChunkedCall, arguments
-from muster.client.streamed_calls import LEAVE_TIMEOUT_S, StreamedCall
 from muster.client.typed.cluster import AsyncCluster
 from muster.client.typed.queue import AsyncQueue
 from muster.control.requests import failure_of
 from muster.runtime.agent import Agent
 from muster.runtime.bus import Bus
 from muster.runtime.lines import Frames
+from muster.runtime.queue import Queue
 from muster.runtime.resources import loaded, resources_of, with_values
-from muster.testing.harness import TESTER, Scenario, VirtualClock
+from muster.testing._blocking import BlockingCluster
+from muster.testing._handles import AgentOf, Jobs, VariableOf
+from muster.testing._leftovers import Leftovers
+from muster.testing._scenario import Scenario, in_scenario
+from muster.testing._time import CallerClock
+from muster.testing.harness import TESTER
 from muster.testing.lone_node import NODE, LoneNode, MemoryStore
 from muster_protocol.access.rights import ADMIN
 from muster_protocol.agents import link
-from muster_protocol.agents.method_calls import AsyncCalls, Called
 from muster_protocol.agents.process_control import StartAgent
 from muster_protocol.agents.state import SAVED_STATES
+from muster_protocol.control.programs import CallResult, InstanceAnswer
 from muster_protocol.effects import Emit
-from muster_protocol.errors import OutcomeUnknown, Refused, UsageError, first_of
+from muster_protocol.errors import MusterError, OutcomeUnknown, Refused, UsageError, first_of
 from muster_protocol.programs import records
 from muster_protocol.programs.agent_names import SHARDS, full_name, held_name, with_key
 from muster_protocol.signals import signal as signals
@@ -51,6 +55,8 @@ from muster_protocol.store.commands import Done, Get
 
 if TYPE_CHECKING:
     from muster.testing.executor import InlineExecutor
+
+T = TypeVar("T")
 
 FAILOVER_S: Final = 10.0
 """After the death of a host, its agents start on the next one so much later."""
@@ -81,7 +87,10 @@ class _Stream:
 
 
 class Cluster(Scenario):
-    """A simulated cluster that runs the given agent classes inside an `async with` block.
+    """A simulated cluster that runs the given agent classes inside a `with` or `async with` block.
+
+    `async with` gives the methods of `muster.connect()`, under asyncio or in `simulate`. `with`
+    gives those of `muster.Client`, as a `BlockingCluster`.
 
     States are saved, failed steps are retried, and hosts can be killed. Each agent is named after
     its class in lower case, or by a keyword: `Cluster(Orders, stock=Warehouse)`.
@@ -115,9 +124,11 @@ class Cluster(Scenario):
     As on a real cluster, an exception in an action does not end the test: it is printed, and the
     caller gets `Refused`. One host runs all agents at a time, and there is no `kv`, `lock` or
     shared data. `emitted` lists the published signals, and `deaths` counts the killed hosts. Each
-    host loads the resources again, and an error in one ends the test.
+    host loads the resources again, and an error in one ends the test. Variables of classes and
+    modules outlive a host only here, so a change of one gives an `UnsavedDataWarning`.
 
-    Errors: UsageError outside `simulate`, or if you pass an instance instead of a class.
+    Errors: UsageError under trio without a virtual clock, or if you pass an instance instead of a
+    class.
     """
 
     def __init__(self, *agents: type[Agent], **named: type[Agent]) -> None:
@@ -129,15 +140,29 @@ class Cluster(Scenario):
         self._classes = _by_name(agents) | named
         self._dies_in: str | None = None
 
+    def __enter__(self) -> BlockingCluster:
+        background = self._start_background()
+        try:
+            background.started.result()
+        except KeyboardInterrupt:
+            background.stop(has_failed=True)
+            raise
+        return BlockingCluster(self, background)
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        assert self._background is not None, "`__enter__` has started it"
+        self._background.stop(has_failed=error is not None).result()
+
     @contextlib.asynccontextmanager
     async def _open(self) -> AsyncIterator[None]:
-        self.clock = VirtualClock()
+        self._renewer = Jobs(self.clock.now)
         self._bus = Bus()
         self._entropy = SeededEntropy("0")
         self._bus.attach(("**",), name=TESTER, sink=self._record_signal)
         self._store = MemoryStore(self._die)
         connect, connections = trio.open_memory_channel[ByteStream](1)
-        node = LoneNode(self.clock, self._entropy, self._bus, self._store, connections.receive)
+        clock = CallerClock(self._pace)
+        node = LoneNode(clock, self._entropy, self._bus, self._store, connections.receive)
         self._caller = AgentCaller(node)
         self._bursts = Bursts(TrioBackend(self.clock))
         async with trio.open_nursery() as nursery:
@@ -158,8 +183,9 @@ class Cluster(Scenario):
         while True:
             self._store.is_host_dead = False
             self._is_stopping = False
+            self._leftovers = Leftovers(self._classes.values())
             self._agents = RunningAgents(self.clock)
-            self._threads.slots = self._agents.ports.slots
+            self._pace.slots = self._agents.ports.slots
             self._has_ended = trio.Event()
             self._agents.ports.note = self._event_begins
             self._agents.ports.action_begins = self._begins
@@ -174,6 +200,7 @@ class Cluster(Scenario):
             await trio.aclose_forcefully(stream)
             self._has_ended.set()
             if self._store.is_host_dead:
+                self._leftovers.warn()
                 await self.clock.sleep(FAILOVER_S)
 
     async def _run_host(self, nursery: trio.Nursery, stream: trio.SocketStream) -> None:
@@ -185,6 +212,8 @@ class Cluster(Scenario):
                 for name, kind in self._classes.items()
                 if resources_of(kind)
             }
+            if values:  # each host loads its resources again, also those that it keeps in a module
+                self._leftovers = Leftovers(self._classes.values())
             for name, kind in self._classes.items():
                 self._store.put(records.PROGRAMS + name, _program(kind))
                 for slot in range(SHARDS if kind.keyed else 1):
@@ -211,10 +240,14 @@ class Cluster(Scenario):
 
     # --- agents -------------------------------------------------------------------------------
 
-    def agent(self, name: str, key: str = "") -> AgentOf:
-        """Return a handle to the agent `name`, or to the one with this `key`. Its `call` works
-        like that of a real client."""
-        return AgentOf(self, with_key(name, key))
+    def agent(self, name: str, key: str = "", *, timeout_s: float = link.CALL_S) -> AgentOf:
+        """Return a handle to the agent `name`, or to the one with this `key`. Its `call`, `stream`
+        and `call_all` work like those of a real client, and `timeout_s` is their default."""
+        return AgentOf(self._send, self._settling, with_key(name, key), timeout_s)
+
+    def variable(self, name: str) -> VariableOf:
+        """Return a handle to the variable `name`, with `ask`, `tell`, `best` and `value`."""
+        return VariableOf(self.agent(name), functools.partial(self.state, name))
 
     def queue(self, name: str) -> AsyncQueue:
         """Return a handle to the queue `name`, like that of a real client. Leases are not renewed
@@ -228,17 +261,13 @@ class Cluster(Scenario):
 
         return InlineExecutor()
 
-    @property
-    def _renewer(self) -> SimpleNamespace:
-        ignored = dict.fromkeys(("keep", "ended", "leave"), lambda *_: None)
-        return SimpleNamespace(
-            now=self.clock.now, can_prefetch=False, finished_before=lambda _: [], **ignored
-        )
+    def _has_jobs(self) -> bool:
+        return self._renewer.are_open
 
     _put_job = AsyncCluster._put_job  # noqa: SLF001 (this stands in for a client)
 
     async def _pause(self, seconds: float) -> None:
-        await self.clock.sleep(seconds)
+        await self._run(functools.partial(self.clock.sleep, seconds), is_poll=True)
 
     def state(self, name: str, key: str = "") -> Any:
         """Return the saved state of an agent, or its default state if nothing is saved yet."""
@@ -251,6 +280,7 @@ class Cluster(Scenario):
             return restored(SAVED_STATES.decode(result.entry.value), kind())
         return kind().state
 
+    @in_scenario
     async def send(self, emit: Emit) -> None:
         """Publish a signal, such as `muster.Emit("door.lock.opened", {"door": 3})`, and wait until
         the agents have handled it. No simulated time passes."""
@@ -259,6 +289,7 @@ class Cluster(Scenario):
         self._bus.publish(signals.build(emit, id=id_, source=TESTER, time=wall))
         await self.settle()
 
+    @in_scenario
     async def replace(self, *agents: type[Agent], **named: type[Agent]) -> None:
         """Deploy new versions, as `muster run --replace` does:
         `await cluster.replace(orders=NewOrders)`. All agents stop cleanly and restart, and
@@ -280,6 +311,7 @@ class Cluster(Scenario):
 
     # --- dead hosts ---------------------------------------------------------------------------
 
+    @in_scenario
     async def kill_host(self) -> None:
         """Kill the host now. Its agents start on the next one after ten simulated seconds, and
         their callers wait."""
@@ -327,15 +359,56 @@ class Cluster(Scenario):
             self.emitted.append(signal)
         return True
 
+    @in_scenario
     async def call(self, call: link.AgentCall, *, timeout_s: float = link.CALL_S) -> Any:
         """Deliver a raw call. Tests use `cluster.agent(...).call` instead."""
-        return answer(await self._outcome(call, timeout_s))
+        return answer(await self._settled(functools.partial(self._request, call, timeout_s)))
 
-    async def _outcome(self, call: link.AgentCall, timeout_s: float) -> link.CallOutcome:
+    def _is_poll(self, step: Step) -> bool:
+        """Whether this request waits for a job or its result."""
+        kind = self._classes.get(step.agent, Agent)
+        return issubclass(kind, Queue) and step.action in ("take", "result")
+
+    async def _send(self, step: Step, timeout_s: float, *, to_all: bool, settles: bool) -> Any:
+        """The `Send` of the handles."""
+        request = self._request_all if to_all else self._request
+        send = functools.partial(request, step.as_call(), timeout_s)
+        if settles:
+            send = functools.partial(self._settled, send)
+        return await self._run(send, is_poll=self._is_poll(step))
+
+    async def _settled(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Make a request, and wait for the actions that have started since. So a call does not wait
+        for those of an earlier, concurrent call, nor for one that has exceeded its timeout."""
+        ignored = self._pace.actions()
         try:
-            return await self._request(call, timeout_s)
+            return await request()
+        except MusterError:
+            ignored = self._pace.actions()
+            raise
         finally:
-            await self.settle()
+            await self._pace.settle(ignored)
+
+    def _settling(self) -> Callable[[], Awaitable[None]]:
+        """A function that waits for the actions that start from now on."""
+        settle = functools.partial(self._pace.settle, self._pace.actions())
+        return functools.partial(self._run, settle)
+
+    async def _request_all(self, call: link.AgentCall, timeout_s: float) -> CallResult:
+        """Call all instances of an agent. Here it has only one."""
+        with _as_client_errors():
+            deadline = self.clock.now() + timeout_s
+            instances = await self._caller.finder.instances(call.agent, deadline=deadline)
+        answers = []
+        for instance, agent in instances.items():
+            try:
+                outcome = await self._request(replace(call, agent=agent), timeout_s)
+            except MusterError as error:
+                outcome = link.failure(error)
+            fields = ("value", "refusal", "why", "trace_id", "tracebacks")
+            reply = {field: getattr(outcome, field) for field in fields}
+            answers.append(InstanceAnswer(copy=instance, **reply))
+        return CallResult(answers=answers)
 
     async def _request(self, call: link.AgentCall, timeout_s: float) -> link.CallOutcome:
         async def send(action: str, within_s: float, *, may_defer: bool) -> link.CallOutcome:
@@ -343,42 +416,17 @@ class Cluster(Scenario):
             outcome = await self._caller.call(sent, deadline=self.clock.now() + within_s)
             return link.for_caller(outcome, call, ADMIN)
 
-        try:
+        with _as_client_errors():
             return await self._bursts.call(call.agent, call.action, timeout_s, send)
-        except (Refused, OutcomeUnknown, UsageError) as error:
-            raise error_of(failure_of(0, error)) from None
 
 
-class AgentOf(AsyncCalls):
-    """A handle to one agent of a `Cluster`."""
-
-    def __init__(self, cluster: Cluster, name: str) -> None:
-        self._cluster = cluster
-        self._name = name
-
-    async def _call(
-        self, action: str, params: dict[str, Any], *, timeout_s: float = link.CALL_S
-    ) -> Any:
-        async def send(step: Step) -> link.CallOutcome:
-            return await self._cluster._outcome(step.as_call(), timeout_s)  # noqa: SLF001 (its handle)
-
-        payload = arguments(self._name, action, params)
-        return answer(await ChunkedCall(self._name, action, payload).run_async(send))
-
-    async def _stream(self, called: Called, timeout_s: float | None) -> AsyncGenerator[Any]:
-        async def send(step: Step) -> link.CallOutcome:
-            return await self._cluster._request(step.as_call(), timeout_s or link.CALL_S)  # noqa: SLF001 (its handle)
-
-        async def leave(step: Step) -> None:
-            with trio.move_on_after(LEAVE_TIMEOUT_S) as scope:
-                scope.shield = True
-                await send(step)
-
-        call = StreamedCall(self._name, called, answer=answer, now=self._cluster.clock.now)
-        async with contextlib.aclosing(call.async_items(send, leave)) as items:
-            async for item in items:
-                yield item
-        await self._cluster.settle()
+@contextlib.contextmanager
+def _as_client_errors() -> Iterator[None]:
+    """Turn the daemon's errors into those that a client raises."""
+    try:
+        yield
+    except (Refused, OutcomeUnknown, UsageError) as error:
+        raise error_of(failure_of(0, error)) from None
 
 
 def _by_name(agents: Sequence[type[Agent]]) -> dict[str, type[Agent]]:

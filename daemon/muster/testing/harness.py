@@ -6,26 +6,22 @@ replaced, so an agent that passes here behaves the same in the daemon.
 
 from __future__ import annotations
 
-import abc
 import contextlib
 import copy
 import functools
 import itertools
-import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
-from types import MappingProxyType, TracebackType
-from typing import Any, Final, Self, TypeVar, overload
+from types import MappingProxyType
+from typing import Any, Final, TypeVar, overload
 
 import msgspec
 import outcome
 import trio
 import trio.testing
 
-from muster.base.world import SeededEntropy, TrioClock
+from muster.base.world import SeededEntropy
 from muster.runtime import asyncio_actions
-from muster.runtime._slots import SLOT_POLL_INTERVAL_S, SlotTable
-from muster.runtime._threads import track_run_sync
 from muster.runtime.actions import Action, ActionContext, OtherAgents, action
 from muster.runtime.agent import Agent
 from muster.runtime.bus import Bus
@@ -35,64 +31,26 @@ from muster.runtime.generators import Outlet
 from muster.runtime.host import AgentHost
 from muster.runtime.mailbox import Mailbox, is_refused
 from muster.runtime.resources import loaded
+from muster.testing._scenario import Scenario, in_scenario
+from muster.testing._time import THREAD_S as THREAD_S
+from muster.testing._time import WALL_EPOCH_S as WALL_EPOCH_S
+from muster.testing._time import VirtualClock as VirtualClock
 from muster_protocol.agents.method_calls import Async, AsyncCalls, Called, P, Plain, R, Yields
 from muster_protocol.agents.payloads import Payload
 from muster_protocol.agents.streams import why_wrong_kind
 from muster_protocol.agents.values import as_sent
 from muster_protocol.effects import Effect, Emit, Notify, Persist
-from muster_protocol.errors import Refused, UsageError
+from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
 from muster_protocol.programs.agent_names import with_key
 from muster_protocol.signals.signal import Signal
 
 T = TypeVar("T")
 
-WALL_EPOCH_S: Final = 1_767_225_600.0
-"""The wall clock at the start of a scenario: 2026-01-01T00:00:00Z."""
-
 CALL_S: Final = 30.0
 """How long a call to a peer may take."""
 
-THREAD_S: Final = 0.001
-"""How often to check whether threads still work."""
-
 TESTER: Final = "test"
 """The source of signals that a test sends."""
-
-
-class VirtualClock(TrioClock):
-    """The clock of a trio run under `trio.testing.MockClock`. Its wall clock is virtual, too."""
-
-    def __init__(self) -> None:
-        self._origin = trio.current_time()
-
-    def wall(self) -> float:
-        return WALL_EPOCH_S + (self.now() - self._origin)
-
-    def boot(self) -> float:
-        return self.now()
-
-
-class _Threads(trio.abc.Instrument):
-    """Lets no virtual time pass while a thread works, or an action with asyncio. It takes real
-    time, and the clock would jump to the timeout of whoever waits for it."""
-
-    def __init__(self, clock: trio.testing.MockClock) -> None:
-        self._clock = clock
-        self._threshold = clock.autojump_threshold
-        self.slots = SlotTable()
-
-    @property
-    def are_busy(self) -> bool:
-        limiter = trio.to_thread.current_default_thread_limiter()
-        has_threads = limiter.borrowed_tokens > 0 or self.slots.awaits_threads()
-        return has_threads or asyncio_actions.are_busy()
-
-    def after_task_step(self, _task: trio.lowlevel.Task) -> None:
-        threshold = math.inf if self.are_busy else self._threshold
-        if self.slots.agents_with_kept():  # such a thread may never end, so time only slows down
-            threshold = max(threshold, SLOT_POLL_INTERVAL_S)
-        if threshold != self._clock.autojump_threshold:
-            self._clock.autojump_threshold = threshold
 
 
 ON_TRIO: Final = (
@@ -105,10 +63,12 @@ def simulate(scenario: Callable[[], Awaitable[T]]) -> T:
     """Run the `async` function `scenario` on a simulated clock, and return its result.
 
     The clock jumps ahead whenever all tasks wait, so hours pass at once. It stands still during an
-    `async` action, in which time is real: `asyncio.sleep(20)` takes 20 s there.
+    `async` action, in which time is real: `asyncio.sleep(20)` takes 20 s there, and counts towards
+    the timeouts of the action and of its call.
 
     The scenario itself runs on trio, so it cannot use `asyncio.gather` or `asyncio.sleep`. With
-    pytest-trio, you can instead write it as a test with the fixture `autojump_clock`.
+    pytest-trio, you can instead write it as a test with the fixture `autojump_clock`. Tests
+    under pytest-asyncio, and blocking tests with `with Cluster(...)`, do not need this function.
     """
     try:
         return trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
@@ -116,74 +76,6 @@ def simulate(scenario: Callable[[], Awaitable[T]]) -> T:
         if "event loop" in repr(error) or "unrecognized yield message" in repr(error):
             error.add_note(f"hint: {ON_TRIO}")
         raise
-
-
-def _only_error(error: BaseException) -> BaseException:
-    """The error without the groups of nurseries, if they have no other."""
-    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
-        error = error.exceptions[0]
-    return error
-
-
-class Scenario(abc.ABC):
-    """A block of a test, `async with ... as ...`, in which agents run on a virtual clock."""
-
-    clock: VirtualClock
-
-    def __init__(self) -> None:
-        self._exit = contextlib.AsyncExitStack()
-
-    @abc.abstractmethod
-    def _open(self) -> contextlib.AbstractAsyncContextManager[None]:
-        """Run the agents until the end of the block."""
-
-    async def __aenter__(self) -> Self:
-        try:
-            clock = trio.lowlevel.current_clock()
-        except RuntimeError:
-            hint = "start the scenario with muster.testing.simulate, not with asyncio.run"
-            raise UsageError(f"{type(self).__name__} runs on trio: {hint}") from None
-        if not isinstance(clock, trio.testing.MockClock) or clock.autojump_threshold > 1.0:
-            raise UsageError(
-                f"{type(self).__name__} needs a virtual clock: use muster.testing.simulate, or "
-                "pytest-trio's fixture autojump_clock"
-            )
-        track_run_sync()
-        self._threads = _Threads(clock)
-        trio.lowlevel.add_instrument(self._threads)
-        self._exit.callback(trio.lowlevel.remove_instrument, self._threads)
-        try:
-            await self._exit.enter_async_context(self._open())
-        except BaseExceptionGroup as group:
-            await self._exit.aclose()
-            leaf = _only_error(group)
-            raise leaf from leaf.__cause__
-        return self
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> bool:
-        try:
-            return bool(await self._exit.__aexit__(kind, error, traceback))
-        except BaseExceptionGroup as group:
-            leaf = _only_error(group)
-            if leaf is group:
-                raise
-        raise leaf
-
-    async def advance(self, seconds: float) -> None:
-        """Let `seconds` of simulated time pass, and run all that falls due."""
-        await self.clock.sleep(seconds)
-        await self.settle()
-
-    async def settle(self) -> None:
-        """Wait until the agents are idle, without letting simulated time pass."""
-        await trio.testing.wait_all_tasks_blocked()
-        while self._threads.are_busy:
-            await trio.testing.wait_all_tasks_blocked(THREAD_S)
 
 
 class _Peer(AsyncCalls):
@@ -200,7 +92,7 @@ class _Peer(AsyncCalls):
         return as_sent(await asyncio_actions.in_trio(call, command))
 
     def _stream(self, called: Called, timeout_s: float | None) -> AsyncGenerator[Any]:
-        return self._found().stream(called, timeout_s or CALL_S)
+        return self._found().stream(called, timeout_s or CALL_S, asyncio_actions.in_trio)
 
     def _found(self) -> _Host:
         if self._host is None:
@@ -293,13 +185,15 @@ class _Host(AgentHost):
         if declared.is_stream != is_stream:
             raise UsageError(why_wrong_kind(name, yields=declared.is_stream))
 
-    async def stream(self, called: Called, timeout_s: float) -> AsyncGenerator[Any]:
+    async def stream(
+        self, called: Called, timeout_s: float, in_trio: Callable[..., Awaitable[Any]]
+    ) -> AsyncGenerator[Any]:
         """Run an action to its end. Then yield its items, and raise its error."""
         self.check_kind(called.name, is_stream=True)
         command = Invoke(called.name, as_sent(called.params), f"stream-{len(self._outlets)}")
         outlet = self._outlets[command.call_id] = _Collected()
         call = functools.partial(self.call, command, timeout_s=timeout_s)
-        ended = await outcome.acapture(asyncio_actions.in_trio, call)
+        ended = await outcome.acapture(in_trio, call)
         for item in outlet.items:
             yield called.typed_item(item)
         ended.unwrap()
@@ -346,7 +240,7 @@ class AgentHarness(Scenario):
         [{'loss': 0.4}] Best(loss=0.4)
         ['trainer.record.broken']
 
-    Errors: UsageError outside `simulate`.
+    Errors: UsageError under trio without a virtual clock.
     """
 
     def __init__(
@@ -385,7 +279,6 @@ class AgentHarness(Scenario):
 
     @contextlib.asynccontextmanager
     async def _open(self) -> AsyncIterator[None]:
-        self.clock = VirtualClock()
         self.bus = Bus()
         services = Services(
             node=self._node,
@@ -406,7 +299,7 @@ class AgentHarness(Scenario):
                 for peer in self._peers
             }
             for peer in peers.values():
-                peer.slots = msgspec.structs.replace(peer.slots, table=self._threads.slots)
+                peer.slots = msgspec.structs.replace(peer.slots, table=self._pace.slots)
                 await nursery.start(peer.run)
             mailbox = _Mailbox(self.agent)
             self.host = _Host(
@@ -417,12 +310,13 @@ class AgentHarness(Scenario):
                 mailbox=mailbox,
             )
             self.host.peers = peers
-            self.host.slots = msgspec.structs.replace(self.host.slots, table=self._threads.slots)
+            self.host.slots = msgspec.structs.replace(self.host.slots, table=self._pace.slots)
             await nursery.start(self.host.run)
             await self.settle()
             yield
             nursery.cancel_scope.cancel()
 
+    @in_scenario
     async def send(self, what: Any) -> None:
         """Publish an `Emit` or a `Signal`, and wait until the agents have handled it. No simulated
         time passes. Any other value is posted to the agent as an event."""
@@ -458,11 +352,20 @@ class AgentHarness(Scenario):
             called = Called(command, args, params)
             self.host.check_kind(called.name, is_stream=False)
             command = Invoke(called.name, as_sent(called.params))
+        reply = await self._call(command, timeout_s)
+        return reply if called is None else called.typed(as_sent(reply))
+
+    @in_scenario
+    async def _call(self, command: Any, timeout_s: float) -> Any:
+        ignored = self._pace.actions()
         try:
-            reply = await self.host.call(command, timeout_s=timeout_s)
-            return reply if called is None else called.typed(as_sent(reply))
+            return await self.host.call(command, timeout_s=timeout_s)
+        except OutcomeUnknown:  # the action may still run
+            ignored = self._pace.actions()
+            raise
         finally:
-            await self.settle()
+            await self._pace.settle(ignored)
+            self.agent.validate_state()
 
     @overload
     def stream(
@@ -475,10 +378,11 @@ class AgentHarness(Scenario):
     ) -> AsyncGenerator[Any]:
         """Run an action that yields to its end, and then iterate over its items. Its error comes
         after them. To get items while the action runs, use `Cluster`."""
-        async for item in self.host.stream(Called(action, args, params), timeout_s):
+        async for item in self.host.stream(Called(action, args, params), timeout_s, self._run):
             yield item
         await self.settle()
 
+    @in_scenario
     async def settle(self) -> None:
         """Wait until the agents are idle, and then check the agent's state against its type.
 

@@ -45,7 +45,7 @@ class Talk(muster.Agent):
     def plan_all_that_fit(self, size: int) -> int:
         for number in range(5000):
             try:
-                self.plan(1.0, Talk.count, "x" * size)
+                self.plan(1.0 + number, Talk.count, "x" * size)
             except muster.Refused:
                 return number
         return -1
