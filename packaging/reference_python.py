@@ -130,13 +130,14 @@ SECTIONS: Final = {
     "Test agents": (
         Item("muster.testing.simulate"),
         Item("muster.testing.Cluster", instance="test_cluster"),
+        Item("muster.testing.BlockingCluster", members=""),
         Item("muster.testing.AgentHarness", instance="harness"),
         Item("muster.testing.mock_agent"),
         Item("muster.testing.with_resources"),
         Item("muster.testing.use_artifacts"),
         *(
             Item(f"muster.testing.{name}", members="")
-            for name in ("MockAgent", "InTurn", "VirtualClock")
+            for name in ("MockAgent", "InTurn", "VirtualClock", "UnsavedDataWarning")
         ),
     ),
     "Function actions, sensors and skills": (

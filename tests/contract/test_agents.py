@@ -33,8 +33,8 @@ def nodes(tmp_path_factory):
     with LocalCluster(directory / "c", 3, network=fresh_network()) as cluster:
         first = daemons.with_workers(cluster)
         for kind in AGENTS:
-            name = kind.__name__
-            daemons.muster(first, "run", f"{file}:{name}", "--name", name.lower(), "--on", "n2,n3")
+            options = ("--module", f"contract_agents:{kind.__name__}", "--on", "n2,n3")
+            daemons.muster(first, "run", file, "--name", kind.__name__.lower(), *options)
         yield cluster
 
 
@@ -117,9 +117,12 @@ async def test_call_all_has_the_reply_or_the_error_of_each_instance(case):
 
 @contract
 async def test_an_action_fails_at_its_timeout(case):
-    for in_thread in (False, True):
-        with pytest.raises(muster.Refused, match=r"ActionTimedOut.*took longer than 0\.2 s"):
-            await case.agent.call(Single.oversleep, in_thread)
+    try:
+        for gate in ("", case.gate):
+            with pytest.raises(muster.Refused, match=r"ActionTimedOut.*took longer than 0\.2 s"):
+                await case.agent.call(Single.oversleep, gate)
+    finally:
+        case.open()
 
 
 @contract
@@ -179,27 +182,21 @@ async def test_an_action_catches_a_limit_and_saves_all_that_fits(case):
 
 
 @contract
-async def test_a_history_is_compacted_in_one_turn_and_survives_its_host(case):
+async def test_a_dead_host_leaves_the_compacted_history_and_nothing_of_its_open_turn(case):
     for first in range(0, 12_000, 1000):
         assert await case.agent.call(Single.fill, first, 1000) == first + 1000
     with pytest.raises(muster.Refused):
         await case.agent.call(Single.compact, None, fails=True)
     await case.agent.call(Single.compact, "011998")
-    await case.cluster.kill_host_of(case.agent)
-    assert await case.agent.call(Single.total) == 11_998
-    assert await case.agent.call(Single.keys) == ["000000", "011998", "011999"]
-    await case.agent.call(Single.compact, None)
-    assert await case.agent.call(Single.keys) == ["000000"]
-
-
-@contract
-async def test_a_turn_whose_host_dies_leaves_nothing(case):
     items = case.agent.stream(Single.talk, case.gate, [1])
     assert await anext(items) == "begun"
     await case.cluster.kill_host_of(case.agent)
     with pytest.raises(muster.OutcomeUnknown):
         await anext(items)
-    assert await case.agent.call(Single.keys) == []
+    assert await case.agent.call(Single.total) == 11_998
+    assert await case.agent.call(Single.keys) == ["000000", "011998", "011999"]
+    await case.agent.call(Single.compact, None)
+    assert await case.agent.call(Single.keys) == ["000000"]
 
 
 @contract

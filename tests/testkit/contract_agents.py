@@ -2,7 +2,6 @@
 
 import asyncio
 import pathlib
-import time
 from collections.abc import AsyncIterator
 
 import msgspec
@@ -50,8 +49,9 @@ class Single(muster.Agent):
         self.plan(delay_s, Single.add)
 
     @muster.action(timeout_s=0.2)
-    async def oversleep(self, in_thread: bool) -> None:
-        await (asyncio.to_thread(time.sleep, 3.0) if in_thread else asyncio.sleep(3.0))
+    async def oversleep(self, gate: str = "") -> None:
+        """Sleep with asyncio, or in a thread until the test opens the gate."""
+        await (asyncio.to_thread(asyncio.run, opened(gate)) if gate else asyncio.sleep(600.0))
 
     @muster.action(exclusive=True, timeout_s=300)
     async def turn(self, gate: str) -> int:

@@ -362,7 +362,10 @@ class Cluster(Scenario):
     @in_scenario
     async def call(self, call: link.AgentCall, *, timeout_s: float = link.CALL_S) -> Any:
         """Deliver a raw call. Tests use `cluster.agent(...).call` instead."""
-        return answer(await self._settled(functools.partial(self._request, call, timeout_s)))
+        return answer(await self._outcome(call, timeout_s))
+
+    async def _outcome(self, call: link.AgentCall, timeout_s: float) -> link.CallOutcome:
+        return await self._settled(functools.partial(self._request, call, timeout_s))
 
     def _is_poll(self, step: Step) -> bool:
         """Whether this request waits for a job or its result."""

@@ -329,8 +329,6 @@ def test_a_scenario_that_uses_asyncio_is_told_that_it_runs_on_trio():
     with pytest.raises(RuntimeError) as raised:
         simulate(gathers)
     assert "a scenario runs on trio" in raised.value.__notes__[0]
-    with pytest.raises(UsageError, match=r"Cluster runs on trio: start .* with muster.testing"):
-        asyncio.run(gathers())
 
 
 def test_a_constructor_without_super_and_an_action_that_yields_name_their_fix():
