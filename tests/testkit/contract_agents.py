@@ -1,5 +1,7 @@
 """The agents of tests/contract/test_agents.py. Real nodes get a copy of this file."""
 
+# ruff: noqa: ASYNC110, ASYNC240 (a file is the only way to signal between the test and any host)
+
 import asyncio
 import pathlib
 from collections.abc import AsyncIterator
@@ -17,7 +19,7 @@ class State(msgspec.Struct):
 async def opened(gate: str) -> None:
     """Tell the test that the action has begun, and wait until the test creates the file `gate`."""
     pathlib.Path(f"{gate}.reached").touch()
-    while not pathlib.Path(gate).exists():  # noqa: ASYNC110 (the test may be another process)
+    while not pathlib.Path(gate).exists():
         await asyncio.sleep(0.01)
 
 

@@ -50,11 +50,10 @@ class Leftovers:
                 warnings.showwarning(warning, UnsavedDataWarning, __file__, 0)
 
     def _variables(self) -> Iterator[tuple[tuple[Any, str], object]]:
-        classes = [base for kind in self._kinds for base in kind.__mro__[:-1]]
+        bases = (base for kind in self._kinds for base in kind.__mro__[:-1])
+        classes = [base for base in bases if base.__module__.partition(".")[0] != "muster"]
         modules = [sys.modules.get(base.__module__) for base in classes]
         for owner in dict.fromkeys([*classes, *filter(None, modules)]):
-            if getattr(owner, "__module__", owner.__name__).partition(".")[0] == "muster":
-                continue
             for name, value in vars(owner).copy().items():
                 if name.isidentifier() and not name.startswith("__"):
                     yield (owner, name), _content(value, DEPTH_MAX)

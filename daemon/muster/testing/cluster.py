@@ -374,7 +374,7 @@ class Cluster(Scenario):
 
     async def _send(self, step: Step, timeout_s: float, *, to_all: bool, settles: bool) -> Any:
         """The `Send` of the handles."""
-        request = self._request_all if to_all else self._request
+        request: Callable[..., Awaitable[Any]] = self._request_all if to_all else self._request
         send = functools.partial(request, step.as_call(), timeout_s)
         if settles:
             send = functools.partial(self._settled, send)

@@ -76,6 +76,7 @@ class StoreModel:
         elif isinstance(operation, commands.EndLease):
             self._end_lease(operation)
         elif not isinstance(operation, commands.Raise):
+            assert not isinstance(operation, commands.BulkTransaction), "no workload sends one"
             self._change(operation)
 
     def _delete_prefix(self, operation: commands.DeletePrefix) -> None:

@@ -99,8 +99,7 @@ def test_a_blocking_cluster_reports_errors_and_leaves_no_thread():
     with pytest.raises(muster.UsageError, match="no host has died"), Cluster(Single) as cluster:
         cluster.kill_host_during("add")
     with pytest.raises(ZeroDivisionError), Cluster(Single) as cluster:
-        cluster.kill_host_during("add")
-        raise ZeroDivisionError  # the test's own error is not hidden
+        cluster.kill_host_during("add") or 1 / 0  # the test's own error is not hidden
     with pytest.raises(muster.UsageError, match=r"block .* has ended"):
         cluster.agent("single").call(Single.add)
     for thread in threading.enumerate():
