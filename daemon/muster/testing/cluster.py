@@ -376,9 +376,8 @@ class Cluster(Scenario):
         """The `Send` of the handles."""
         request: Callable[..., Awaitable[Any]] = self._request_all if to_all else self._request
         send = functools.partial(request, step.as_call(), timeout_s)
-        if settles:
-            send = functools.partial(self._settled, send)
-        return await self._run(send, is_poll=self._is_poll(step))
+        settled = functools.partial(self._settled, send)
+        return await self._run(settled if settles else send, is_poll=self._is_poll(step))
 
     async def _settled(self, request: Callable[[], Awaitable[T]]) -> T:
         """Make a request, and wait for the actions that have started since. So a call does not wait
