@@ -10,6 +10,7 @@ One table serves a whole process, because a thread also outlives an agent that s
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from typing import Any, Final
@@ -17,7 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from muster.base.world import Clock
-from muster.runtime._threads import THREADS, Threads
+from muster.runtime._threads import THREADS, ThreadPool, Threads
 
 STUCK_AFTER_S: Final = 10.0
 """A thread that outlasts its action by this time is a problem. One that is a little late is not."""
@@ -45,6 +46,11 @@ class SlotTable:
     def __init__(self) -> None:
         self._running: dict[_Owner, dict[_Attempt, None]] = {}
         self._ended: dict[_Owner, list[_Attempt]] = {}
+        self._pools = weakref.WeakValueDictionary[_Owner, ThreadPool]()
+
+    def pool(self, owner: _Owner, slots: int) -> ThreadPool:
+        """The threads for `to_thread`. The pool lasts while an attempt or a thread uses it."""
+        return self._pools.get(owner) or self._pools.setdefault(owner, ThreadPool(slots))
 
     def begin(self, owner: _Owner, attempt: _Attempt) -> None:
         self._running.setdefault(owner, {})[attempt] = None
@@ -67,6 +73,10 @@ class SlotTable:
 
     def agents_with_kept(self) -> list[str]:
         return [agent for agent, group in list(self._ended) if self.kept(agent, group)]
+
+    def running_threads(self) -> list[Threads]:
+        """The threads of each running attempt. Any thread may ask."""
+        return [each.threads for running in list(self._running.values()) for each in list(running)]
 
     def taken(self, agent: str, group: str) -> int:
         return len(self._running.get((agent, group), ())) + self.kept(agent, group)
@@ -102,8 +112,10 @@ class Slots(msgspec.Struct, frozen=True):
 
     async def run(self, action: str, timeout_s: float, begin: Callable[[], Awaitable[Any]]) -> Any:
         """Run one attempt in the slot that `wait` has just found."""
-        attempt = _Attempt(action, self.clock.now() + timeout_s, Threads())
-        self.table.begin((self.agent, self.group), attempt)
+        owner = self.agent, self.group
+        threads = Threads(self.table.pool(owner, self.count))
+        attempt = _Attempt(action, self.clock.now() + timeout_s, threads)
+        self.table.begin(owner, attempt)
         token = THREADS.set(attempt.threads)
         try:
             result = await begin()
@@ -116,4 +128,4 @@ class Slots(msgspec.Struct, frozen=True):
         finally:
             THREADS.reset(token)
             attempt.ends_at = min(attempt.ends_at, self.clock.now())
-            self.table.end((self.agent, self.group), attempt)
+            self.table.end(owner, attempt)
