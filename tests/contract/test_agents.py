@@ -126,6 +126,29 @@ async def test_an_action_fails_at_its_timeout(case):
 
 
 @contract
+async def test_an_inference_action_fails_at_its_timeout(case):
+    try:
+        with pytest.raises(muster.Refused, match=r"ActionTimedOut.*took longer than 0\.2 s"):
+            await case.agent.call(Single.overthink, case.gate)
+    finally:
+        case.open()
+
+
+@contract
+async def test_each_caller_of_a_batched_action_gets_its_own_result_or_error(case):
+    async def call(numbers):
+        if 0 in numbers:
+            with pytest.raises(muster.Refused, match="ZeroDivisionError"):
+                await case.agent.call(Single.invert, numbers)
+        else:
+            assert await case.agent.call(Single.invert, numbers) == [1 / each for each in numbers]
+
+    async with anyio.create_task_group() as tasks:
+        for numbers in ([1], [2, 3], [0], range(1, 30), [], [4], [5, 0], [6]):
+            tasks.start_soon(call, list(numbers))
+
+
+@contract
 async def test_a_call_ends_at_its_timeout_and_the_turn_goes_on(case):
     await case.agent.call(Single.total)
     with pytest.raises(muster.OutcomeUnknown):

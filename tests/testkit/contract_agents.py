@@ -55,6 +55,14 @@ class Single(muster.Agent):
         """Sleep with asyncio, or in a thread until the test opens the gate."""
         await (asyncio.to_thread(asyncio.run, opened(gate)) if gate else asyncio.sleep(600.0))
 
+    @muster.action(read_only=True, batch=muster.Batch(8))
+    def invert(self, numbers: list[int]) -> list[float]:
+        return [1 / number for number in numbers]
+
+    @muster.action(read_only=True, threads=1, timeout_s=0.2)
+    def overthink(self, gate: str) -> None:
+        asyncio.run(opened(gate))
+
     @muster.action(exclusive=True, timeout_s=300)
     async def turn(self, gate: str) -> int:
         self.state.total += 1

@@ -1,7 +1,8 @@
 """Checks in the middle of an action that its state and its plans can still be saved.
 
-Users change a state in place, so nothing notices when it grows too large. `plan` and the `yield` of
-a turn are the first places at which the runtime can tell the action.
+Users change a state in place, so nothing notices when it grows too large. An action may also let it
+exceed its limit, and shorten it before the end. So `plan` checks only the plans, and a turn whose
+state is too large only holds its items back (`generators`).
 """
 
 from __future__ import annotations
@@ -34,31 +35,43 @@ class ActionEffects(list[Effect]):
 
 
 def enforce_capacity(agent: Any, usage: PlannedUsage) -> None:
-    """Apply `check_capacity` to this agent. Agents that nobody saves have no limits."""
+    """Apply the checks to this agent. Agents that nobody saves have no limits."""
     vars(agent)[_USAGE] = usage
 
 
-def check_capacity(agent: Any, planned: Invoke | None = None) -> None:
-    """Check what the running action has changed so far, and count its new plan if that fits, too.
+def check_plan(agent: Any, planned: Invoke) -> None:
+    """Count a new plan of the running action. Errors: TooLarge if no state would fit beside it."""
+    if (usage := vars(agent).get(_USAGE)) is None:
+        return
+    effects: ActionEffects = vars(agent)["_effects"]
+    free, size = usage(agent.current.call_id)
+    if effects.planned >= free:
+        raise TooLarge(f"agent {agent.name} has as many planned actions as fit")
+    with contextlib.suppress(CannotEncode):  # the end of the action reports that
+        params = values.plain(dict(planned.params), "the plan")
+        more_bytes = plan(agent.name, planned.action, params, 0.0, ()).size
+        if (total := size + effects.planned_bytes + more_bytes) > STATE_BYTES_MAX:
+            raise TooLarge(f"what is planned would have {total} bytes, and {STATE_BYTES_MAX} fit")
+        effects.planned += 1
+        effects.planned_bytes += more_bytes
 
-    Errors: TooLarge.
-    """
+
+def state_excess(agent: Any) -> TooLarge | None:
+    """The error with which the running turn would fail if it ended now, because of its size."""
     usage: PlannedUsage | None = vars(agent).get(_USAGE)
     effects: ActionEffects | None = vars(agent).get("_effects")
     if usage is None or effects is None:
-        return
-    free, size = usage(agent.current.call_id)
-    with contextlib.suppress(CannotEncode):  # the end of the action reports that
-        more_bytes = 0
-        if planned is not None:
-            if effects.planned >= free:
-                raise TooLarge(f"agent {agent.name} has as many planned actions as fit")
-            params = values.plain(dict(planned.params), "the plan")
-            more_bytes = plan(agent.name, planned.action, params, 0.0, ()).size
-        state_bytes = len(encoded(agent.state, "the state"))
-        check_size(agent.state, state_bytes, size + effects.planned_bytes + more_bytes)
-        effects.planned += planned is not None
-        effects.planned_bytes += more_bytes
+        return None
+    _, size = usage(agent.current.call_id)
+    try:
+        check_size(
+            agent.state, len(encoded(agent.state, "the state")), size + effects.planned_bytes
+        )
+    except TooLarge as error:
+        return error
+    except CannotEncode:  # the end of the turn reports that
+        return None
+    return None
 
 
 def check_size(state: Any, state_bytes: int, planned_bytes: int) -> None:

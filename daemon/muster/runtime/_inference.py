@@ -17,6 +17,7 @@ alone. That is safe because the action only reads. It also helps if a GPU runs o
 from __future__ import annotations
 
 import collections
+import contextlib
 import contextvars
 import inspect
 import itertools
@@ -44,9 +45,6 @@ BATCH_SIZE_MAX: Final = 65_536
 BATCH_WAIT_S_MAX: Final = 10.0
 """A third of a call's default timeout."""
 
-_WORKING: Final[set[object]] = set()
-"""The jobs that an action waits for, in this process."""
-
 
 @dataclass(frozen=True, slots=True)
 class Batch:
@@ -72,11 +70,6 @@ class Batch:
 
 class BatchMismatch(LocalError):
     """A batched method has not returned one result for each item."""
-
-
-def are_busy() -> bool:
-    """Whether an inference action is working. A virtual clock must not jump ahead meanwhile."""
-    return bool(_WORKING)
 
 
 def checked_threads(
@@ -126,9 +119,8 @@ class _Job(msgspec.Struct, eq=False):
     """Only jobs of the same kind share a batch."""
     context: contextvars.Context
     token: trio.lowlevel.TrioToken
-    scope: trio.CancelScope
-    """It gets its deadline when the job begins: to wait for a thread takes none of the timeout."""
     future: Future[Any] = msgspec.field(default_factory=Future)
+    has_begun: trio.Event = msgspec.field(default_factory=trio.Event)
     has_ended: trio.Event = msgspec.field(default_factory=trio.Event)
     queued_at: float = msgspec.field(default_factory=time.monotonic)
 
@@ -184,18 +176,17 @@ class Inference:
     async def _submit(self, agent: Any, arguments: dict[str, Any], items: Any, kind: object) -> Any:
         context = contextvars.copy_context()
         token = trio.lowlevel.current_trio_token()
-        job = _Job(agent, arguments, items, kind, context, token, trio.CancelScope())
+        job = _Job(agent, arguments, items, kind, context, token)
         threads = THREADS.get()
         threads.add(job.future)
-        _WORKING.add(job)
         try:
             self._enqueue(job)
-            with job.scope:
+            await job.has_begun.wait()  # to wait for a thread takes none of the timeout
+            with agent.current.clock.move_on_after(self._timeout_s):
                 await job.has_ended.wait()
                 return job.future.result()
             raise self._timed_out()
         finally:
-            _WORKING.remove(job)
             with self._changed:
                 threads.stop_waiting(job.future)
                 if job.future.cancelled():
@@ -216,7 +207,10 @@ class Inference:
     def _serve(self) -> None:
         """A thread never ends, because libraries such as PyTorch keep a pool for each thread."""
         while True:
-            self._run(self._take())
+            jobs = self._take()
+            _set_in_trio(jobs[0].token, [job.has_begun for job in jobs])
+            self._run(jobs)
+            del jobs  # they refer to the resources, which must be freed when their agents stop
 
     def _take(self) -> list[_Job]:
         """Wait until the oldest job is due, and take it with those that may join it."""
@@ -256,20 +250,19 @@ class Inference:
 
     def _run(self, jobs: list[_Job]) -> bool:
         """Give each job its result or its error. Returns whether all have succeeded at once."""
-        _in_trio(jobs, self._start_timeout)
         try:
             # The newest job has the newest state, which includes what each caller has written.
             results = jobs[-1].context.run(self._call, jobs)
         except BaseException as error:  # noqa: BLE001 (the user's code; its caller gets the error)
             if len(jobs) == 1:
                 jobs[0].future.set_exception(_as_exception(error))
-                _in_trio(jobs, _wake)
+                _set_in_trio(jobs[0].token, [jobs[0].has_ended])
                 return False
             reason = f"{type(error).__name__}: {error}"
         else:
             for job, result in zip(jobs, results, strict=True):
                 job.future.set_result(result)
-            _in_trio(jobs, _wake)
+            _set_in_trio(jobs[0].token, [job.has_ended for job in jobs])
             return True
         # This is outside of `except`, so that the traceback no longer holds the batch's memory.
         middle = len(jobs) // 2
@@ -278,9 +271,6 @@ class Inference:
             text = f"{what}, but not in smaller batches: {reason}"
             jobs[-1].context.run(logging.getLogger("muster").warning, text)
         return False
-
-    def _start_timeout(self, job: _Job) -> None:
-        job.scope.deadline = trio.current_time() + self._timeout_s
 
     def _call(self, jobs: list[_Job]) -> list[Any]:
         """Call the method once. Returns the result of each job. Errors: any."""
@@ -318,18 +308,12 @@ def _as_exception(error: BaseException) -> Exception:
     return failure
 
 
-def _wake(job: _Job) -> None:
-    job.has_ended.set()
+def _set_in_trio(token: trio.lowlevel.TrioToken, events: list[trio.Event]) -> None:
+    """Set these events from a thread, with one wake-up of trio."""
 
+    def set_all() -> None:
+        for event in events:
+            event.set()
 
-def _in_trio(jobs: list[_Job], function: Callable[[_Job], None]) -> None:
-    """Call a function for each job, in trio's thread. The jobs of a batch have the same run."""
-
-    def call_each() -> None:
-        for job in jobs:
-            function(job)
-
-    try:
-        jobs[0].token.run_sync_soon(call_each)
-    except trio.RunFinishedError:  # the process, or the test, has ended, so nobody waits
-        return
+    with contextlib.suppress(trio.RunFinishedError):  # the process or the test has ended
+        token.run_sync_soon(set_all)

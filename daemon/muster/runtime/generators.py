@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
+import collections
 import functools
 import typing
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable
-from contextlib import aclosing, suppress
-from typing import Any
+from contextlib import aclosing
+from typing import Any, Final
 
 import trio
 
-from muster.runtime._capacity import check_capacity
+from muster.runtime._capacity import state_excess
 from muster.runtime.asyncio_actions import in_trio
 from muster_protocol.agents import payloads
-from muster_protocol.agents.entries import TooLarge
 from muster_protocol.agents.payloads import Payload
 from muster_protocol.agents.streams import ITEM_BYTES_MAX
 from muster_protocol.base.wire.framing import CannotEncode
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.limits import BLOB_BYTES_MAX
+
+HELD_BYTES_MAX: Final = 64 * 1024 * 1024
+"""A turn fails once it has held back so much. The longest answers of models are far smaller."""
 
 
 class Outlet:
@@ -61,10 +64,7 @@ def as_coroutine(method: Callable[..., AsyncGenerator[Any]]) -> Callable[..., An
         outlet.error = None
         try:
             async with aclosing(method(agent, **params)) as items:
-                with suppress(StopAsyncIteration):
-                    while True:
-                        item = await _next_item(items, agent)
-                        await in_trio(outlet.put, _encoded(item, name, outlet.item_bytes_max))
+                await _pass_on(items, agent, name, outlet)
         except Exception as raised:
             outlet.error = raised
             raise
@@ -72,16 +72,24 @@ def as_coroutine(method: Callable[..., AsyncGenerator[Any]]) -> Callable[..., An
     return drain
 
 
-async def _next_item(items: AsyncGenerator[Any], agent: Any) -> Any:
-    """While a turn's state could not be saved, its `yield` raises TooLarge and sends nothing."""
-    item = await anext(items)
-    while True:
-        try:
-            check_capacity(agent)
-        except TooLarge as error:
-            item = await items.athrow(error)
-        else:
-            return item
+async def _pass_on(items: AsyncGenerator[Any], agent: Any, name: str, outlet: Outlet) -> None:
+    """While a turn's state could not be saved, its items are held back. So nobody reads an answer
+    that is bound to fail, and a turn may still shorten its state. Errors: any; TooLarge."""
+    held = collections.deque[bytes | Payload]()
+    held_bytes = 0
+    async for item in items:
+        held.append(_encoded(item, name, outlet.item_bytes_max))
+        held_bytes += len(held[-1])
+        if (excess := state_excess(agent)) is None:
+            held_bytes = 0
+            while held:
+                await in_trio(outlet.put, held.popleft())
+        elif held_bytes > HELD_BYTES_MAX:
+            raise excess
+    if held and (excess := state_excess(agent)) is not None:
+        raise excess
+    while held:
+        await in_trio(outlet.put, held.popleft())
 
 
 def _encoded(item: Any, action: str, bytes_max: int) -> bytes | Payload:

@@ -33,7 +33,7 @@ import msgspec
 
 from muster.base.introspection import annotations_of, parameters_of, without_alias
 from muster.runtime import _constraints, _inference, generators
-from muster.runtime._capacity import ActionEffects, check_capacity
+from muster.runtime._capacity import ActionEffects, check_plan
 from muster.runtime.actions import Action, ActionContext, OtherAgents, SerializationError
 from muster.runtime.actions import PureActionInvalid as PureActionInvalid
 from muster.runtime.directives import Invoke, Reply, Schedule, TurnResult, is_answer
@@ -93,7 +93,7 @@ class Acting:
             hint = "declare it with exclusive=True, or let the action that `outcomes` names do this"
             raise UsageError(f"an async action only returns a result: {hint}")
         if isinstance(effect, Schedule) and isinstance(effect.event, Invoke):
-            check_capacity(self, effect.event)
+            check_plan(self, effect.event)
         effects.append(effect)
 
     def emit(self, signal: str, data: Mapping[str, Any] | None = None) -> None:
@@ -122,7 +122,7 @@ class Acting:
             self.plan(60.0, Counter.add, amount=2)
 
         Errors: UsageError in an `async` action that is not `exclusive`, or if `action` has no
-        `@muster.action`; Refused("too-large") if the state and the planned actions would not fit.
+        `@muster.action`; Refused("too-large") if the planned actions would not fit.
         """
         called = Called(action, args, params)
         self.do(Schedule(Invoke(called.name, called.params), delay_s))

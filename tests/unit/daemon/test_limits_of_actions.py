@@ -54,13 +54,16 @@ class Talk(muster.Agent):
     async def say(self, recovers: bool) -> AsyncIterator[str]:
         yield "first"
         self.state.text = "x" * 200_000
-        try:
-            yield "second"
-        except muster.Refused:
-            if not recovers:
-                raise
+        yield "second"
+        yield "third"
+        if recovers:
             self.state.text = "short"
-            yield "shortened"
+
+    @muster.action
+    def plan_and_shorten(self) -> None:
+        self.state.text = "x" * 200_000
+        self.plan(1.0, Talk.count)
+        self.state.text = "short"
 
 
 class Talks(Talk):
@@ -87,7 +90,7 @@ def test_a_range_goes_with_the_other_changes_when_the_host_dies_in_their_save(wh
     simulate(scenario)
 
 
-def test_the_yield_of_a_turn_raises_while_its_state_is_too_large():
+def test_a_turn_holds_its_items_back_while_its_state_is_too_large():
     async def scenario():
         async with Cluster(Talk) as cluster:
             items = cluster.agent("talk").stream(Talk.say, recovers=False)
@@ -96,8 +99,18 @@ def test_the_yield_of_a_turn_raises_while_its_state_is_too_large():
                 await anext(items)
             assert cluster.state("talk") == Notes()
             items = cluster.agent("talk").stream(Talk.say, recovers=True)
-            assert [item async for item in items] == ["first", "shortened"]
+            assert [item async for item in items] == ["first", "second", "third"]
             assert cluster.state("talk") == Notes("short")
+
+    simulate(scenario)
+
+
+def test_a_state_may_be_too_large_in_the_middle_of_an_action():
+    async def scenario():
+        async with Cluster(Talk) as cluster:
+            await cluster.agent("talk").call(Talk.plan_and_shorten)
+            await cluster.advance(2.0)
+            assert cluster.state("talk") == Notes("short", runs=1)
 
     simulate(scenario)
 

@@ -12,7 +12,6 @@ import trio
 from numpy.typing import NDArray
 
 import muster
-from muster.runtime import _inference
 from muster.testing import AgentHarness, Cluster
 
 
@@ -63,11 +62,17 @@ async def until(condition):
     pytest.fail("the condition has not come true")
 
 
+def working(cluster):
+    """How many calls wait for a thread, or run in one."""
+    return sum(each.are_awaited for each in cluster._agents.ports.slots.running_threads())
+
+
 class Calls:
     """Starts calls one after the other, each as soon as the one before waits for a thread."""
 
-    def __init__(self, nursery, agent):
+    def __init__(self, nursery, cluster, agent):
         self._nursery = nursery
+        self._cluster = cluster
         self._agent = agent
         self.results = {}
 
@@ -78,15 +83,15 @@ class Calls:
             except muster.MusterError as error:
                 self.results[name] = error
 
-        before = len(_inference._WORKING)
+        before = working(self._cluster)
         self._nursery.start_soon(call)
-        await until(lambda: len(_inference._WORKING) > before)
+        await until(lambda: working(self._cluster) > before)
 
 
 async def behind_a_running_call(gate, kind, *calls):
     """The results of calls of `times` that all arrive while the model is busy."""
     async with Cluster(model=kind) as cluster, trio.open_nursery() as nursery:
-        started = Calls(nursery, cluster.agent("model"))
+        started = Calls(nursery, cluster, cluster.agent("model"))
         await started.start("first", "times", numbers=[0])
         await until(lambda: gate.batches)
         for number, params in enumerate(calls):
@@ -167,7 +172,7 @@ async def test_arrays_are_joined_only_with_those_of_the_same_shape(autojump_cloc
     shapes = [(1, 1), (2, 3), (1, 5), (1, 3), (9, 2)]
     async with Cluster(Sums) as cluster:
         async with trio.open_nursery() as nursery:
-            calls = Calls(nursery, cluster.agent("sums"))
+            calls = Calls(nursery, cluster, cluster.agent("sums"))
             for shape in shapes:
                 await calls.start(shape, Sums.total, rows=np.ones(shape))
                 await until(lambda: gate.batches)
@@ -184,7 +189,7 @@ async def test_keys_share_the_thread_and_each_sees_its_own_newest_state(autojump
     async with Cluster(model(gate, is_keyed=True)) as cluster, trio.open_nursery() as nursery:
         anna, bob = cluster.agent("model", "anna"), cluster.agent("model", "bob")
         await bob.call("scale", factor=100)
-        calls = Calls(nursery, anna)
+        calls = Calls(nursery, cluster, anna)
         await calls.start("first", "times", numbers=[0])
         await until(lambda: gate.batches)
         await calls.start("before", "times", numbers=[1])
@@ -214,7 +219,7 @@ async def test_threads_run_side_by_side_and_take_no_slot_of_async_actions(autoju
             barrier.wait()
 
     async with Cluster(Wide) as cluster, trio.open_nursery() as nursery:
-        calls = Calls(nursery, cluster.agent("wide"))
+        calls = Calls(nursery, cluster, cluster.agent("wide"))
         for number in range(3):
             await calls.start(number, "meet")
         await cluster.agent("wide").call("join")
@@ -223,32 +228,34 @@ async def test_threads_run_side_by_side_and_take_no_slot_of_async_actions(autoju
 
 async def test_the_timeout_begins_with_the_method_whose_thread_is_never_shared(autojump_clock):
     gate = Gate()
-    async with Cluster(model(gate, timeout_s=2)) as cluster, trio.open_nursery() as nursery:
-        calls = Calls(nursery, cluster.agent("model"))
+    async with Cluster(model(gate, timeout_s=20)) as cluster, trio.open_nursery() as nursery:
+        calls = Calls(nursery, cluster, cluster.agent("model"))
         await calls.start("slow", "times", numbers=[1])
         await until(lambda: gate.batches)
         await calls.start("next", "times", numbers=[2])
         await trio.testing.wait_all_tasks_blocked()
-        autojump_clock.jump(5)
-        await until(lambda: len(_inference._WORKING) == 1)
+        autojump_clock.jump(25)
+        await until(lambda: working(cluster) == 1)
         assert gate.batches == [[1]]
         assert cluster._agents.ports.slots.stuck(trio.current_time() + 60) == {"model": "times"}
         gate.is_open.set()
-    assert "took longer than 2 s" in str(calls.results["slow"])
+    assert "took longer than 20 s" in str(calls.results["slow"])
     assert calls.results["next"] == [2]
 
 
 async def test_a_call_whose_caller_has_left_does_not_reach_the_model(autojump_clock):
     gate = Gate()
     async with Cluster(model(gate)) as cluster, trio.open_nursery() as nursery:
-        calls = Calls(nursery, cluster.agent("model"))
+        calls = Calls(nursery, cluster, cluster.agent("model"))
         await calls.start("first", "times", numbers=[1])
         await until(lambda: gate.batches)
         async with trio.open_nursery() as leaving:
-            await Calls(leaving, cluster.agent("model")).start("gone", "times", numbers=[2])
+            await Calls(leaving, cluster, cluster.agent("model")).start(
+                "gone", "times", numbers=[2]
+            )
             await calls.start("last", "times", numbers=[3])
             leaving.cancel_scope.cancel()
-            nursery.start_soon(open_when, gate, lambda: len(_inference._WORKING) == 2)
+            nursery.start_soon(open_when, gate, lambda: working(cluster) == 2)
     assert gate.batches == [[1], [3]]
 
 
