@@ -19,6 +19,7 @@ from weakref import WeakKeyDictionary
 import joblib
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
 
+from muster.client import _spans
 from muster.client.batches.futures import PicklingExecutor
 from muster.client.blocking import Client
 from muster_protocol.errors import UsageError
@@ -46,6 +47,8 @@ class _PoolBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         self._pool = pool
         self._executors = WeakKeyDictionary[Any, PicklingExecutor]()
         """One for each `Parallel`: they share this backend, but fail separately."""
+        self._contexts = WeakKeyDictionary[Any, str]()
+        """The trace context of each. joblib submits most batches from other threads."""
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:
@@ -59,6 +62,7 @@ class _PoolBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         self.parallel = parallel
         count = self.effective_n_jobs(n_jobs)
         executor = self._executors[parallel] = self._pool._sibling()
+        self._contexts[parallel] = _spans.current()
         executor._jobs_max = None if n_jobs in (None, -1) else count
         return count
 
@@ -68,7 +72,7 @@ class _PoolBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
             executor = self._executors[callback.parallel]
             self._share_arguments(func, executor)
             batch = executor._prepared(func, calls_max=1)
-            future = executor._submit(batch, (), {})
+            future = executor._submit(batch, (), {}, self._contexts[callback.parallel])
         except Exception as error:  # noqa: BLE001 (the user's classes; the future gets it)
             future = Future[Any]()
             future.set_exception(error)

@@ -22,6 +22,8 @@ class MusterError(Exception):
 
     trace_id: str = ""
     """For an error from an agent or a job: the id for `muster logs --call`."""
+    w3c_trace_id: str = ""
+    """The id of that call's or job's trace in OpenTelemetry, or "" if it has none."""
     remote_traceback: str = ""
     """The tracebacks of the agents that have failed, as far as you may read their logs."""
 

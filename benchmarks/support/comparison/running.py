@@ -67,6 +67,7 @@ def add_options(
         parser.add_argument("--seconds", type=float, help=f"of a turn; default: {seconds}")
         add_record_option(parser)
     parser.add_argument("--release", action="store_true", help=f"take turns with {RELEASE}")
+    parser.add_argument("--commit", help="take turns with this commit, instead of --release")
     parser.add_argument("--roles", action="store_true", help="show CPU time by kind of process")
     parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
 
@@ -79,6 +80,8 @@ def parse(parser: argparse.ArgumentParser) -> argparse.Namespace:
         arguments.peers = []
     if "none" in arguments.peers:
         parser.error("--peers takes either none or some peers")
+    if arguments.commit and arguments.release:
+        parser.error("give either --release or --commit")
     arguments.cells = list(dict.fromkeys(arguments.cells))
     return arguments
 
@@ -119,9 +122,9 @@ def _compare(
     with contextlib.ExitStack() as stack:
         programs = comparison.programs(arguments.inside, arguments.cells)
         sides = {"muster": _muster(comparison, "127.0.67", programs, None)}
-        if arguments.release:
-            release = stack.enter_context(compiled_release())
-            sides[RELEASE] = _muster(comparison, "127.0.68", programs, release)
+        if commit := arguments.commit or (arguments.release and RELEASE):
+            release = stack.enter_context(compiled_release(commit))
+            sides[commit[:8]] = _muster(comparison, "127.0.68", programs, release)
         for name, peer in peers.items():
             found = environment(packages.site_packages())
             sides[name] = replace(peer, environment={**peer.environment, **found})

@@ -10,6 +10,7 @@ import os
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
+from muster.client import _spans
 from muster.client._blob_steps import probe
 from muster.client._steps import Outcome, Step
 from muster.client.large_calls import ChunkedCall, arguments
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class CallAll:
-    """Send `step` with `to_all`, and pass its result to `finish`."""
+    """Send `step` with `to_all`, and pass its result to `finish`, both within `span`."""
 
     def __init__(
         self, agent: str, called: Called, blobs: Blobs, answer: Callable[[Outcome], Any]
@@ -34,8 +35,9 @@ class CallAll:
         self._answer = answer
         self._payload = arguments(agent, called.name, called.params)
         self._outcomes: dict[str, Outcome | MusterError] = {}
+        self.span = _spans.of_call(agent, called.name)
         if isinstance(self._payload, bytes):
-            self.step = Step(agent, called.name, self._payload)
+            self.step = Step(agent, called.name, self._payload, trace_context=self.span.context)
         else:
             self.step = probe(agent, os.urandom(16).hex())
 
@@ -78,12 +80,18 @@ class CallAll:
             self._outcomes[reply.copy] = reply
             if not was_called or chunks.is_large_reply(reply.refusal, reply.value):
                 name = f"{self.step.agent}/{reply.copy}"
-                calls[reply.copy] = ChunkedCall(name, self._action, self._payload, "", self._blobs)
+                calls[reply.copy] = ChunkedCall(
+                    name, self._action, self._payload, "", self._blobs, self.span.context
+                )
                 calls[reply.copy].known_outcome = reply if was_called else None
         return calls
 
     def _values(self) -> dict[str, Any]:
-        return {instance: self._value(outcome) for instance, outcome in self._outcomes.items()}
+        values = {instance: self._value(outcome) for instance, outcome in self._outcomes.items()}
+        for value in values.values():
+            if isinstance(value, MusterError):
+                self.span.end(value)
+        return values
 
     def _value(self, outcome: Outcome | MusterError) -> Any:
         if isinstance(outcome, MusterError):

@@ -2,7 +2,8 @@
 
 A lone put is an ordinary call. Those that come meanwhile are batched, and a thread makes one call
 of `put_each` after the other. No caller makes that call, so a KeyboardInterrupt ends it for no
-other. A job that the queue has not taken this way is put again alone, and gets its own error.
+other. A job that the queue has not taken this way is put again alone, and gets its own error. A put
+within a trace goes alone, too, because a call has only one context.
 
 Only puts with the same timeout share a batch. So the call ahead of a put ends before that put's
 deadline. The asynchronous client needs none of this: the puts of one turn share a write.

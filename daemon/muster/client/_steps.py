@@ -28,12 +28,20 @@ class Step(msgspec.Struct, frozen=True):
     session: str = ""
     since: int | None = None
     prefer: str = ""
+    trace_context: str = ""
 
     def as_call(self, above: tuple[bytes, ...] = ()) -> AgentCall:
         """The request for a sender without a control socket."""
         session = self.session or os.urandom(16).hex()
         call = AgentCall(0, self.agent, self.action, self.params, session, 1, self.since)
-        return replace(call, above=above, prefer=self.prefer, takes_chunks=True, takes_blobs=True)
+        return replace(
+            call,
+            above=above,
+            prefer=self.prefer,
+            takes_chunks=True,
+            takes_blobs=True,
+            trace_context=self.trace_context,
+        )
 
 
 class Outcome(Protocol):

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, overload
 
 import msgspec
 
-from muster.client import calls
+from muster.client import _spans, calls
 from muster.client._call_all import CallAll
 from muster.client._steps import Outcome, Step
 from muster.client.errors import BadRequest, Failed, RequestError, Unknown
@@ -88,8 +88,11 @@ class AgentOf(_OneAgent):
         """
         called = Called(action, args, params)
         wait_s = self._wait_s(timeout_s)
-        outcome = call_blocking(self._client, self._name, called.name, called.params, wait_s)
-        return called.typed(_encoded_answer(outcome))
+        with _spans.of_call(self._name, called.name) as span:
+            outcome = call_blocking(
+                self._client, self._name, called.name, called.params, wait_s, span.context
+            )
+            return called.typed(_encoded_answer(outcome))
 
     @overload
     def stream(
@@ -126,8 +129,9 @@ class AgentOf(_OneAgent):
         """
         call = CallAll(self._name, Called(action, args, params), self._client._blobs, answer)
         wait_s = self._wait_s(timeout_s)
-        result = _blocking_sender(self._client, wait_s, {"to_all": True})(call.step)
-        return call.finish(result, _blocking_sender(self._client, wait_s, {}))
+        with call.span:
+            result = _blocking_sender(self._client, wait_s, {"to_all": True})(call.step)
+            return call.finish(result, _blocking_sender(self._client, wait_s, {}))
 
 
 class AsyncAgentOf(_OneAgent, AsyncCalls):
@@ -141,9 +145,9 @@ class AsyncAgentOf(_OneAgent, AsyncCalls):
     ) -> Any:
         send = self._sender(timeout_s)
         payload = arguments(self._name, action, params)
-        return _encoded_answer(
-            await ChunkedCall(self._name, action, payload, "", self._client._blobs).run_async(send)
-        )
+        with _spans.of_call(self._name, action) as span:
+            call = ChunkedCall(self._name, action, payload, "", self._client._blobs, span.context)
+            return _encoded_answer(await call.run_async(send))
 
     def _stream(self, called: Called, timeout_s: float | None) -> AsyncGenerator[Any]:
         import anyio  # the blocking client does without it
@@ -176,18 +180,26 @@ class AsyncAgentOf(_OneAgent, AsyncCalls):
         dicts.
         """
         call = CallAll(self._name, Called(action, args, params), self._client._blobs, answer)
-        result = await self._sender(timeout_s, to_all=True)(call.step)
-        return await call.finish_async(result, self._sender(timeout_s))
+        with call.span:
+            result = await self._sender(timeout_s, to_all=True)(call.step)
+            return await call.finish_async(result, self._sender(timeout_s))
 
 
 def call_blocking(
-    client: Any, name: str, action: str, params: dict[str, Any], timeout_s: float, **options: bool
+    client: Any,
+    name: str,
+    action: str,
+    params: dict[str, Any],
+    timeout_s: float,
+    context: str = "",
+    /,
+    **options: bool,
 ) -> Outcome:
-    """Call one agent with a `Client`. `options`: more parameters of each request. Errors: those of
-    `ChunkedCall.run`."""
+    """Call one agent with a `Client`. `context`: of the caller's span. `options`: more parameters
+    of each request. Errors: those of `ChunkedCall.run`."""
     send = _blocking_sender(client, timeout_s, options)
     payload = arguments(name, action, params, copy=False)
-    return ChunkedCall(name, action, payload, "", client._blobs).run(send)
+    return ChunkedCall(name, action, payload, "", client._blobs, context).run(send)
 
 
 def stream_blocking(
@@ -232,6 +244,8 @@ def _fields(step: Step, timeout_s: float) -> dict[str, Any]:
         "within_s": timeout_s,
         "prefer": step.prefer,
     }
+    if step.trace_context:
+        fields["trace_context"] = step.trace_context
     if step.session:
         fields.update(session=step.session, request=1, since=step.since)
     return fields

@@ -114,6 +114,7 @@ ADDED: Final = {
     "takes_chunks": 4,
     "is_json": 5,
     "takes_blobs": 6,
+    "trace_context": 6,
 }
 """Parameters that a daemon can do without, each with the first minor version that knows it. An
 older daemon would refuse them."""

@@ -19,6 +19,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 from muster.client import _lease_clock
+from muster.client._spans import NO_SPAN, calls_without_spans
 from muster.client.agents import AgentOf
 from muster.client.blocking_base import BaseClient
 from muster.client.portable import block_signals
@@ -66,6 +67,8 @@ class Attempt:
         """The queue has got the end of this prefetched or finished job."""
         self.is_lost = False
         self.renew_at = self.next_renewal(requested_at)
+        self.span = NO_SPAN
+        """Its consumer sets it when the job begins."""
 
     @property
     def held(self) -> HeldJob:
@@ -242,7 +245,8 @@ class Leases:
             attempt.job.lease_s / RENEWALS for attempt in [*self.attempts] if attempt.queue != queue
         ]
         timeout_s = min([REPLY_TIMEOUT_S, *others_s])
-        return AgentOf(self._client, queue).call(action, timeout_s=timeout_s, **params)
+        with calls_without_spans():
+            return AgentOf(self._client, queue).call(action, timeout_s=timeout_s, **params)
 
 
 class LeaseRenewer:

@@ -84,8 +84,10 @@ class ChunkedCall:
         payload: bytes | Payload,
         session: str = "",
         blobs: Blobs | None = None,
+        context: str = "",
     ) -> None:
-        """`payload`: from `arguments`. `session`: if the call must have a certain id."""
+        """`payload`: from `arguments`. `session`: if the call must have a certain id. `context`:
+        of the caller's span."""
         if isinstance(payload, bytes) and len(payload) > CALL_BYTES_MAX:
             payload = Payload(payload)
         self._payload = payload
@@ -96,9 +98,10 @@ class ChunkedCall:
         self._lost = 0
         """The attempts that have ended with the agent, and may have begun the action."""
         if isinstance(payload, bytes):
-            self._call = Step(agent, action, payload, session)
+            self._call = Step(agent, action, payload, session, trace_context=context)
         else:
-            self._call = Step(agent, action, b"", session or os.urandom(16).hex())
+            session = session or os.urandom(16).hex()
+            self._call = Step(agent, action, b"", session, trace_context=context)
 
     def run(self, send: Callable[[Step], Outcome]) -> Outcome:
         """Make the call. `send` repeats a request while the agent defers it. The value may be a

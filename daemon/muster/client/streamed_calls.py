@@ -8,6 +8,7 @@ import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
+from muster.client import _spans
 from muster.client._steps import Outcome, Step
 from muster.client.errors import AnswerLost, BadRequest, Unknown
 from muster.client.large_calls import ChunkedCall, arguments
@@ -45,9 +46,11 @@ class StreamedCall:
         payload = arguments(agent, called.name, called.params)
         # The call stays open after its first batch, so later calls cannot share its session.
         session = session or os.urandom(16).hex()
-        self._opening = ChunkedCall(agent, streams.OPEN + called.name, payload, session, blobs)
+        self._span = _spans.of_call(agent, called.name)
+        opening = streams.OPEN + called.name
+        self._opening = ChunkedCall(agent, opening, payload, session, blobs, self._span.context)
         self._reader = streams.StreamReader(agent)
-        self._trace_id = traces.trace_id(trace_id, f"{session}-1")
+        self._trace_id = traces.of_request(session, 1, trace_id)
         """That of the opening call (`link.trace_of`). Each pull has another one."""
         self._agent = agent
         self._blobs = blobs
@@ -68,7 +71,11 @@ class StreamedCall:
                     if transfer := self._transfer(outcome):
                         outcome = transfer.run(send)
                 yield from self._unpack(outcome, is_large=transfer is not None)
+        except Exception as error:
+            self._span.end(error)
+            raise
         finally:
+            self._span.end()
             if step := self._pull(leaves=True):
                 with contextlib.suppress(MusterError):
                     leave(step)
@@ -86,7 +93,11 @@ class StreamedCall:
                         outcome = await transfer.run_async(send)
                 for item in self._unpack(outcome, is_large=transfer is not None):
                     yield item
+        except Exception as error:
+            self._span.end(error)
+            raise
         finally:
+            self._span.end()
             if step := self._pull(leaves=True):
                 with contextlib.suppress(MusterError):
                     await leave(step)

@@ -38,11 +38,12 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict, TypeVar, Unpack, overlo
 import msgspec
 import trio
 
+from muster.client import _spans
 from muster.runtime import _constraints, asyncio_actions
 from muster.runtime._slots import Slots, SlotTable
 from muster.runtime.directives import Fail, Forget, Reply
 from muster.runtime.tracing import TRACE
-from muster_protocol.agents import values
+from muster_protocol.agents import trace_context, values
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE, AsyncCalls
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.base.wire.framing import encode
@@ -238,6 +239,16 @@ class ActionContext:
         """The id for `muster logs --call`. Unlike `call_id`, it is shared by all calls, planned
         actions and jobs that follow from one call, so it is no idempotency key."""
         return TRACE.get()
+
+    @property
+    def w3c_trace_id(self) -> str:
+        """The id of the trace in OpenTelemetry, or "". `muster logs --call` takes it, too."""
+        return trace_context.w3c_id(_spans.current())
+
+    @property
+    def traceparent(self) -> str:
+        """The W3C header by which another service continues that trace, or ""."""
+        return trace_context.headers(_spans.current())[0]
 
     def forget(self) -> Forget:
         """Return the effect that deletes the agent's state, entries and planned actions. This is
@@ -542,12 +553,14 @@ def _check_unchanged(
 @dataclass(frozen=True, slots=True)
 class Outcome:
     """The end of an effectful action. `error` is None if it succeeded. `lost_change`: a warning for
-    the user, if it has changed its copy of the state."""
+    the user, if it has changed its copy of the state. `cause`: for all that follows from it, if
+    that is not the action's own cause."""
 
     result: Any
     error: Exception | None
     attempts: int
     lost_change: str = ""
+    cause: Cause | None = None
 
 
 async def attempt(

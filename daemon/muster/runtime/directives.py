@@ -21,10 +21,12 @@ RequestId = int
 
 @dataclass(frozen=True, slots=True)
 class Cause:
-    """The origin of an event: the id of a signal ("" if none) and the trace that it belongs to."""
+    """The origin of an event: the id of a signal ("" if none) and the trace that it belongs to.
+    `context`: that of its parent span in OpenTelemetry, if any."""
 
     signal: str
     trace: str
+    context: str = ""
 
 
 # --- effects --------------------------------------------------------------------------------------

@@ -423,7 +423,7 @@ class AgentHost:
             fields: dict[str, Any] = {
                 "token": effect.token,
                 "request": effect.request,
-                "cause": cause,
+                "cause": outcome.cause or cause,
                 "attempts": outcome.attempts,
                 "call_id": effect.call_id,
             }

@@ -30,6 +30,7 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
+from muster.client._spans import CONTEXT
 from muster.runtime.actions import Backoff, action
 from muster.runtime.agent import Agent, StateInvalid
 from muster.runtime.directives import AnswerLater, Asked, Fail, Reply
@@ -60,6 +61,9 @@ MISSPELT: Final = {"retries": "tries", "lease": "lease_s", "time_limit": "time_l
 """Attributes that look like settings, and the settings' names."""
 
 PUTS: Final = ("put", "put_each")
+
+POLLS: Final = frozenset({"take", "end", "keep", "result", "show", "put_each"})
+"""Clients call these actions by themselves, so they get no spans."""
 
 BATCHED_MAX: Final = 16
 BATCHED_BYTES_MAX: Final = 2 * 1024
@@ -199,8 +203,9 @@ class Queue(Agent):
         self._newest += 1
         id = id or f"{self._id_prefix}{self._newest}"  # noqa: A001 (as above)
         due = self._now + max(0.0, in_s)
-        trace_id = self.current.trace_id if self.own_entries.stores_traces else ""
-        self._jobs.put(id, self._newest, encode(data), kind=kind, due=due, trace_id=trace_id)
+        trace = {"trace_id": self.current.trace_id, "context": CONTEXT.get()}
+        stored = trace if self.own_entries.stores_traces else {}
+        self._jobs.put(id, self._newest, encode(data), kind=kind, due=due, **stored)
         return id
 
     @action
@@ -455,6 +460,7 @@ class Queue(Agent):
         if before is not None and not (reason or before.why):
             fields = {
                 "call": before.trace_id,
+                "w3c_trace_id": before.w3c_trace_id,
                 "job": before.id,
                 "try": before.tries,
                 "error": error,

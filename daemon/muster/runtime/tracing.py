@@ -16,9 +16,9 @@ TRACE: Final[contextvars.ContextVar[str]] = contextvars.ContextVar("TRACE", defa
 """The id for the present event or `async` action; "" outside of them."""
 
 
-def as_cause(id_: str) -> Cause:
-    """The cause of an event that belongs to this trace."""
-    return Cause("", id_.zfill(2 * ID_CHARS))
+def as_cause(id_: str, context: str = "") -> Cause:
+    """The cause of an event that belongs to this trace. `context`: as in `agents.trace_context`."""
+    return Cause("", id_.zfill(2 * ID_CHARS), context)
 
 
 def id_of(cause: Cause | None) -> str:

@@ -60,13 +60,15 @@ class PoolCode(msgspec.Struct, frozen=True):
 class Chunk(msgspec.Struct, frozen=True):
     """The data of a job. `digest`: of the code that the executor has checked. `python`: its minor
     version. `calls`: an index into `functions`, and the pickled arguments. `takes_blobs`: results
-    may be large."""
+    may be large. `contexts`: the index of each call whose trace context (`agents.trace_context`)
+    differs from that of the call before it, with the context."""
 
     digest: str
     python: str
     functions: list[Pickled]
     calls: list[tuple[int, Pickled]]
     takes_blobs: bool = False
+    contexts: list[tuple[int, str]] = []
 
 
 class Returned(msgspec.Struct, frozen=True, array_like=True):

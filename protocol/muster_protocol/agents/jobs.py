@@ -37,7 +37,8 @@ class NewJob(msgspec.Struct, frozen=True):
 class TakenJob(msgspec.Struct, frozen=True):
     """One attempt. `tries`: the number of this one, from 1. `kind`: "" for that of any consumer.
     `lease_s`: another consumer gets the job if this one does not renew its lease for so long.
-    `token`: no other attempt has the same, in any queue. `trace_id`: of the call that put it."""
+    `token`: no other attempt has the same, in any queue. `trace_id`: of the call that put it.
+    `trace_context`: of that call's span (`agents.trace_context`)."""
 
     id: str
     tries: int
@@ -46,6 +47,7 @@ class TakenJob(msgspec.Struct, frozen=True):
     lease_s: float = 30.0
     token: str = ""
     trace_id: str = ""
+    trace_context: str = ""
 
 
 class EndedJob(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -74,8 +76,8 @@ class EndedJob(msgspec.Struct, frozen=True, omit_defaults=True):
 class JobRow(msgspec.Struct, frozen=True, omit_defaults=True):
     """One job, for operators. `state`: waiting, planned, running, failed or done. `wall`: when it
     got into this state; when it is due, if it is planned. `worker`: the consumer that runs it, or
-    was the last. `data`: the result, if it is done. `trace_id`: for `muster logs --call`.
-    `traceback`: of its last try, if it has failed for good."""
+    was the last. `data`: the result, if it is done. `trace_id`, `w3c_trace_id`: for `muster logs
+    --call`. `traceback`: of its last try, if it has failed for good."""
 
     id: str
     state: str
@@ -87,6 +89,7 @@ class JobRow(msgspec.Struct, frozen=True, omit_defaults=True):
     data: Any = None
     trace_id: str = ""
     traceback: str = ""
+    w3c_trace_id: str = ""
 
 
 class QueueView(msgspec.Struct, frozen=True):

@@ -113,7 +113,7 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     name of the instance that has the call's chunks (`agents.chunks`). `takes_chunks`: the caller
     can fetch a reply that exceeds a frame. `trace_id`: of the calling agent (`agents.traces`).
     `is_json`: the values come from JSON, which has bytes as base64. `takes_blobs`: the caller can
-    fetch the reply as a blob."""
+    fetch the reply as a blob. `trace_context`: of the caller's span (`agents.trace_context`)."""
 
     number: UInt
     agent: CalledName
@@ -133,11 +133,12 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     trace_id: str = ""
     is_json: bool = False
     takes_blobs: bool = False
+    trace_context: str = ""
 
 
 def trace_of(call: AgentCall) -> str:
     """The id of the trace that this call begins or continues."""
-    return traces.trace_id(call.trace_id, f"{call.session}-{call.request}")
+    return traces.of_request(call.session, call.request, call.trace_id)
 
 
 def for_caller(outcome: CallOutcome, call: AgentCall, rights: Rights) -> CallOutcome:

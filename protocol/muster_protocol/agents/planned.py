@@ -33,6 +33,7 @@ from msgspec.structs import asdict, replace
 
 from muster_protocol.agents import values
 from muster_protocol.agents.state import CLOCK_CHANGE_S, NEVER, SavedState, SavedTimer
+from muster_protocol.agents.traces import ID_CHARS
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import OutcomeUnknown
@@ -115,16 +116,21 @@ class PlannedAction(msgspec.Struct, frozen=True):
             return SavedTimer(NEVER, TRIED, asdict(self))
         return self.timer
 
-    def in_trace(self, trace_id: str) -> PlannedAction:
+    def in_trace(self, trace_id: str, context: str = "") -> PlannedAction:
         """The same action, with the same id, as a part of this trace."""
-        return replace(self, timer=replace(self.timer, trace_id=trace_id))
+        return replace(self, timer=replace(self.timer, trace_id=trace_id, trace_context=context))
 
     @property
     def size(self) -> int:
-        """Its bytes in the saved state. The field for the trace does not count, not even the one
+        """Its bytes in the saved state. The fields for the trace do not count, not even the one
         byte of an empty one: all that an earlier release has saved must still fit."""
         saved = self.in_trace("").saved()
-        return len(encode(saved)) - (2 if saved.action == TRIED else 1)
+        return len(encode(saved)) - (4 if saved.action == TRIED else 2)
+
+    @property
+    def context_size(self) -> int:
+        """The bytes that its W3C context adds. A long text needs two more for its length."""
+        return len(self.timer.trace_context) + 2 if self.timer.trace_context else 0
 
     def begun(self) -> PlannedAction:
         """It begins now, and may not be repeated."""
@@ -164,10 +170,12 @@ class PlannedActions(MutableMapping[str, PlannedAction]):
     def __init__(self) -> None:
         self._all: dict[str, PlannedAction] = {}
         self._saved: dict[str, SavedTimer] = {}
+        self._without_contexts: dict[str, SavedTimer] = {}
         self._untraced: dict[str, SavedTimer] = {}
         self._undo_log: list[tuple[str, PlannedAction | None]] = []
         self.size = 0
         """The sum of their sizes."""
+        self._context_size = 0
 
     def __getitem__(self, id_: str) -> PlannedAction:
         return self._all[id_]
@@ -179,14 +187,18 @@ class PlannedActions(MutableMapping[str, PlannedAction]):
         former = self._all.get(id_)
         self._undo_log.append((id_, former))
         self.size += planned.size - (former.size if former is not None else 0)
+        self._context_size += planned.context_size - (former.context_size if former else 0)
         self._all[id_] = planned
-        self._saved[id_] = planned.saved()
+        self._saved[id_] = self._without_contexts[id_] = planned.saved()
+        if planned.context_size:
+            self._without_contexts[id_] = planned.in_trace(planned.timer.trace_id).saved()
         self._untraced[id_] = planned.in_trace("").saved()
 
     def __delitem__(self, id_: str) -> None:
         self.size -= self._all[id_].size
+        self._context_size -= self._all[id_].context_size
         self._undo_log.append((id_, self._all.pop(id_)))
-        del self._saved[id_], self._untraced[id_]
+        del self._saved[id_], self._without_contexts[id_], self._untraced[id_]
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._all)
@@ -194,9 +206,15 @@ class PlannedActions(MutableMapping[str, PlannedAction]):
     def __len__(self) -> int:
         return len(self._all)
 
-    def saved(self, *, with_traces: bool = True) -> Iterable[SavedTimer]:
-        """How they are saved."""
-        return (self._saved if with_traces else self._untraced).values()
+    def saved(self, *, free_bytes: float = math.inf) -> Iterable[SavedTimer]:
+        """How they are saved. `free_bytes`: the space for their traces. If that is too little, the
+        W3C contexts are left out, and then the trace ids."""
+        free_bytes -= ID_CHARS * len(self._all)
+        if free_bytes < 0:
+            return self._untraced.values()
+        return (
+            self._saved if self._context_size <= free_bytes else self._without_contexts
+        ).values()
 
     def begin(self) -> None:
         """`undo` rolls back what changes from now on."""

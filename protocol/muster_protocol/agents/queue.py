@@ -41,7 +41,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from muster_protocol.agents import traces
+from muster_protocol.agents import trace_context, traces
 from muster_protocol.agents.entries import CHANGES_BYTES_MAX, CHANGES_MAX, Entries
 from muster_protocol.agents.jobs import (
     ERROR_BYTES_MAX,
@@ -99,7 +99,7 @@ class QueuePolicy(msgspec.Struct, frozen=True):
 class _Job(msgspec.Struct, frozen=True, array_like=True):
     """A job as it is saved. `at`: when it is or was due; when it ended, if it has. `data`: encoded;
     the result, if it is done. `uncounted`: tries that do not count. `call`: the call that got it,
-    at the time `since`."""
+    at the time `since`. `context`: as in `agents.trace_context`."""
 
     number: int
     phase: int
@@ -114,6 +114,7 @@ class _Job(msgspec.Struct, frozen=True, array_like=True):
     why: str = ""
     trace_id: str = ""
     traceback: str = ""
+    context: str = ""
 
     @property
     def token(self) -> str:
@@ -202,7 +203,15 @@ class JobQueue:
     # --- the lifecycle of a job ----------------------------------------------------------------
 
     def put(
-        self, id_: str, number: int, data: bytes, *, kind: str, due: float, trace_id: str = ""
+        self,
+        id_: str,
+        number: int,
+        data: bytes,
+        *,
+        kind: str,
+        due: float,
+        trace_id: str = "",
+        context: str = "",
     ) -> None:
         """Add a job, unless its id is known. Errors: UsageError; Refused "full"."""
         if id_ in self._entries:
@@ -214,7 +223,9 @@ class JobQueue:
         for name, (used, limit) in self.usage.items():
             if used >= limit:
                 raise Refused("full", f"the queue is full: it has {used} {name}, and {limit} fit")
-        job = _Job(number, WAITING, due, msgspec.Raw(data), kind, trace_id=trace_id)
+        job = _Job(
+            number, WAITING, due, msgspec.Raw(data), kind, trace_id=trace_id, context=context
+        )
         self._write(id_, None, job, due)
         self._evict_results(-inf)
 
@@ -403,6 +414,7 @@ class JobQueue:
             job.data,
             job.trace_id,
             job.traceback,
+            trace_context.w3c_id(job.context),
         )
 
     def view(self, state: str, limit: int, now: float, ahead_s: float) -> QueueView:
@@ -454,7 +466,14 @@ class JobQueue:
 
     def _taken(self, id_: str, job: _Job) -> TakenJob:
         return TakenJob(
-            id_, job.tries, job.data, job.kind, self._rules.lease_s, job.token, job.trace_id
+            id_,
+            job.tries,
+            job.data,
+            job.kind,
+            self._rules.lease_s,
+            job.token,
+            job.trace_id,
+            job.context,
         )
 
     def _taken_by(self, call: str) -> list[TakenJob]:

@@ -198,13 +198,15 @@ CLOCK_CHANGE_S: Final = 60.0
 
 class SavedTimer(msgspec.Struct, frozen=True, array_like=True):
     """An action that is due at a wall time. `period_s`: it belongs to the agent's `schedules`.
-    `trace_id`: of the event that has planned it (`agents.traces`)."""
+    `trace_id`: of the event that has planned it (`agents.traces`). `trace_context`: of that event's
+    span (`agents.trace_context`)."""
 
     due_wall: float
     action: str
     params: dict[str, Any] = {}
     period_s: float = 0.0
     trace_id: str = ""
+    trace_context: str = ""
 
 
 class SavedReply(msgspec.Struct, frozen=True, array_like=True):

@@ -5,6 +5,8 @@ retry has the same id, and its daemon knows the id even if no reply comes. Calls
 planned actions and jobs inherit it in an appended field, which an earlier release skips. It is
 never a parameter: the ids that deduplicate these are digests of the parameters.
 
+OpenTelemetry has ids of its own, which travel beside this one (`agents.trace_context`).
+
 **Tracebacks.** Each agent through which an error passes adds its own. They stay separate, because
 a caller gets only those of the programs whose logs it may read.
 """
@@ -16,6 +18,7 @@ import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from muster_protocol.agents import trace_context
 from muster_protocol.errors import MusterError, UsageError
 from muster_protocol.programs.agent_names import KEY_BYTES_MAX
 
@@ -30,8 +33,10 @@ LABEL_END: Final = "\x1f"
 
 STORED_LABEL: Final = re.compile(
     rf"\[(?:key=([^{LABEL_END}]{{1,{KEY_BYTES_MAX}}}?))?"
-    rf"(?: ?call=([0-9a-f]{{{ID_CHARS}}}))?\] {LABEL_END}".encode()
+    rf"(?: ?call=([0-9a-f]{{{ID_CHARS}}}))?\] "
+    rf"([0-9a-f]{{{trace_context.ID_CHARS}}})?{LABEL_END}".encode()
 )
+"""A label, and the W3C trace id, which `muster logs` finds but does not print."""
 
 STORED_SINCE: Final = 5
 """The cluster version from which planned actions and jobs are saved with their trace."""
@@ -64,6 +69,11 @@ def trace_id(inherited: str, origin: str) -> str:
     if inherited and is_id(inherited):
         return inherited
     return hashlib.blake2b(origin.encode(), digest_size=ID_CHARS // 2).hexdigest()
+
+
+def of_request(session: str, request: int, inherited: str = "") -> str:
+    """The id of the trace that this request of a session begins or continues."""
+    return trace_id(inherited, f"{session}-{request}")
 
 
 def label(key: str, id_: str) -> str:

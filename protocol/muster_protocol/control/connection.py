@@ -30,7 +30,7 @@ PROTOCOL_MINOR = 6
 """Since 1, `kv.get` and `kv.list` take `seen`; `hosts.drain` and `safe-to-stop` take `vote`.
 Since 2, `programs.call` takes `may_defer`. Since 3, the hello takes a token. Since 4,
 `programs.call` takes `prefer` and `takes_chunks`. Since 5, it takes `is_json`, and since 6
-`takes_blobs`."""
+`takes_blobs` and `trace_context`."""
 
 TOKENS_SINCE_MINOR: Final = 3
 

@@ -213,10 +213,10 @@ class ProgramLogsParams(Params, frozen=True, kw_only=True):
 
 
 class CallLogsParams(Params, frozen=True, kw_only=True):
-    """The newest `last` lines with the trace id `call`, of all programs whose logs the caller may
-    read, or only of `name`. `since`: wall seconds."""
+    """The newest `last` lines with the trace id or W3C trace id `call`, of all programs whose logs
+    the caller may read, or only of `name`. `since`: wall seconds."""
 
-    call: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{16}\Z")]
+    call: Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{16}){1,2}\Z")]
     name: Annotated[str, msgspec.Meta(pattern=rf"^\Z|{NAME}")] = ""
     last: Annotated[int, msgspec.Meta(ge=1, le=100_000)] = 1_000
     since: Wall = 0.0
@@ -238,7 +238,8 @@ class AgentCallParams(ChangeParams, frozen=True, kw_only=True):
     the caller sends the call again if the agent defers it, so it may do that behind slow
     actions. `prefer`: the instance that has the chunks of a large call. `takes_chunks`: the caller
     can fetch a large reply. `is_json`: the values come from JSON, which has bytes as base64.
-    `takes_blobs`: the caller can fetch a large reply as a blob."""
+    `takes_blobs`: the caller can fetch a large reply as a blob. `trace_context`: the caller's W3C
+    `traceparent`, and after a space its `tracestate`, if any. A malformed one is ignored."""
 
     name: CalledName
     action: str
@@ -251,6 +252,7 @@ class AgentCallParams(ChangeParams, frozen=True, kw_only=True):
     takes_chunks: bool = False
     is_json: bool = False
     takes_blobs: bool = False
+    trace_context: str = ""
 
 
 class AgentsParams(Params, frozen=True, kw_only=True):
@@ -824,8 +826,8 @@ class NamesResult(Result, frozen=True, kw_only=True):
 
 class ProgramLogItem(Result, frozen=True, kw_only=True):
     """One line that a program wrote, or that its host says about it (`is_note`). `program`: its
-    name among the lines of a call; otherwise "". `key`, `trace_id`: of the agent and the call
-    that wrote it, if any."""
+    name among the lines of a call; otherwise "". `key`, `trace_id`, `w3c_trace_id`: of the agent
+    and the call that wrote it, if any."""
 
     wall: float
     node: str
@@ -836,6 +838,7 @@ class ProgramLogItem(Result, frozen=True, kw_only=True):
     program: str = ""
     key: str = ""
     trace_id: str = ""
+    w3c_trace_id: str = ""
 
 
 class OutputResult(Result, frozen=True, kw_only=True):

@@ -97,6 +97,7 @@ class LogLine(msgspec.Struct, frozen=True, array_like=True):
     is_note: bool = False
     key: str = ""
     trace_id: str = ""
+    w3c_trace_id: str = ""
 
 
 class Output(msgspec.Struct, frozen=True, array_like=True):

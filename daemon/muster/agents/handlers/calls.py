@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from muster.agents.handlers.ports import AgentHandlerContext
 from muster.agents.handlers.states import forget_while_stopped
 from muster.control.requests import Handlers, PendingRequest
-from muster_protocol.agents import chunks, link
+from muster_protocol.agents import chunks, link, trace_context
 from muster_protocol.agents.planned import FORGET, RETRY
 from muster_protocol.base.wire.framing import CannotEncode, encoded
 from muster_protocol.blobs.messages import BLOBS_SINCE
@@ -65,6 +65,7 @@ class AgentHandlers(Handlers[AgentHandlerContext]):
                 prefer=params.prefer,
                 takes_chunks=params.takes_chunks and (params.takes_blobs or not params.to_all),
                 takes_blobs=params.takes_blobs and has_blobs,
+                trace_context=trace_context.checked(params.trace_context),
                 defer_after_s=link.defer_after_s(params.within_s, may_defer=params.may_defer),
             )
             deadline = now + params.within_s

@@ -20,6 +20,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from muster.agents.process.telemetry import set_up_from_environment
+from muster.client import _spans
 from muster.client._blobs import Blobs
 from muster.client.batches.pickling import BlobLost, run_chunk
 from muster.client.batches.project import SOURCE_FOLDER
@@ -143,6 +145,8 @@ def main() -> None:
     project = Path.cwd()
     sys.path[:0] = [str(project), str(project / SOURCE_FOLDER)]
     node = os.environ["MUSTER_NODE"]
+    pool = os.environ[NAME_VARIABLE]
+    set_up_from_environment()
     with socket.socket(fileno=int(sys.argv.pop())) as connection:
         connection.set_inheritable(False)
         parent = _Parent(connection)
@@ -150,7 +154,7 @@ def main() -> None:
             began_at = time.monotonic()
             parent.held.clear()
             try:
-                for returned in run_chunk(chunk, node, parent):
+                for returned in run_chunk(chunk, node, parent, pool):
                     parent.send(returned)
                     os.chdir(project)  # the next call may be another client's
             except BlobLost as lost:
@@ -159,3 +163,5 @@ def main() -> None:
             else:
                 parent.send(time.monotonic() - began_at)
             parent.collect_garbage()
+        _spans.flush()  # the parent kills this process once the socket is closed
+        connection.shutdown(socket.SHUT_WR)

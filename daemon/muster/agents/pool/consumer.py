@@ -103,6 +103,7 @@ class Pool(ServiceAgent):
                     ended = [EndedJob(job.id, job.tries, token=job.token, is_back=True)]
                     if (result := await self._run_job(runner, job)) is not None:
                         ended = [EndedJob(job.id, job.tries, result, token=job.token)]
+            await runner.finish()
         finally:
             runner.close()
             if ended:

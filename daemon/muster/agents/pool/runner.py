@@ -16,6 +16,7 @@ import trio
 
 from muster.agents.pool import child
 from muster.agents.pool.held_blobs import HeldBlobs
+from muster.agents.process.telemetry import FLUSH_TIMEOUT_S
 from muster_protocol.agents.batches import Chunk, ChunkResult, Returned, refs_of
 
 _FRAMES: Final = msgspec.msgpack.Decoder(Returned | dict[str, object] | float | str)
@@ -58,6 +59,14 @@ class Runner:
         code = await process.wait()
         how = f"signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exit code {code}"
         return ChunkResult(returned, crash=f"on {self._environ['MUSTER_NODE']} with {how}")
+
+    async def finish(self) -> None:
+        """Let an idle process export its last spans. `close` must follow."""
+        if self._running is not None:
+            _, stream = self._running
+            with trio.move_on_after(FLUSH_TIMEOUT_S), contextlib.suppress(trio.BrokenResourceError):
+                await stream.send_eof()
+                await stream.receive_some()  # if it has died, there is nothing to export
 
     def close(self) -> None:
         """Kill the process."""

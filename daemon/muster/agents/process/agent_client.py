@@ -29,7 +29,7 @@ import trio
 from msgspec.structs import replace
 
 from muster.base.world import Clock
-from muster.client import calls
+from muster.client import _spans, calls
 from muster.client._backends.for_trio import TrioBackend
 from muster.client._blobs import Blobs
 from muster.client._steps import Outcome, Step
@@ -130,13 +130,14 @@ class AgentClient(OtherAgents):
 
     async def call_encoded(self, name: str, action: str, params: dict[str, Any]) -> Any:
         """As `call`, but a large reply may be a `Payload`."""
-        return await in_trio(self._call, name, action, params)
+        with _spans.NO_SPAN if name == SHARED else _spans.of_call(name, action) as span:
+            return await in_trio(self._call, name, action, params, span.context)
 
-    async def _call(self, name: str, action: str, params: dict[str, Any]) -> Any:
+    async def _call(self, name: str, action: str, params: dict[str, Any], context: str) -> Any:
         bytes_max = CALL_BYTES_MAX if name == SHARED else BLOB_BYTES_MAX
         payload = arguments(name, action, params, bytes_max)
         session, send = self._begin(name, action, payload)
-        call = ChunkedCall(name, action, payload, session, self._blobs)
+        call = ChunkedCall(name, action, payload, session, self._blobs, context)
         try:
             return _answer(await call.run_async(send))
         except TimedOut as error:

@@ -9,6 +9,7 @@ import trio
 
 from muster.agents.process.agent_client import AgentClient, SendCall
 from muster.client._blobs import Blobs
+from muster.client._spans import calls_without_spans
 from muster.client.batches.executor import PoolExecutor
 from muster.client.batches.pickling import send_by_value
 from muster.client.errors import NotFound, TimedOut
@@ -33,7 +34,7 @@ class AgentLink:
 
     def call(self, agent: str, action: str, timeout_s: float, **params: Any) -> Any:
         async def call_in_time() -> Any:
-            with trio.move_on_after(timeout_s):
+            with trio.move_on_after(timeout_s), calls_without_spans():
                 return await AgentClient(self._ask, "").call(agent, action, params)
             raise TimedOut(f"{agent} has not answered: muster explain {agent}")
 

@@ -362,7 +362,7 @@ class DurableMailbox:
             self._reset(now)
             return self._gated((Reply(request),))
         invoke = Invoke(call.action, params, call_id(call))
-        return self._run(Asked(request, invoke, as_cause(trace_of(call))), now)
+        return self._run(Asked(request, invoke, as_cause(trace_of(call), call.trace_context)), now)
 
     def _from_json(self, action: str, params: dict[str, Any]) -> Any:
         """The arguments, with the base64 in their models decoded. Errors: UsageError."""

@@ -16,6 +16,7 @@ as a failure.
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -29,7 +30,7 @@ from muster.agents.process.event_checks import (
     encoded_reply,
     traceback_notice,
 )
-from muster.agents.process.event_traces import run_traced
+from muster.agents.process.event_traces import run_in_span, run_traced
 from muster.agents.process.in_flight import InFlightActions
 from muster.agents.process.open_calls import OpenCalls
 from muster.agents.process.plans import Plans, may_repeat, tries_of
@@ -81,6 +82,7 @@ class EventRunner:
         self._agent = agent
         self._entries = agent.own_entries.encoded
         self._transactions = transactions
+        self._run_action = functools.partial(run_in_span, transactions, agent)
         self._timers = timers
         self._plans = plans
         self._schedules = schedules
@@ -147,7 +149,7 @@ class EventRunner:
 
     def _run_plain(self, event: Any, cause: Cause | None, now: float) -> tuple[Effect, ...]:
         """Run an event that belongs to no planned action. It is not retried."""
-        effects, error = self._transactions.run(event, cause, now)
+        effects, error = self._run_action(event, cause, now)
         if isinstance(event, Tick):
             scheduled = self._agent.every(event).action
             if not scheduled.is_effectful:
@@ -172,7 +174,7 @@ class EventRunner:
             self._plans.postpone(planned, SLOT_RETRY_INTERVAL_S, cause, now)
             return ()
         invoke = Invoke(action, planned.timer.params, planned.id)
-        effects, error = self._transactions.run(invoke, cause, now, planned)
+        effects, error = self._run_action(invoke, cause, now, planned)
         if error is None:
             return effects
         self._plans.retry_later(planned, failure(error).why, now)
@@ -234,7 +236,7 @@ class EventRunner:
             return after_success(event, invalid)
         if follow_up is None:
             self._plans.remove(event.call_id)
-        effects, error = self._transactions.run(event, cause, now, follow_up)
+        effects, error = self._run_action(event, cause, now, follow_up)
         if error is None:
             return effects
         if isinstance(error, SerializationError) and self._agent.action(event.action).read_only:

@@ -26,7 +26,7 @@ import trio
 
 from muster.agents.process.agent_client import AgentClient, SendCall, StateHandover
 from muster.agents.process.durable_mailbox import DurableMailbox
-from muster.agents.process.event_traces import log_notice
+from muster.agents.process.event_traces import in_span, log_notice, span_of
 from muster.agents.process.large_values import LargeValues
 from muster.agents.process.open_calls import OVERLOADED, Called, Respond, SendAnswer
 from muster.agents.process.open_streams import OpenStreams
@@ -186,7 +186,13 @@ class DurableAgentHost(AgentHost):
         return replace(declared, retries=retries, errors=(Exception,))
 
     async def _outcome(self, declared: Action, effect: RunAction, cause: Cause | None) -> Outcome:
-        outcome = await super()._outcome(declared, effect, cause)
+        if (span := span_of(self.agent, declared.name, cause, effect.request)) is None:
+            outcome = await super()._outcome(declared, effect, cause)
+        else:
+            with span, span.as_parent():
+                outcome = await super()._outcome(declared, effect, cause)
+                span.end(outcome.error)
+            outcome = replace(outcome, cause=in_span(cause, span.context))
         if outcome.lost_change:
             self.ports.lost_changes[self.agent.name.partition("/")[0]] = outcome.lost_change
         return outcome

@@ -8,8 +8,11 @@ import os
 import sys
 from typing import Final
 
+from muster.agents.process.event_traces import NOTICE_W3C_ID
 from muster.agents.process.lifecycle import EPOCH, KEY
+from muster.client._spans import CONTEXT
 from muster.runtime.tracing import TRACE
+from muster_protocol.agents.trace_context import w3c_id
 from muster_protocol.agents.traces import LABEL_END, label
 
 EPOCH_TAG: Final = "\x1e"
@@ -18,7 +21,7 @@ EPOCH_TAG: Final = "\x1e"
 
 class TaggedOutput(io.TextIOBase):
     """Standard output, where a tag in each line names the agent that has written it. The
-    worker removes that. A label with the key and the call's id stays in the log."""
+    worker removes that. A label with the key and the call's ids stays in the log."""
 
     encoding = "utf-8"
     errors = "replace"
@@ -34,6 +37,8 @@ class TaggedOutput(io.TextIOBase):
     def write(self, text: str) -> int:
         epoch = EPOCH.get()
         own_label = label(KEY.get(), TRACE.get())
+        if own_label:
+            own_label += NOTICE_W3C_ID.get() or w3c_id(CONTEXT.get())
         begun_label, begun = self._partial_lines.pop(epoch, (own_label, ""))
         if begun_label != own_label:  # a line belongs to one call
             self._write_line(epoch, begun_label, begun)

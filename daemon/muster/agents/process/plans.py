@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from muster.agents.process.encoded_state import EncodedState
 from muster.agents.process.schedules import Schedules
+from muster.client._spans import CONTEXT
 from muster.runtime.actions import PureActionInvalid
 from muster.runtime.agent import Agent, Tick
 from muster.runtime.directives import Cause, Invoke, Schedule
@@ -37,7 +38,6 @@ from muster_protocol.agents.planned import (
     problem,
 )
 from muster_protocol.agents.state import CLOCK_CHANGE_S, STATE_BYTES_MAX, SavedState, SavedTimer
-from muster_protocol.agents.traces import ID_CHARS
 from muster_protocol.errors import Refused, UsageError
 
 ChangeTimers = Callable[[tuple[SavedTimer, ...]], tuple[SavedTimer, ...]]
@@ -92,9 +92,11 @@ class Plans:
         """All that is planned, as it is saved. Traces are left out if they do not fit."""
         if not self._actions:
             return tuple(self._schedules.saved())
-        size = len(self._state.value) + self.size + ID_CHARS * len(self._actions)
-        with_traces = self._agent.own_entries.stores_traces and size <= STATE_BYTES_MAX
-        return (*self._schedules.saved(), *self._actions.saved(with_traces=with_traces))
+        free = STATE_BYTES_MAX - len(self._state.value) - self.size
+        actions = self._actions.saved(
+            free_bytes=free if self._agent.own_entries.stores_traces else 0
+        )
+        return (*self._schedules.saved(), *actions)
 
     @property
     def size(self) -> int:
@@ -137,7 +139,8 @@ class Plans:
     def draft(self, action: str, params: Mapping[str, Any], due_wall: float) -> PlannedAction:
         """A new record with an unused id. It is not stored yet."""
         saved = values.plain(dict(params), f"the plan of {action}")
-        return plan(self._agent.name, action, saved, due_wall, self._actions).in_trace(TRACE.get())
+        planned = plan(self._agent.name, action, saved, due_wall, self._actions)
+        return planned.in_trace(TRACE.get(), CONTEXT.get())
 
     def put(self, planned: PlannedAction) -> None:
         """Store a record, without a timer."""

@@ -18,13 +18,14 @@ from typing import Final
 
 import trio
 
-from muster.agents.process import loading, output
+from muster.agents.process import loading, output, telemetry
 from muster.agents.process.last_step import StepWriter
 from muster.agents.process.lifecycle import EPOCH, check_planned, restored
 from muster.agents.process.resources import SharedResources
 from muster.agents.process.running import RunningAgents
 from muster.base.net.tcp import THIS_HOST, SocketStream
 from muster.base.world import RunClock
+from muster.client import _spans
 from muster.runtime._threads import track_run_sync
 from muster.runtime.actions import ACTION_TIMEOUT_S
 from muster.runtime.agent import Agent
@@ -36,6 +37,7 @@ from muster_protocol.agents.state import SAVED_STATES, SavedState
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import LocalError, first_of
 from muster_protocol.programs.agent_names import SHARDS, called_name, instance_of
+from muster_protocol.programs.pools import CONSUMER_MODULE
 from muster_protocol.programs.reasons import Code, Reason, cause_of, reason_of
 from muster_protocol.programs.records import AgentCode
 from muster_protocol.programs.wording import say
@@ -65,6 +67,8 @@ class Process:
         self._reported: dict[int, Reason] = {}  # the problems that the worker knows, by epoch
         self._starting: dict[int, trio.CancelScope] = {}
         """The agents that wait for the import or the resources, by epoch."""
+        self._agent_count = 0
+        """The agents that start or run."""
         self._has_loaded = trio.Event()
         self._make_agent: type[Agent] = Agent
         self._load_error = ""
@@ -138,6 +142,8 @@ class Process:
             if code.digest:
                 loading.make_importable(directory)
             self._make_agent = call_plain(loading.load, code)
+            if code.module != CONSUMER_MODULE:  # its children run the user's code
+                call_plain(telemetry.set_up_from_environment)
             agent = call_plain(self._make_agent)
             loading.check_keyed(agent, code)
             longest_s = agent.longest_pure_action_s
@@ -207,6 +213,7 @@ class Process:
 
     async def _run_agent(self, start: control.StartAgent) -> None:
         """Run one agent until its end. An error in it does not end the others."""
+        self._agent_count += 1
         await self._has_loaded.wait()
         reason: Reason = self._load_error and say(Code.LOAD_FAILED, error=self._load_error)
         EPOCH.set(start.epoch)
@@ -224,6 +231,10 @@ class Process:
         self._starting.pop(start.epoch, None)
         self._agents.send(link.CloseAgent(start.agent, start.epoch))
         await self._agents.flush()  # the worker kills this process after its last agent
+        self._agent_count -= 1
+        if not self._agent_count and _spans.are_recorded():
+            with trio.move_on_after(telemetry.FLUSH_TIMEOUT_S):
+                await trio.to_thread.run_sync(_spans.flush, abandon_on_cancel=True)
         await self._send(
             control.AgentEnded(start.epoch, str(reason)[:REASON_LENGTH_MAX], cause_of(reason))
         )

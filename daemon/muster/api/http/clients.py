@@ -19,6 +19,7 @@ from muster.client.calls import TIMEOUT_S
 from muster.client.target import Target
 from muster.health.page.cache import PageCache
 from muster_protocol.access.tokens import parse_token
+from muster_protocol.agents import traces
 from muster_protocol.control.bases import Params
 from muster_protocol.control.programs import AgentCallParams
 
@@ -47,17 +48,19 @@ class DaemonClient(AsyncClient):
         needs a session of its own."""
         return await self._call(self._state, method, params, timeout_s)
 
-    async def call_agent(self, name: str, action: str, params: Any, *, within_s: float) -> Any:
-        """Call an agent with the library's sessions and flow control. Returns a `CallResult`."""
-        fields = {"name": name, "action": action, "params": params, "within_s": within_s}
+    async def call_agent(self, fields: dict[str, Any]) -> Any:
+        """Call an agent with the library's sessions and flow control. `fields`: those of
+        `AgentCallParams`. Returns a `CallResult`."""
         return await self._call_agent(fields)
 
     async def _call(self, state: _LoopState, method: str, params: Params, timeout_s: float) -> Any:
         # A client that knows its daemon waits for its return. Ours can ask another host.
         self.server = None
-        if isinstance(params, AgentCallParams):
-            params = replace(params, is_json=True)
-        return await super()._call(state, method, params, timeout_s)
+        if not isinstance(params, AgentCallParams):
+            return await super()._call(state, method, params, timeout_s)
+        result = await super()._call(state, method, replace(params, is_json=True), timeout_s)
+        # The daemon names the trace only if the call has failed.
+        return replace(result, trace_id=traces.of_request(params.session or "", params.request))
 
     def keep_connections(self) -> None:
         """Leave a connection open between requests, until `release`."""

@@ -17,6 +17,7 @@ from muster_protocol.programs.records import ProgramName
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 IF_MATCH: Final = "If-Match"
 IF_NONE_MATCH: Final = "If-None-Match"
+TRACE_ID: Final = "Muster-Trace-Id"
 
 WAIT_S_MAX: Final = 300.0
 """The longest wait of one request. Proxies end a silent connection long before an hour."""
@@ -35,13 +36,15 @@ class Named(Params, frozen=True, kw_only=True):
 
 class Incoming(msgspec.Struct, Generic[P, B], frozen=True):
     """A request whose input has been checked. `params`: from its path and its query. `headers`:
-    those of its route's that it has. `scope`: its token and its route."""
+    those of its route's that it has. `scope`: its token and its route. `reply_headers`: the
+    handler adds those of a successful response."""
 
     client: DaemonClient
     params: P
     body: B
     headers: Mapping[str, str]
     scope: tuple[str, str]
+    reply_headers: dict[str, str] = {}
 
     def __repr__(self) -> str:
         return f"Incoming({self.scope[1]})"

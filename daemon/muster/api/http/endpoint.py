@@ -13,8 +13,9 @@ from muster.api.http import reading
 from muster.api.http.clients import Clients
 from muster.api.http.declarations import Incoming, Route
 from muster.api.http.errors import error_response
-from muster.api.http.streams import send_lines
+from muster.api.http.streams import format_for, send_stream
 from muster.api.http.values import to_json
+from muster.client._spans import Span
 from muster_protocol.errors import MusterError
 
 NO_STORE: Final = {"Cache-Control": "no-store"}
@@ -41,7 +42,8 @@ class Endpoint:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_cancel_on_disconnect, receive, nursery.cancel_scope)
             try:
-                response = await self._answer(incoming, send)
+                with Span(reading.context_of(request)).as_parent():
+                    response = await self._answer(incoming, request, send)
             except MusterError as error:
                 response = error_response(error)
             nursery.cancel_scope.cancel()
@@ -58,18 +60,22 @@ class Endpoint:
         body = await reading.body_of(request, route)
         return Incoming(client, params, body, headers, (token, route.id))
 
-    async def _answer(self, incoming: Incoming[Any, Any], send: Send) -> Response | None:
+    async def _answer(
+        self, incoming: Incoming[Any, Any], request: Request, send: Send
+    ) -> Response | None:
         """The response; None for a stream, which has been sent."""
         route = self._route
         if route.is_stream:
             duration_s = incoming.params.duration_s
-            await send_lines(route.run(incoming), duration_s, send, incoming.client.clock)
+            framing = format_for(",".join(request.headers.getlist("Accept")))
+            await send_stream(route.run(incoming), framing, duration_s, send, incoming.client.clock)
             return None
         result = await route.run(incoming)
         if isinstance(result, Response):
             result.headers.update(NO_STORE)
             return result
-        return Response(to_json(result), route.status, NO_STORE, "application/json")
+        headers = NO_STORE | incoming.reply_headers
+        return Response(to_json(result), route.status, headers, "application/json")
 
 
 async def _cancel_on_disconnect(receive: Receive, scope: trio.CancelScope) -> None:

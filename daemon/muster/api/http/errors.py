@@ -50,7 +50,8 @@ class Error(msgspec.Struct, frozen=True):
     """The body of each error. `code` is stable. `message` is one line for users, and `hint` says
     what to do, if that is known. `needs`: the missing right, such as `deploy:shop`. `reason`: the
     word with which an agent has refused a call; `failed` if it has raised an exception. `trace_id`:
-    of that call, for `muster logs --call`. `traceback`: of the agents whose logs you may read."""
+    of that call, for `muster logs --call`. `traceback`: of the agents whose logs you may read.
+    `w3c_trace_id`: of that call, if the request has a valid `traceparent`."""
 
     code: str
     message: str
@@ -59,6 +60,7 @@ class Error(msgspec.Struct, frozen=True):
     reason: str | msgspec.UnsetType = msgspec.UNSET
     trace_id: str | msgspec.UnsetType = msgspec.UNSET
     traceback: str | msgspec.UnsetType = msgspec.UNSET
+    w3c_trace_id: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class ApiError(MusterError):
@@ -85,6 +87,7 @@ def describe(error: MusterError) -> Error:
         reason=error.reason if isinstance(error, Refused) else msgspec.UNSET,
         trace_id=error.trace_id or msgspec.UNSET,
         traceback=without_tokens(error.remote_traceback) or msgspec.UNSET,
+        w3c_trace_id=error.w3c_trace_id or msgspec.UNSET,
     )
 
 

@@ -9,10 +9,10 @@ from typing import Any, Final
 import msgspec
 
 from muster.api.http.catalog import ROUTES
-from muster.api.http.declarations import Route
+from muster.api.http.declarations import TRACE_ID, Route
 from muster.api.http.errors import Error
-from muster.api.http.reading import BODY_BYTES_MAX, HEADERS
-from muster.api.http.streams import MEDIA_TYPE, StreamError
+from muster.api.http.reading import BODY_BYTES_MAX, HEADERS, TRACE_HEADERS
+from muster.api.http.streams import JsonLines, ServerSentEvents, StreamError
 from muster.api.http.terms import renamed_schema
 from muster.version import __version__
 from muster_protocol.control.methods import METHODS
@@ -39,8 +39,14 @@ ERROR_HEADERS: Final = {401: "WWW-Authenticate", 429: "Retry-After", 503: "Retry
 
 STREAM: Final = (
     "Lines of JSON, each with this schema. An empty line is a heartbeat. If the stream fails, its "
-    "last line has the field `error`."
+    "last line has the field `error`. With `Accept: text/event-stream`, each item is the data of a "
+    "Server-Sent Event. A comment is a heartbeat, and the last event is named `end` or `error`."
 )
+
+TRACED: Final = "programs.call"
+"""The routes with this request pass W3C trace context on."""
+
+_TRACE_ID: Final = {"description": "The id for `muster logs --call`.", "schema": {"type": "string"}}
 
 _RAW: Final = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
 
@@ -96,10 +102,16 @@ def document() -> Json:
 
 
 def _operation(route: Route, tag: str, schemas: Mapping[Any, Json]) -> Json:
-    result = {"description": route.summary, "content": _content(route.result_type, schemas)}
+    result: Json = {"description": route.summary, "content": _content(route.result_type, schemas)}
     if route.is_stream:
         line = {"anyOf": [schemas[route.result_type], schemas[StreamError]]}
-        result = {"description": STREAM, "content": {MEDIA_TYPE: {"schema": line}}}
+        content = {
+            JsonLines.media_type: {"schema": line},
+            ServerSentEvents.media_type: {"schema": {"type": "string"}},
+        }
+        result = {"description": STREAM, "content": content}
+    elif route.request == TRACED:
+        result["headers"] = {TRACE_ID: _TRACE_ID}
     errors = {
         str(status): {"$ref": f"#/components/responses/Error{status}"}
         for status in sorted((*COMMON_ERRORS, *route.errors))
@@ -150,6 +162,10 @@ def _parameters(route: Route) -> list[Json]:
     for name in route.headers:
         pattern, meaning = HEADERS[name]
         schema = {"type": "string", "pattern": pattern}
+        parameters.append({"name": name, "in": "header", "description": meaning, "schema": schema})
+    for name in TRACE_HEADERS if route.request == TRACED else ():
+        meaning = "as in W3C Trace Context. A malformed one is ignored"
+        schema = {"type": "string"}
         parameters.append({"name": name, "in": "header", "description": meaning, "schema": schema})
     return parameters
 

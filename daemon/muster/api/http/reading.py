@@ -15,6 +15,7 @@ from starlette.requests import Request
 from muster.api.http.declarations import IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH, Route
 from muster.api.http.errors import ApiError
 from muster.api.http.values import from_json
+from muster_protocol.agents import trace_context
 from muster_protocol.errors import UsageError
 from muster_protocol.limits import CONTROL_FRAME_BYTES_MAX, VALUE_BYTES_MAX
 
@@ -27,6 +28,9 @@ HEADERS: Final = {
     IF_NONE_MATCH: (r"^\*$", "*, if the key must not exist yet"),
 }
 """The headers that routes may take, each with its pattern and its meaning."""
+
+TRACE_HEADERS: Final = ("traceparent", "tracestate")
+"""Proxies add them to any request, so no route refuses them."""
 
 
 def peer_of(request: Request) -> str:
@@ -95,6 +99,12 @@ def headers_of(request: Request, route: Route) -> dict[str, str]:
             raise UsageError(f"the header {name} must be {meaning}")
         headers[name] = values[0]
     return headers
+
+
+def context_of(request: Request) -> str:
+    """The request's W3C trace context; "" if it has none, or a malformed one."""
+    traceparent, tracestate = (",".join(request.headers.getlist(name)) for name in TRACE_HEADERS)
+    return trace_context.from_headers(traceparent, tracestate)
 
 
 def body_bytes_max(route: Route) -> int:

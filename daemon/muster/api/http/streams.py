@@ -1,12 +1,13 @@
-"""Sends the items of a stream as lines of JSON.
+"""Sends the items of a stream as lines of JSON, or as Server-Sent Events.
 
-An error before the first item gets its own status. A later one is the last line. An empty line is a
-heartbeat, by which both ends, and the proxies between them, see that the connection lives.
+An error before the first item gets its own status. A later one is the last item. By the heartbeats,
+both ends, and the proxies between them, see that the connection lives.
 """
 
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Annotated, Any, Final
@@ -21,8 +22,6 @@ from muster.api.http.values import to_json
 from muster.base.world import Clock
 from muster_protocol.errors import MusterError
 
-MEDIA_TYPE: Final = "application/x-ndjson"
-
 HEARTBEAT_INTERVAL_S: Final = 10.0
 """Well below the 30 to 60 s after which proxies end a silent connection."""
 
@@ -30,7 +29,6 @@ START_TIMEOUT_S: Final = 0.5
 """How long the status waits for an error or the first item. A quiet stream has neither."""
 
 _HEADERS: Final = (
-    (b"content-type", MEDIA_TYPE.encode()),
     (b"cache-control", b"no-store"),
     (b"x-accel-buffering", b"no"),  # nginx would hold the lines back
 )
@@ -49,6 +47,52 @@ class StreamError(msgspec.Struct, frozen=True):
     error: Error
 
 
+class JsonLines:
+    """Each item is a line, and an empty line is a heartbeat."""
+
+    media_type = "application/x-ndjson"
+    heartbeat = b"\n"
+
+    def item(self, item: Any) -> bytes:
+        return _line(item)
+
+    def end(self) -> bytes:
+        return b""
+
+
+class ServerSentEvents:
+    """Each item is an unnamed event. The last event is `error` or `end`, because an `EventSource`
+    takes the end of the connection for a failure. An agent's `done` is the data of `end`."""
+
+    media_type = "text/event-stream"
+    heartbeat = b": keep-alive\n\n"
+
+    def __init__(self) -> None:
+        self._has_ended = False
+
+    def item(self, item: Any) -> bytes:
+        is_error = isinstance(item, StreamError)
+        self._has_ended = is_error or getattr(item, "done", False) is True
+        name = b"event: error\n" if is_error else b"event: end\n"
+        return b"%sdata: %s\n" % (name if self._has_ended else b"", _line(item))
+
+    def end(self) -> bytes:
+        return b"" if self._has_ended else b"event: end\ndata: {}\n\n"
+
+
+Framing = JsonLines | ServerSentEvents
+
+
+def format_for(accept: str) -> Framing:
+    """The format that the header `Accept` prefers. Events come only if it names them."""
+    weights = {}
+    for choice in accept.lower().split(","):
+        weight = re.search(r";\s*q=([01](\.\d*)?)", choice)
+        weights[choice.partition(";")[0].strip()] = float(weight[1]) if weight else 1.0
+    events = weights.get(ServerSentEvents.media_type, 0.0)
+    return ServerSentEvents() if events > weights.get(JsonLines.media_type, 0.0) else JsonLines()
+
+
 async def following(client: DaemonClient, method: str, **fields: Any) -> AsyncGenerator[Any]:
     """The items of a request that ends only with the daemon. Errors: ApiError at that end."""
     async with client.stream(method, **fields) as items:
@@ -57,8 +101,8 @@ async def following(client: DaemonClient, method: str, **fields: Any) -> AsyncGe
     raise ApiError("unavailable", "musterd has stopped on this host", "resume on another host")
 
 
-async def send_lines(
-    items: AsyncGenerator[Any], duration_s: Duration, send: Send, clock: Clock
+async def send_stream(
+    items: AsyncGenerator[Any], framing: Framing, duration_s: Duration, send: Send, clock: Clock
 ) -> None:
     """Send the whole response. Errors: those that come before the first item; nothing is sent
     then."""
@@ -69,9 +113,10 @@ async def send_lines(
         with clock.move_on_after(START_TIMEOUT_S):
             first = await anext(receiver, None)
         if not isinstance(first, MusterError):
-            await send({"type": "http.response.start", "status": 200, "headers": _HEADERS})
-            await _send_line(first, send)
-            await _send_rest(receiver, send, clock)
+            headers = ((b"content-type", framing.media_type.encode()), *_HEADERS)
+            await send({"type": "http.response.start", "status": 200, "headers": headers})
+            await _send_item(first, framing, send)
+            await _send_rest(receiver, framing, send, clock)
     if isinstance(first, MusterError):
         raise first
 
@@ -90,7 +135,9 @@ async def _forward(
             await sender.send(error)
 
 
-async def _send_rest(receiver: trio.MemoryReceiveChannel[Any], send: Send, clock: Clock) -> None:
+async def _send_rest(
+    receiver: trio.MemoryReceiveChannel[Any], framing: Framing, send: Send, clock: Clock
+) -> None:
     while True:
         item = None
         with clock.move_on_after(HEARTBEAT_INTERVAL_S):
@@ -98,15 +145,20 @@ async def _send_rest(receiver: trio.MemoryReceiveChannel[Any], send: Send, clock
                 item = await receiver.receive()
             except trio.EndOfChannel:
                 break
-        await _send_line(item, send)
-    await send({"type": "http.response.body", "body": b""})
+        await _send_item(item, framing, send)
+    await send({"type": "http.response.body", "body": framing.end()})
 
 
-async def _send_line(item: Any, send: Send) -> None:
+async def _send_item(item: Any, framing: Framing, send: Send) -> None:
     """Send an item or an error. None is a heartbeat."""
     if isinstance(item, MusterError):
         item = StreamError(describe(item))
-    line = b"\n" if item is None else to_json(item) + b"\n"
+    body = framing.heartbeat if item is None else framing.item(item)
+    await send({"type": "http.response.body", "body": body, "more_body": True})
+
+
+def _line(item: Any) -> bytes:
+    line = to_json(item) + b"\n"
     for separator in "\x85\u2028\u2029":  # valid in JSON, but `str.splitlines` breaks there
         line = line.replace(separator.encode(), b"\\u%04x" % ord(separator))
-    await send({"type": "http.response.body", "body": line, "more_body": True})
+    return line

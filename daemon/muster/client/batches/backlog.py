@@ -10,6 +10,7 @@ and several executors share a pool.
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator
@@ -44,6 +45,9 @@ CHUNK_S: Final = 0.1
 CHUNK_CALLS_MAX: Final = 500
 """Each adds up to 10 bytes to its pickles, and all must fit a job."""
 
+CONTEXT_OVERHEAD_BYTES: Final = 8
+"""The index and the length beside each of `Chunk.contexts`."""
+
 JOBS_PER_PROCESS: Final = 2
 """One runs, and one waits, so that no process waits for the client."""
 
@@ -66,7 +70,8 @@ class Function(msgspec.Struct, frozen=True):
 
 class Call(msgspec.Struct):
     """One call with its pickled arguments. `code`: a hash of the functions among them.
-    `parts`: of its function and its arguments. `new_bytes`: of those that no earlier call has."""
+    `parts`: of its function and its arguments. `new_bytes`: of those that no earlier call has.
+    `context`: of the span in which it was submitted."""
 
     future: Future[Any]
     function: Function
@@ -77,6 +82,7 @@ class Call(msgspec.Struct):
     flow: Flow | None = None
     crashes: int = 0
     losses: int = 0
+    context: str = ""
 
     @property
     def kind(self) -> Hashable:
@@ -178,6 +184,8 @@ class Backlog:
                 break  # a consumer of an earlier release refuses the whole chunk
             function = call.function
             its_size = inline_size(call.arguments)
+            if call.context != (calls[-1].context if calls else ""):
+                its_size += len(call.context) + CONTEXT_OVERHEAD_BYTES
             if function.data not in functions:
                 its_size += inline_size(function.data)
             its_weight = max(self._weights.get(call.kind, 1.0), 1 / function.calls_max)
@@ -243,7 +251,9 @@ def chunk_of(
         (indexes.setdefault(call.function.data, len(indexes)), sent(call.arguments))
         for call in calls
     ]
-    return Chunk(digest, PYTHON, [*map(sent, indexes)], pairs, takes_blobs)
+    neighbours = enumerate(itertools.pairwise(["", *(call.context for call in calls)]))
+    contexts = [(number, context) for number, (before, context) in neighbours if context != before]
+    return Chunk(digest, PYTHON, [*map(sent, indexes)], pairs, takes_blobs, contexts)
 
 
 def _crashed(call: Call, reason: str) -> End:

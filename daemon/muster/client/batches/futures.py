@@ -13,6 +13,7 @@ from typing import Any, ParamSpec, TypeVar, cast
 
 from msgspec.structs import replace
 
+from muster.client import _spans
 from muster.client.batches.backlog import CHUNK_CALLS_MAX, Call, End, Function
 from muster.client.batches.flow import Flow
 from muster.client.batches.generators import GeneratorIds
@@ -46,7 +47,7 @@ class PicklingExecutor(Executor, abc.ABC):
         BrokenExecutor if the pool is gone.
         """
         self._check_open()
-        return self._submit(fn, args, kwargs)
+        return self._submit(fn, args, kwargs, _spans.current())
 
     def put(self, value: T) -> T:
         """Pickle `value` once, and return a handle that stands for it anywhere in the arguments or
@@ -86,7 +87,9 @@ class PicklingExecutor(Executor, abc.ABC):
             self._check_open()
             self._flows.add(flow)
         inputs = zip(*iterables, strict=False)
-        return flow.start((self._submit(function, args, {}, flow) for args in inputs), timeout)
+        context = _spans.current()  # another thread may submit the calls
+        futures = (self._submit(function, args, {}, context, flow) for args in inputs)
+        return flow.start(futures, timeout)
 
     @property
     def _max_workers(self) -> int:
@@ -101,7 +104,7 @@ class PicklingExecutor(Executor, abc.ABC):
             self._changed.notify_all()
 
     def _submit(
-        self, fn: object, args: object, kwargs: object, flow: Flow | None = None
+        self, fn: object, args: object, kwargs: object, context: str, flow: Flow | None = None
     ) -> Future[Any]:
         future = Future[Any]()
         try:
@@ -116,7 +119,7 @@ class PicklingExecutor(Executor, abc.ABC):
         except Exception as error:  # noqa: BLE001 (the user's classes; the future gets it)
             future.set_exception(error)
             return future
-        call = Call(future, function, arguments, code, flow=flow)
+        call = Call(future, function, arguments, code, flow=flow, context=context)
         if isinstance(function.data, tuple) or isinstance(arguments, tuple):
             call.parts = parts_of(function.data, arguments)
             call.new_bytes = count_new_bytes(call.parts)

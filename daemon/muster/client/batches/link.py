@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Any, Final, Protocol
 
 from muster.client._blobs import Blobs
+from muster.client._spans import calls_without_spans
 from muster.client.blocking_base import BaseClient
 from muster.client.errors import Conflict, NotQuorate, TimedOut, Unreachable
 from muster.client.target import Target
@@ -43,7 +44,7 @@ class ClientLink:
         self.blobs = Blobs(target)
 
     def call(self, agent: str, action: str, timeout_s: float, **params: Any) -> Any:
-        with self._in_use():
+        with self._in_use(), calls_without_spans():
             return self._client.agent(agent).call(action, timeout_s=timeout_s, **params)
 
     def check_runs(self, name: str) -> None:

@@ -28,6 +28,7 @@ import cloudpickle
 import msgspec
 
 from muster.base.introspection import annotations_of
+from muster.client import _spans
 from muster.client._blob_channel import BlobsUnavailable
 from muster.client.batches.generators import (
     GENERATORS_MAX,
@@ -412,12 +413,23 @@ def unpickled(returned: Returned, read: Read | None = None) -> tuple[Any, BaseEx
     return None, value
 
 
-def run_chunk(chunk: Chunk, node: str, blobs: BlobStore | None = None) -> Iterator[Returned]:
-    """Run the first call of a chunk, and more while time and space last. Errors: BlobLost."""
+def run_chunk(
+    chunk: Chunk, node: str, blobs: BlobStore | None = None, pool: str = "pool"
+) -> Iterator[Returned]:
+    """Run the first call of a chunk, and more while time and space last. `pool`: its name, for
+    spans. Errors: BlobLost."""
     deadline = time.monotonic() + CHUNK_S_MAX
     filled = 0.0
-    for index, arguments in chunk.calls:
-        returned = _run_call(chunk, chunk.functions[index], arguments, node, blobs)
+    contexts = dict(chunk.contexts)
+    context = ""
+    for number, (index, arguments) in enumerate(chunk.calls):
+        context = contexts.get(number, context)
+        run = (
+            functools.partial(_spans.call_in_pool, pool, node, context)
+            if context
+            else operator.call
+        )
+        returned = _run_call(chunk, chunk.functions[index], arguments, node, blobs, run)
         yield returned
         filled += len(encode(returned)) / RESULTS_BYTES
         filled += blob_bytes(returned.value) / CHUNK_BLOB_BYTES
@@ -426,7 +438,12 @@ def run_chunk(chunk: Chunk, node: str, blobs: BlobStore | None = None) -> Iterat
 
 
 def _run_call(
-    chunk: Chunk, code: Pickled, arguments: Pickled, node: str, blobs: BlobStore | None
+    chunk: Chunk,
+    code: Pickled,
+    arguments: Pickled,
+    node: str,
+    blobs: BlobStore | None,
+    run: Callable[..., Any],
 ) -> Returned:
     pid = os.getpid()
     read = blobs.read if blobs else None
@@ -434,7 +451,7 @@ def _run_call(
     try:
         function = _load_input(code, chunk.python, read)
         args, kwargs = _load_input(arguments, chunk.python, read)
-        result = function(*args, **kwargs)
+        result = run(function, *args, **kwargs)
         if os.getpid() != pid:  # a fork of the function: its reply would count for the next call
             sys.exit()
         return Returned(pickled(result, "the result", python=chunk.python, blobs=blobs))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import logging
 import os
@@ -11,12 +12,13 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 import msgspec
 
+from muster.client import _spans
 from muster.client.agents import CallRefused
 from muster.client.errors import LeaseLost, TimedOut, Unreachable
 from muster.client.job_leases import Attempt, consumer_name
 from muster.client.loops import Position, is_explicit_call, position
 from muster.client.typed.store import RETRY_INTERVAL_S, TRANSIENT
-from muster_protocol.agents import traces
+from muster_protocol.agents import trace_context, traces
 from muster_protocol.agents.entries import CHANGES_BYTES_MAX, CHANGES_MAX
 from muster_protocol.agents.jobs import (
     ERROR_BYTES_MAX,
@@ -109,7 +111,10 @@ class AsyncQueue:
         safely put it again.
         """
         added = {"data": data, "kind": kind, "in_s": _seconds(in_s), "id": id}
-        return await self._client._put_job(self, added, timeout_s)
+        with _spans.of_put(self.name) as span:
+            if span.context:
+                return str(await self._call("put", span.context, timeout_s=timeout_s, **added))
+            return await self._client._put_job(self, added, timeout_s)
 
     async def put_all(
         self, data: Iterable[Any], *, kind: str = "", in_s: float | timedelta = 0.0
@@ -121,10 +126,12 @@ class AsyncQueue:
         """
         ids = list[str]()
         jobs = [*data]
-        while left := jobs[len(ids) : len(ids) + PUT_MAX]:
-            sizes = (len(encoded(item, "the data of a job")) for item in left)
-            batch = left[: _fitting(sizes)]
-            ids += await self._call("put_all", data=batch, kind=kind, in_s=_seconds(in_s))
+        options = {"kind": kind, "in_s": _seconds(in_s)}
+        with _spans.of_put(self.name, len(jobs)) as span:
+            while left := jobs[len(ids) : len(ids) + PUT_MAX]:
+                sizes = (len(encoded(item, "the data of a job")) for item in left)
+                batch = left[: _fitting(sizes)]
+                ids += await self._call("put_all", span.context, data=batch, **options)
         return ids
 
     async def consume(
@@ -203,6 +210,7 @@ class AsyncQueue:
             if row.state == "failed":
                 error = CallRefused(f"the job {job} has failed: {row.why}", "failed")
                 tracebacks = [(f"{self.name}/{job}", row.traceback)] if row.traceback else []
+                error.w3c_trace_id = row.w3c_trace_id
                 raise traces.attach(error, row.trace_id, tracebacks)
             left_s -= within_s
             if left_s <= 0:
@@ -214,11 +222,12 @@ class AsyncQueue:
         reply = await self._call("show", state=state, limit=limit)
         return msgspec.convert(reply, QueueView)
 
-    async def _call(self, action: str, **params: Any) -> Any:
-        """Call the queue, and retry while it is overloaded."""
+    async def _call(self, action: str, context: str = "", /, **params: Any) -> Any:
+        """Call the queue, and retry while it is overloaded. `context`: of the producer's span."""
         while True:
             try:
-                return await self._agent.call(action, **params)
+                with _spans.calls_without_spans(context):
+                    return await self._agent.call(action, **params)
             except CallRefused as error:
                 if error.reason != "overload":
                     raise
@@ -244,11 +253,13 @@ class AsyncJob:
 
     `data` and `kind` are what was put, and `tries` counts the attempts from 1. A job may run more
     than once. Its `id` stays the same, so use that as an idempotency key. `trace_id` is that of the
-    call that put it: `muster logs --call` finds each line that contains it.
+    call that put it: `muster logs --call` finds each line that contains it. `w3c_trace_id` is that
+    of its trace in OpenTelemetry, and `traceparent` the header that continues it. Both may be "".
 
     `async with job:` marks the job as done when the block ends. If the block raises an exception,
     the job fails with the traceback, and the exception propagates. A job that you have ended inside
-    the block stays as it is. If the job is lost, the end of the block logs a warning.
+    the block stays as it is. If the job is lost, the end of the block logs a warning. Spans
+    and calls inside the block belong to the job's trace.
 
     An attempt ends once. Repeating the same end is harmless. Any other end that changes nothing
     raises `LeaseLost`, which gives the reason.
@@ -262,6 +273,10 @@ class AsyncJob:
         self.kind = job.kind
         self.data = job.data
         self.trace_id = job.trace_id
+        self._span = attempt.span = _span_of(queue.name, job)
+        self._in_span = contextlib.ExitStack()
+        self.w3c_trace_id = trace_context.w3c_id(self._span.context)
+        self.traceparent = trace_context.headers(self._span.context)[0]
         self._queue = queue
         self._attempt = attempt
         self._work = work
@@ -292,6 +307,7 @@ class AsyncJob:
         Errors: LeaseLost if the job is lost, or this attempt has already ended in another way.
         """
         end = self._failure(why, None if again_in_s is None else _seconds(again_in_s))
+        self._span.end(why if isinstance(why, BaseException) else "failed")
         await self._end(end, f"it has failed already: {end.why}")
 
     async def requeue(self) -> None:
@@ -304,11 +320,16 @@ class AsyncJob:
     give_back = requeue
 
     async def __aenter__(self) -> Self:
+        if self._span.context:
+            self._in_span.enter_context(self._span.as_parent())
         return self
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         attempt = self._attempt
         renewer = self._queue._client._renewer
+        if self._span.context:
+            self._in_span.close()
+            self._span.end(error or ("failed" if attempt.failure else None))
         if attempt.ended_by:
             if error is not None and attempt.ended_by is NEXT_ITERATION:
                 _LOG.warning("the job %s has raised %r, but %s", self.id, error, NEXT_ITERATION)
@@ -340,7 +361,8 @@ class AsyncJob:
                     await self.done(result)
         except Exception:  # noqa: BLE001 (the user's handler; one job must not stop the others)
             text = "the job %s of %s has raised an exception in try %d (call %s)"
-            _LOG.exception(text, self.id, self._queue.name, self.tries, self.trace_id)
+            ids = ", trace ".join(filter(None, (self.trace_id, self.w3c_trace_id)))
+            _LOG.exception(text, self.id, self._queue.name, self.tries, ids)
 
     def _failure(self, reason: object, again_in_s: float | None = None) -> EndedJob:
         """Note that this attempt must not count as done, and return its end."""
@@ -382,6 +404,7 @@ class AsyncJob:
         attempt.ended_by = outcome
         attempt.has_ended = True
         attempt.is_lost = False
+        self._span.end()
 
 
 class AsyncWork:
@@ -525,6 +548,7 @@ class _Consumer:
         begun; otherwise the batch is over."""
         if (attempt := self.attempt) is None:
             return False
+        attempt.span.end()
         if not (attempt.ended_by or attempt.is_lost):
             attempt.end = attempt.ending(why=attempt.failure)
             attempt.ended_by = NEXT_ITERATION
@@ -603,9 +627,17 @@ class _Consumer:
 
     def leave(self) -> None:
         """Let the thread end the batch."""
-        if self._batch:
+        if (attempt := self.attempt) is not None:
+            attempt.span.end(None if attempt.ended_by else "failed")
             self._renewer.leave(self._batch[0], self._batch[1:])
         self._batch = []
+
+
+def _span_of(queue: str, job: TakenJob) -> _spans.Span:
+    if not (job.trace_context or _spans.are_recorded()):
+        return _spans.NO_SPAN
+    more = {"messaging.message.id": job.id, "muster.trace_id": job.trace_id}
+    return _spans.of_job(queue, job.trace_context, {**more, "muster.job.tries": job.tries})
 
 
 def _check_handler(handler: object, *, is_async: bool) -> None:

@@ -132,7 +132,7 @@ def _logs_arguments(parser: Parser) -> None:
 
     parser.add_argument("name", metavar="NAME", nargs="?", help="a program")
     parser.add_argument(
-        "--call", metavar="ID", help="the lines with this call's id, of all programs"
+        "--call", metavar="ID", help="the lines with this call or W3C trace id, of all programs"
     )
     parser.add_argument("-f", "--follow", action="store_true", help="go on with new lines")
     parser.add_argument(
@@ -154,10 +154,10 @@ def _logs_arguments(parser: Parser) -> None:
 
 def _call_logs(args: argparse.Namespace, context: Context) -> int:
     from muster.client.errors import NotFound
-    from muster_protocol.agents.traces import ID_CHARS, is_id
 
-    if not is_id(args.call):
-        raise UsageError(f"--call takes the {ID_CHARS} hex digits after call=, not {args.call!r}")
+    if re.fullmatch("([0-9a-f]{16}){1,2}", args.call) is None:
+        ids = "the 16 hex digits after call=, or the 32 of a W3C trace id"
+        raise UsageError(f"--call takes {ids}, not {args.call!r}")
     if args.follow or args.instance or args.tail == 0:
         raise UsageError("--call cannot be combined with --follow, --instance or --tail 0")
     if args.name and re.match(NAME, args.name) is None:

@@ -85,7 +85,7 @@ class ProgramLogs:
 
         async def take(item: ProgramLogItem) -> None:
             # An earlier release sends the other lines, too.
-            if text == item.trace_id or text in item.text or not item.epoch:
+            if text in (item.trace_id, item.w3c_trace_id) or text in item.text or not item.epoch:
                 found.append(item)
 
         await self._find_declaration()
@@ -228,4 +228,5 @@ def _item(node: str, line: LogLine) -> ProgramLogItem:
         is_note=line.is_note,
         key=line.key,
         trace_id=line.trace_id,
+        w3c_trace_id=line.w3c_trace_id,
     )

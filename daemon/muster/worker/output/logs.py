@@ -27,7 +27,6 @@ from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
 import trio
-from msgspec.structs import replace
 from trio.abc import ReceiveStream
 
 from muster.base.logs import Logger
@@ -382,7 +381,8 @@ class Tail:
             lines = self._next_block()
             if lines and is_late:
                 note = "lines are missing here: they came faster than they were read"
-                lines.insert(0, replace(lines[0], text=note, is_note=True, key="", trace_id=""))
+                first = lines[0]
+                lines.insert(0, LogLine(first.wall, first.slot, first.epoch, note, is_note=True))
         return lines
 
     def close(self) -> None:

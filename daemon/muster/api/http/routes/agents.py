@@ -9,13 +9,22 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from muster.api.http.clients import DaemonClient
-from muster.api.http.declarations import IDEMPOTENCY_KEY, WAIT_S_MAX, Incoming, Named, Route
+from muster.api.http.declarations import (
+    IDEMPOTENCY_KEY,
+    TRACE_ID,
+    WAIT_S_MAX,
+    Incoming,
+    Named,
+    Route,
+)
 from muster.api.http.errors import ApiError
 from muster.api.http.streams import Duration
+from muster.client import _spans
 from muster.client.agents import MARGIN_S, AsyncAgentOf, answer
 from muster_protocol.agents.arrays import readable
 from muster_protocol.agents.link import CALL_S
 from muster_protocol.agents.streams import YIELDS
+from muster_protocol.agents.trace_context import w3c_id
 from muster_protocol.control.bases import Result
 from muster_protocol.control.programs import AgentCallParams, StateResult
 from muster_protocol.programs.agent_names import KEY_BYTES_MAX, with_key
@@ -75,9 +84,11 @@ class KeyedName(Named, frozen=True, kw_only=True):
 
 
 class Reply(Result, frozen=True, kw_only=True):
-    """`value`: what the action has returned."""
+    """`value`: what the action has returned. `w3c_trace_id`: of the call, if the request has a
+    valid `traceparent`."""
 
     value: Any
+    w3c_trace_id: str | msgspec.UnsetType = msgspec.UNSET
 
 
 async def call(
@@ -87,19 +98,21 @@ async def call(
     `AgentOf.call`; ApiError."""
     client = request.client
     session = request.idempotent_id(agent, action, params)
-    if session is None:
-        result = await client.call_agent(agent, action, params, within_s=within_s)
-    else:
-        await _check_single(client, agent)
-        sent = AgentCallParams(
-            session=session, request=1, name=agent, action=action, params=params, within_s=within_s
-        )
-        result = await client.ask("programs.call", sent, timeout_s=within_s + MARGIN_S)
-    if result.progress is not None:
-        raise ApiError("unavailable", result.why, "the call has not begun: try again")
-    if result.refusal and result.value == YIELDS:
-        raise ApiError("usage", result.why, f"POST /v1/streams/{agent}/{action}")
-    return answer(result)
+    fields: dict[str, Any] = {"name": agent, "action": action, "params": params}
+    with _spans.of_call(agent, action) as span:
+        fields.update(within_s=within_s, trace_context=span.context)
+        if session is None:
+            result = await client.call_agent(fields)
+        else:
+            await _check_single(client, agent)
+            sent = AgentCallParams(session=session, request=1, **fields)
+            result = await client.ask("programs.call", sent, timeout_s=within_s + MARGIN_S)
+        if result.progress is not None:
+            raise ApiError("unavailable", result.why, "the call has not begun: try again")
+        if result.refusal and result.value == YIELDS:
+            raise ApiError("usage", result.why, f"POST /v1/streams/{agent}/{action}")
+        request.reply_headers[TRACE_ID] = result.trace_id
+        return answer(result)
 
 
 async def _check_single(client: DaemonClient, agent: str) -> None:
@@ -125,7 +138,7 @@ def _agent(params: Named) -> str:
 async def call_agent(request: Incoming[CallQuery, dict[str, Any]]) -> Reply:
     query = request.params
     value = await call(request, _agent(query), query.action, request.body, query.timeout_s)
-    return Reply(value=readable(value))
+    return Reply(value=readable(value), w3c_trace_id=w3c_id(_spans.current()) or msgspec.UNSET)
 
 
 class _SmallItems(AsyncAgentOf):
@@ -169,7 +182,7 @@ _STREAM: Final = Route(
     id="streamAgent",
     call="POST /v1/streams/{name}/{action}",
     summary="Call an action that yields, and get its items as they come",
-    description="The body has the arguments by name. Only a last line with `done` means success.",
+    description="The body has the arguments by name. Only a last item with `done` means success.",
     request="programs.call",
     handler=stream_agent,
     params=StreamQuery,

@@ -9,6 +9,7 @@ import msgspec
 from muster.api.http.declarations import IDEMPOTENCY_KEY, Incoming, Named, Route, Wait
 from muster.api.http.errors import ApiError
 from muster.api.http.routes.agents import call
+from muster_protocol.agents import trace_context
 from muster_protocol.agents.jobs import PREFETCH_MAX, EndedJob, JobRow, QueueView, TakenJob
 from muster_protocol.agents.link import CALL_S
 from muster_protocol.control.bases import DoneResult, Params, Result
@@ -74,7 +75,8 @@ class Take(Params, frozen=True, kw_only=True):
 class LeasedJob(Result, frozen=True, kw_only=True):
     """One attempt at a job. `tries`: its number, from 1. `receipt`: names it in later requests.
     `lease_s`: another consumer gets the job unless it is ended or extended within this time.
-    `trace_id`: of the call that put it, for `muster logs --call`."""
+    `trace_id`: of the call that put it, for `muster logs --call`. `traceparent`, `tracestate`: the
+    W3C headers by which a consumer continues that call's trace; "" if it has none."""
 
     id: str
     data: Any
@@ -83,6 +85,8 @@ class LeasedJob(Result, frozen=True, kw_only=True):
     lease_s: float
     receipt: str
     trace_id: str
+    traceparent: str = ""
+    tracestate: str = ""
 
 
 class LeasedJobs(Result, frozen=True, kw_only=True):
@@ -169,6 +173,7 @@ async def take_jobs(request: Incoming[Named, Take]) -> LeasedJobs:
 def _leased(job: TakenJob) -> LeasedJob:
     if not job.token:
         raise ApiError("unsupported", "the queue runs on a host of an earlier release")
+    traceparent, tracestate = trace_context.headers(job.trace_context)
     return LeasedJob(
         id=job.id,
         data=job.data,
@@ -177,6 +182,8 @@ def _leased(job: TakenJob) -> LeasedJob:
         lease_s=job.lease_s,
         receipt=f"{job.tries}-{job.token}",
         trace_id=job.trace_id,
+        traceparent=traceparent,
+        tracestate=tracestate,
     )
 
 

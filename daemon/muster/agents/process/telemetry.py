@@ -1,0 +1,30 @@
+"""Sets up OpenTelemetry in the processes that muster starts for the user's code, and flushes it."""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import os
+import sys
+from typing import Final
+
+from muster.client import _spans
+
+EXPORTER_VARIABLE: Final = "OTEL_TRACES_EXPORTER"
+
+FLUSH_TIMEOUT_S: Final = 2.0
+"""A process that stops waits so long for its last export. A collector that is down must not hold up
+a move or a rollout."""
+
+
+def set_up_from_environment() -> None:
+    """Do what `opentelemetry-instrument` does for a command, if the program's variables name an
+    exporter, and its code has set no tracer provider."""
+    if os.environ.get(EXPORTER_VARIABLE, "") in ("", "none") or _spans.are_recorded():
+        return
+    if all(map(importlib.util.find_spec, ("opentelemetry", "opentelemetry.distro"))):
+        # This logs its errors. Tracing must not keep a program from running.
+        importlib.import_module("opentelemetry.instrumentation.auto_instrumentation").initialize()
+    else:
+        hint = "add opentelemetry-distro and an exporter to the program's packages"
+        sys.stderr.write(f"warning: {EXPORTER_VARIABLE} has no effect: {hint}\n")
