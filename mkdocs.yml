@@ -79,6 +79,7 @@ nav:
       - Workflows: docs/python/workflows.md
       - Deploy agents: docs/python/deploy-agents.md
       - Agent failures: docs/python/agent-failures.md
+      - Traces: docs/python/traces.md
       - Test agents: docs/python/test-agents.md
       - Serve a model: docs/python/serve-a-model.md
       - Dependencies: docs/python/dependencies.md

@@ -160,6 +160,12 @@ def wait_for_line(node, id_, text):
     return wait_for(lines, IN_TIME_S, f"no line has {text}")[0]
 
 
+def node_of(node, name):
+    with node.client(IN_TIME_S) as client:
+        running = (each for each in client.programs.get(name).copies if each.state == "running")
+        return next((each.node for each in running), "")
+
+
 def test_fastapi_agent_queue_and_consumer_are_one_trace(cluster, receiver, run):
     w3c_id = run("web", WEB)
     run("consumer", CONSUMER)
@@ -234,7 +240,7 @@ def test_a_stock_client_reads_server_sent_events(receiver, api):
     assert len(receiver.path_to("in stream", w3c_id)) == 2
     first, (name, last) = events("POST", path, json={"words": ["a", "bad"]})
     assert (first[0], name, last["error"]["reason"]) == ("message", "error", "failed")
-    assert events("GET", "/v1/events?duration_s=1")[-1] == ("end", {})
+    assert events("GET", "/v1/events/stream?duration_s=1")[-1] == ("end", {})
     lines = api.post(path, json={"words": []}).text.split("\n")
     assert [json.loads(line) for line in lines if line] == [{"done": True}]
 
@@ -279,7 +285,9 @@ def test_a_plan_and_a_job_keep_their_trace_when_their_host_dies(cluster, receive
     """It comes last, because the host stays dead."""
     node, victim, _ = cluster.nodes
     for name in ("shop", "mails"):
-        muster(node, "move", name, "n2")
+        if node_of(node, name) != "n2":
+            muster(node, "move", name, "--to", "n2")
+    wait_for(lambda: node_of(node, "shop") == node_of(node, "mails") == "n2", IN_TIME_S, "no move")
     code = """
 cluster.queue("mails").put(SECRET, timeout_s=90)
 cluster.agent("shop", timeout_s=90).call("remind", in_s=3600.0)

@@ -29,6 +29,14 @@ class Shop(muster.Agent):
         return self.current.w3c_trace_id
 
     @muster.action
+    async def order_slowly(self, item: str) -> AsyncIterator[str]:
+        yield await self.cluster.agent("shop").call("order", item=item)
+
+    @muster.action(read_only=True, threads=1)
+    def infer(self) -> None:
+        own_span("in model")
+
+    @muster.action
     def count(self) -> str:
         own_span("in plain")
         self.state.count += 1

@@ -59,7 +59,7 @@ def paths(exporter):
 
 
 def below(exporter, name):
-    """As `paths`, from the last span of this name on."""
+    """The ends of `paths`, after the last span of this name."""
     return {each.rpartition(name)[2] for each in paths(exporter) if name in each}
 
 
@@ -109,9 +109,9 @@ def test_each_way_to_take_a_job_gives_one_span_and_polls_give_none(exporter):
         own_span("in handler")
         raise KeyError(job.data)
 
-    async def scenario(cluster, _shop):
+    async def scenario(cluster, shop):
         mails = cluster.queue("mails")
-        await mails.put(SECRET)
+        await shop.call("order", item=SECRET)
         await mails.consume(handler, until=lambda: "in handler" in str(paths(exporter)))
         await mails.put_all([1, 2])
         jobs = mails.work()
@@ -121,28 +121,34 @@ def test_each_way_to_take_a_job_gives_one_span_and_polls_give_none(exporter):
                 jobs.stop()
 
     play(scenario)
-    assert [each for each in paths(exporter) if not each.endswith(("put", "put_all"))] == [
-        "send mails",
-        "send mails",
-        "send mails > mails/put > process mails (KeyError)",
-        "send mails > mails/put > process mails (KeyError) > in handler",
-        "send mails > mails/put_all > process mails",
-        "send mails > mails/put_all > process mails (failed)",
-    ]
+    failed = " > process mails (KeyError)"
+    assert below(exporter, "mails/put >") == {
+        " mails/put",
+        failed[2:],
+        f"{failed[2:]} > in handler",
+    }
+    assert below(exporter, "put_all") == {"", " > process mails", " > process mails (failed)"}
+    names = {span.name for span in exporter.get_finished_spans() if "mails" in span.name}
+    assert names == {"send mails", "mails/put", "mails/put_all", "process mails"}
 
 
 @pytest.mark.parametrize("has_sdk", [False, True])
 def test_a_trace_that_is_not_sampled_is_passed_on_without_spans(request, has_sdk):
     exporter = request.getfixturevalue("exporter") if has_sdk else InMemorySpanExporter()
 
-    async def scenario(cluster, _shop):
+    async def scenario(cluster, shop):
         with _spans.Span(PARENT[:-1] + "0").as_parent():
-            await cluster.queue("mails").put(1)
+            assert [id_ async for id_ in shop.stream("order_slowly", item=SECRET)] == [W3C_ID]
         async with await anext(cluster.queue("mails").work()) as job:
             assert (job.w3c_trace_id, job.traceparent[-3:]) == (W3C_ID, "-00")
 
     play(scenario)
     assert paths(exporter) == []
+
+
+def test_a_span_in_the_thread_of_an_inference_action_is_its_child(exporter):
+    play(lambda _cluster, shop: shop.call("infer"))
+    assert below(exporter, "shop/infer") == {"", " > in model"}
 
 
 def test_plans_lose_their_contexts_before_their_trace_ids():

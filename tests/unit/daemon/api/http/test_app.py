@@ -345,6 +345,22 @@ async def test_a_quiet_stream_has_heartbeats(
     answer = await api.ask("GET /v1/events/stream?duration_s=0.1")
     assert answer.body.startswith(b"\n\n")
     assert not answer.body.strip()
+    answer = await api.ask("GET /v1/events/stream?duration_s=0.1", accept="text/event-stream")
+    assert re.fullmatch(rb"(: keep-alive\n\n)+event: end\ndata: {}\n\n", answer.body)
+
+
+@pytest.mark.parametrize(
+    ("accept", "media_type"),
+    [
+        ("*/*", "application/x-ndjson"),
+        ("application/json, Text/Event-Stream; charset=utf-8", "text/event-stream"),
+        ("text/event-stream;q=0", "application/x-ndjson"),
+        ("text/event-stream;q=0.5, application/x-ndjson", "application/x-ndjson"),
+        ("text/event-stream;q=x, application/x-ndjson;q=0.9", "text/event-stream"),
+    ],
+)
+def test_a_stream_has_the_format_that_its_client_prefers(accept: str, media_type: str) -> None:
+    assert streams.format_for(accept).media_type == media_type
 
 
 @pytest.mark.parametrize("call", ["POST /v1/queues/q/take", "GET /v1/watch"])
