@@ -87,12 +87,12 @@ class AgentOf(_OneAgent):
         did not get the call in time; OutcomeUnknown if it may have, and may still carry it out.
         """
         called = Called(action, args, params)
-        wait_s = self._wait_s(timeout_s)
+        send = _blocking_sender(self._client, self._wait_s(timeout_s), {})
+        payload = arguments(self._name, called.name, called.params, copy=False)
         with _spans.of_call(self._name, called.name) as span:
-            outcome = call_blocking(
-                self._client, self._name, called.name, called.params, wait_s, span.context
-            )
-            return called.typed(_encoded_answer(outcome))
+            blobs = self._client._blobs
+            call = ChunkedCall(self._name, called.name, payload, "", blobs, span.context)
+            return called.typed(_encoded_answer(call.run(send)))
 
     @overload
     def stream(
@@ -186,20 +186,13 @@ class AsyncAgentOf(_OneAgent, AsyncCalls):
 
 
 def call_blocking(
-    client: Any,
-    name: str,
-    action: str,
-    params: dict[str, Any],
-    timeout_s: float,
-    context: str = "",
-    /,
-    **options: bool,
+    client: Any, name: str, action: str, params: dict[str, Any], timeout_s: float, **options: bool
 ) -> Outcome:
-    """Call one agent with a `Client`. `context`: of the caller's span. `options`: more parameters
-    of each request. Errors: those of `ChunkedCall.run`."""
+    """Call one agent with a `Client`, outside any trace. `options`: more parameters of each
+    request. Errors: those of `ChunkedCall.run`."""
     send = _blocking_sender(client, timeout_s, options)
     payload = arguments(name, action, params, copy=False)
-    return ChunkedCall(name, action, payload, "", client._blobs, context).run(send)
+    return ChunkedCall(name, action, payload, "", client._blobs).run(send)
 
 
 def stream_blocking(

@@ -38,7 +38,7 @@ class TakenJob(msgspec.Struct, frozen=True):
     """One attempt. `tries`: the number of this one, from 1. `kind`: "" for that of any consumer.
     `lease_s`: another consumer gets the job if this one does not renew its lease for so long.
     `token`: no other attempt has the same, in any queue. `trace_id`: of the call that put it.
-    `trace_context`: of that call's span (`agents.trace_context`)."""
+    `trace_context`: of that call's span (`agents.trace_context`), if it has one."""
 
     id: str
     tries: int
@@ -47,7 +47,7 @@ class TakenJob(msgspec.Struct, frozen=True):
     lease_s: float = 30.0
     token: str = ""
     trace_id: str = ""
-    trace_context: str = ""
+    trace_context: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class EndedJob(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -473,7 +473,7 @@ class JobQueue:
             self._rules.lease_s,
             job.token,
             job.trace_id,
-            job.context,
+            job.context or msgspec.UNSET,
         )
 
     def _taken_by(self, call: str) -> list[TakenJob]:

@@ -20,6 +20,7 @@ from muster.agents.pool.held_blobs import HeldBlobs
 from muster.agents.pool.runner import Runner
 from muster.agents.process.agent_client import AgentClient
 from muster.agents.process.services import ServiceAgent
+from muster.agents.process.telemetry import FLUSH_TIMEOUT_S
 from muster.client.batches.project import code_in
 from muster.runtime.actions import action
 from muster_protocol.agents.batches import Chunk, ChunkResult, PoolCode
@@ -103,7 +104,8 @@ class Pool(ServiceAgent):
                     ended = [EndedJob(job.id, job.tries, token=job.token, is_back=True)]
                     if (result := await self._run_job(runner, job)) is not None:
                         ended = [EndedJob(job.id, job.tries, result, token=job.token)]
-            await runner.finish()
+            with self._clock.move_on_after(FLUSH_TIMEOUT_S):
+                await runner.finish()
         finally:
             runner.close()
             if ended:

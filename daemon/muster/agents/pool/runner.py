@@ -16,7 +16,6 @@ import trio
 
 from muster.agents.pool import child
 from muster.agents.pool.held_blobs import HeldBlobs
-from muster.agents.process.telemetry import FLUSH_TIMEOUT_S
 from muster_protocol.agents.batches import Chunk, ChunkResult, Returned, refs_of
 
 _FRAMES: Final = msgspec.msgpack.Decoder(Returned | dict[str, object] | float | str)
@@ -64,7 +63,7 @@ class Runner:
         """Let an idle process export its last spans. `close` must follow."""
         if self._running is not None:
             _, stream = self._running
-            with trio.move_on_after(FLUSH_TIMEOUT_S), contextlib.suppress(trio.BrokenResourceError):
+            with contextlib.suppress(trio.BrokenResourceError):
                 await stream.send_eof()
                 await stream.receive_some()  # if it has died, there is nothing to export
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import importlib.util
 import os
 import sys
@@ -23,8 +22,9 @@ def set_up_from_environment() -> None:
     if os.environ.get(EXPORTER_VARIABLE, "") in ("", "none") or _spans.are_recorded():
         return
     if all(map(importlib.util.find_spec, ("opentelemetry", "opentelemetry.distro"))):
-        # This logs its errors. Tracing must not keep a program from running.
-        importlib.import_module("opentelemetry.instrumentation.auto_instrumentation").initialize()
+        from opentelemetry.instrumentation import auto_instrumentation
+
+        auto_instrumentation.initialize()  # it logs its errors, so the program runs in any case
     else:
         hint = "add opentelemetry-distro and an exporter to the program's packages"
         sys.stderr.write(f"warning: {EXPORTER_VARIABLE} has no effect: {hint}\n")

@@ -140,7 +140,7 @@ def test_changes_are_taken_back_with_their_size() -> None:
     assert planned.size == sum(action.size for action in planned.values())
     planned.undo()
     assert (dict(planned), sorted(planned.saved(), key=str)) == before
-    assert planned.size == sum(len(encode(timer)) - 1 for timer in planned.saved())
+    assert planned.size == sum(len(encode(timer)) - 2 for timer in planned.saved())
 
 
 def test_the_interruptions_that_earlier_releases_saved_are_recognised() -> None:

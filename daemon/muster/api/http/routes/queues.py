@@ -173,7 +173,7 @@ async def take_jobs(request: Incoming[Named, Take]) -> LeasedJobs:
 def _leased(job: TakenJob) -> LeasedJob:
     if not job.token:
         raise ApiError("unsupported", "the queue runs on a host of an earlier release")
-    traceparent, tracestate = trace_context.headers(job.trace_context)
+    traceparent, tracestate = trace_context.headers(job.trace_context or "")
     return LeasedJob(
         id=job.id,
         data=job.data,

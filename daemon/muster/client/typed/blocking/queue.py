@@ -638,7 +638,7 @@ def _span_of(queue: str, job: TakenJob) -> _spans.Span:
     if not (job.trace_context or _spans.are_recorded()):
         return _spans.NO_SPAN
     more = {"messaging.message.id": job.id, "muster.trace_id": job.trace_id}
-    return _spans.of_job(queue, job.trace_context, {**more, "muster.job.tries": job.tries})
+    return _spans.of_job(queue, job.trace_context or "", {**more, "muster.job.tries": job.tries})
 
 
 def _check_handler(handler: object, *, is_async: bool) -> None:
