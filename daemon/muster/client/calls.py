@@ -115,6 +115,7 @@ ADDED: Final = {
     "is_json": 5,
     "takes_blobs": 6,
     "waited_s": 6,
+    "trace_context": 6,
 }
 """Parameters that a daemon can do without, each with the first minor version that knows it. An
 older daemon would refuse them."""

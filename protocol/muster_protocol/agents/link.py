@@ -114,7 +114,8 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     can fetch a reply that exceeds a frame. `trace_id`: of the calling agent (`agents.traces`).
     `is_json`: the values come from JSON, which has bytes as base64. `takes_blobs`: the caller can
     fetch the reply as a blob. `waited_s`: the time since a call that was deferred was first sent,
-    which gives it its place among the waiting calls; None from an earlier release."""
+    which gives it its place among the waiting calls; None from an earlier release.
+    `trace_context`: of the caller's span (`agents.trace_context`)."""
 
     number: UInt
     agent: CalledName
@@ -135,11 +136,12 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     is_json: bool = False
     takes_blobs: bool = False
     waited_s: Seconds | None = None
+    trace_context: str = ""
 
 
 def trace_of(call: AgentCall) -> str:
     """The id of the trace that this call begins or continues."""
-    return traces.trace_id(call.trace_id, f"{call.session}-{call.request}")
+    return traces.of_request(call.session, call.request, call.trace_id)
 
 
 def for_caller(outcome: CallOutcome, call: AgentCall, rights: Rights) -> CallOutcome:

@@ -213,10 +213,10 @@ class ProgramLogsParams(Params, frozen=True, kw_only=True):
 
 
 class CallLogsParams(Params, frozen=True, kw_only=True):
-    """The newest `last` lines with the trace id `call`, of all programs whose logs the caller may
-    read, or only of `name`. `since`: wall seconds."""
+    """The newest `last` lines with the trace id or W3C trace id `call`, of all programs whose logs
+    the caller may read, or only of `name`. `since`: wall seconds."""
 
-    call: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{16}\Z")]
+    call: Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{16}){1,2}\Z")]
     name: Annotated[str, msgspec.Meta(pattern=rf"^\Z|{NAME}")] = ""
     last: Annotated[int, msgspec.Meta(ge=1, le=100_000)] = 1_000
     since: Wall = 0.0
@@ -239,7 +239,9 @@ class AgentCallParams(ChangeParams, frozen=True, kw_only=True):
     actions. `prefer`: the instance that has the chunks of a large call. `takes_chunks`: the caller
     can fetch a large reply. `is_json`: the values come from JSON, which has bytes as base64.
     `takes_blobs`: the caller can fetch a large reply as a blob. `waited_s`: the time since the
-    call was first sent, by which it keeps its place after a deferral."""
+    call was first sent, by which it keeps its place after a deferral.
+    `trace_context`: the caller's W3C `traceparent`, and after a space its `tracestate`, if any. A
+    malformed one is ignored."""
 
     name: CalledName
     action: str
@@ -253,6 +255,7 @@ class AgentCallParams(ChangeParams, frozen=True, kw_only=True):
     is_json: bool = False
     takes_blobs: bool = False
     waited_s: Annotated[float, msgspec.Meta(ge=0, le=1e9)] | None = None
+    trace_context: str = ""
 
 
 class AgentsParams(Params, frozen=True, kw_only=True):
@@ -826,8 +829,8 @@ class NamesResult(Result, frozen=True, kw_only=True):
 
 class ProgramLogItem(Result, frozen=True, kw_only=True):
     """One line that a program wrote, or that its host says about it (`is_note`). `program`: its
-    name among the lines of a call; otherwise "". `key`, `trace_id`: of the agent and the call
-    that wrote it, if any."""
+    name among the lines of a call; otherwise "". `key`, `trace_id`, `w3c_trace_id`: of the agent
+    and the call that wrote it, if any."""
 
     wall: float
     node: str
@@ -838,6 +841,7 @@ class ProgramLogItem(Result, frozen=True, kw_only=True):
     program: str = ""
     key: str = ""
     trace_id: str = ""
+    w3c_trace_id: str = ""
 
 
 class OutputResult(Result, frozen=True, kw_only=True):

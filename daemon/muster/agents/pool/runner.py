@@ -59,6 +59,14 @@ class Runner:
         how = f"signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exit code {code}"
         return ChunkResult(returned, crash=f"on {self._environ['MUSTER_NODE']} with {how}")
 
+    async def finish(self) -> None:
+        """Let an idle process export its last spans. `close` must follow."""
+        if self._running is not None:
+            _, stream = self._running
+            with contextlib.suppress(trio.BrokenResourceError):
+                await stream.send_eof()
+                await stream.receive_some()  # if it has died, there is nothing to export
+
     def close(self) -> None:
         """Kill the process."""
         if self._running is not None:
