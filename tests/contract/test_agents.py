@@ -4,6 +4,7 @@ A case is an `async` function with `@contract`, and its agents are in `testkit.c
 real nodes serve all cases, so each case gets an agent with a key of its own.
 """
 
+import contextlib
 import functools
 import inspect
 import os
@@ -132,6 +133,8 @@ async def test_an_inference_action_fails_at_its_timeout(case):
             await case.agent.call(Single.overthink, case.gate)
     finally:
         case.open()
+    with contextlib.suppress(muster.Refused):  # the next call gets the thread, so it has ended
+        await case.agent.call(Single.overthink, case.gate)
 
 
 @contract

@@ -291,6 +291,10 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
                                 protocol("agents.entries:ENTRIES_BYTES_MAX")],
         "entries that one action changes": [protocol("agents.entries:BULK_MAX"),
                                             protocol("agents.entries:BULK_BYTES_MAX")],
+        "`tracestate` of a trace": [protocol("agents.trace_context:STATE_CHARS_MAX"),
+                                    protocol("agents.trace_context:STATE_MEMBERS_MAX")],
+        "last export of spans, when a process stops": [
+            daemon("agents.process.telemetry:FLUSH_TIMEOUT_S")],
         "one entry": [protocol("limits:VALUE_BYTES_MAX")],
         "planned actions": [daemon("runtime.mailbox:TIMERS_MAX")],
         "tracebacks in an error": [protocol("agents.traces:TRACEBACKS_MAX"),

@@ -32,7 +32,7 @@ from muster.client._lease_clock import lease_lost
 from muster.client._renewal import Renewal
 from muster.client.agents import MARGIN_S, AsyncAgentOf
 from muster.client.blocking import Client
-from muster.client.bursts import Bursts
+from muster.client.bursts import Age, Bursts
 from muster.client.calls import TIDY_S, TIMEOUT_S, Call, Identity, Lanes, Lost, Seen
 from muster.client.errors import (
     LeaseLost,  # noqa: F401 (released programs import it from here)
@@ -275,17 +275,16 @@ class AsyncClient(AsyncCluster):
         """Call an agent when it has capacity. `fields`: those of `AgentCallParams`."""
         state = self._loop_state()
         agent = fields["name"]
+        age = Age()
 
-        async def send(
-            action: str, within_s: float, *, may_defer: bool, waited_s: float
-        ) -> CallResult:
+        async def send(action: str, within_s: float, *, may_defer: bool) -> CallResult:
             lane, session, request = self._lanes.take(agent)
             try:
                 overridden = fields | {
                     "action": action,
                     "within_s": within_s,
                     "may_defer": may_defer,
-                    "waited_s": waited_s,
+                    "waited_s": age.at(state.pool.backend.now()),
                 }
                 params = AgentCallParams(**{"session": session, "request": request, **overridden})
                 timeout_s = within_s + MARGIN_S

@@ -10,7 +10,7 @@ An agent without capacity lets a call wait for a second at most. Then it *defers
 answers that the call has not begun (`CallOutcome.progress`). The call returns to its place in the
 queue, and the window shrinks to the calls that the agent has taken. It grows again by one call for
 each round of replies, and by one every `PROBE_S`, because other clients may have left. A call that
-is sent again carries its age, which gives it its place among the calls of all clients.
+is sent again carries its `Age`, which gives it its place among the calls of all clients.
 
 An agent may keep its callers waiting by design, as in a long poll or a barrier. So a window in
 which hardly a call ends is widened, if the agent answers a ping. It must stay narrow if the agent
@@ -19,8 +19,8 @@ is unreachable: more sessions would push out the replies that the retries need.
 A call's timeout restarts whenever the agent makes progress. So a queued call times out only if the
 agent is unreachable, or finishes nothing.
 
-Rejected: a longer wait in the agent. Its calls would use up their timeouts there, and after the
-death of its host, their callers could not know that they have not begun.
+Rejected: a longer wait in the agent. Its calls would use up their timeouts there, and nobody could
+tell their callers that they have not begun.
 """
 
 from __future__ import annotations
@@ -94,10 +94,23 @@ A_co = TypeVar("A_co", bound=Answer, covariant=True)
 class Send(Protocol[A_co]):
     """Makes one attempt of a call."""
 
-    def __call__(
-        self, action: str, within_s: float, /, *, may_defer: bool, waited_s: float
-    ) -> Awaitable[A_co]:
-        """`action`: that of the call, or `PING`. The others are as in `AgentCallParams`."""
+    def __call__(self, action: str, within_s: float, /, *, may_defer: bool) -> Awaitable[A_co]:
+        """`action`: that of the call, or `PING`. `may_defer`: as in `AgentCallParams`."""
+
+
+class Age:
+    """The time since the first attempt of a call. The wait before that does not count: a burst
+    would otherwise be ahead of all later calls of other clients."""
+
+    __slots__ = ("_first_sent_at",)
+
+    def __init__(self) -> None:
+        self._first_sent_at = math.inf
+
+    def at(self, now: float) -> float:
+        """The age with which an attempt is sent now."""
+        self._first_sent_at = min(self._first_sent_at, now)
+        return now - self._first_sent_at
 
 
 class Bursts:
@@ -169,8 +182,7 @@ class Bursts:
         _, action = agent_window.key
         if class_window is None:
             left_s = ticket.left_s(agent_window.replied_at, self._backend)
-            waited_s = ticket.age_s(self._backend)
-            return await send(action, left_s, may_defer=agent_window.users > 1, waited_s=waited_s)
+            return await send(action, left_s, may_defer=agent_window.users > 1)
         replied_at = agent_window.replied_at
         if not class_window.try_enter(ticket):
             agent_window.blocked_on.append(class_window)
@@ -183,8 +195,7 @@ class Bursts:
         reply = None
         try:
             left_s = ticket.left_s(replied_at, self._backend)
-            waited_s = ticket.age_s(self._backend)
-            reply = await send(action, left_s, may_defer=class_window.users > 1, waited_s=waited_s)
+            reply = await send(action, left_s, may_defer=class_window.users > 1)
         except NotFound as error:
             class_window.fail_queued(error)  # before `leave` admits the next one
             raise
@@ -214,27 +225,17 @@ def _is_progress(reply: Answer) -> bool:
 class _Ticket:
     """One call. `number`: its place in the queue. `agent`: "" for another request."""
 
-    __slots__ = (
-        "agent", "began", "is_admitted", "number", "sent_at", "timeout_s", "waiter", "was_held",
-    )  # fmt: skip
+    __slots__ = ("agent", "began", "is_admitted", "number", "timeout_s", "waiter", "was_held")
 
     def __init__(self, number: int, agent: str, began: float, timeout_s: float) -> None:
         self.number = number
         self.agent = agent
         self.began = began
         self.timeout_s = timeout_s
-        self.sent_at = math.inf
         self.was_held = False
         self.is_admitted = False
         self.waiter: Waiter | None = None
         """None unless the call waits in a queue."""
-
-    def age_s(self, backend: Backend) -> float:
-        """The time since the first attempt. The wait before that does not count: a burst would
-        otherwise be ahead of all later calls of other clients."""
-        now = backend.now()
-        self.sent_at = min(self.sent_at, now)
-        return now - self.sent_at
 
     def left_s(self, since: float, backend: Backend) -> float:
         """The time that is left if the timeout restarted at `since`. Errors: TimedOut."""
@@ -352,7 +353,7 @@ class _Window:
     async def ping(self, send: Send[Answer]) -> None:
         """Widen the window if the agent keeps its callers waiting. The pinger calls this."""
         try:
-            reply = await send(PING, STALL_S, may_defer=False, waited_s=0.0)
+            reply = await send(PING, STALL_S, may_defer=False)
             is_alive = reply.refusal in ("", "usage")  # an earlier release knows no ping
         except MusterError:
             is_alive = False

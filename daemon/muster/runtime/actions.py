@@ -46,6 +46,7 @@ from muster.runtime._slots import Slots, SlotTable
 from muster.runtime.directives import Fail, Forget, Reply
 from muster.runtime.tracing import TRACE
 from muster_protocol.agents import trace_context, values
+from muster_protocol.agents.link import CALL_S_MAX
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE, AsyncCalls
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.base.wire.framing import encode
@@ -169,11 +170,17 @@ class OtherAgents:
     """What `self.cluster` offers: other agents, variables, pools and shared data. Only `async`
     actions can use it, because only they can wait for a reply."""
 
-    def agent(self, name: str, key: str = "") -> OtherAgent:  # noqa: ARG002 (it refuses all)
+    def agent(
+        self,
+        name: str,
+        key: str = "",  # noqa: ARG002 (it refuses all)
+        *,
+        timeout_s: float | None = None,  # noqa: ARG002 (the same)
+    ) -> OtherAgent:
         """Return a handle to the agent `name`, or to the one with this `key` of a keyed class. Its
-        `call` times out after 29 s.
+        calls time out after `timeout_s` seconds, by default 29.
 
-        Errors: UsageError in a plain action.
+        Errors: UsageError in a plain action, or if `timeout_s` is above an hour.
         """
         raise UsageError(f"only an async action can call {name}, or any other agent")
 
@@ -207,6 +214,16 @@ class OtherAgents:
 
 
 NO_OTHERS: Final = OtherAgents()
+
+
+def checked_timeout(timeout_s: float | None, default_s: float) -> float:
+    """The timeout of a handle to another agent. Errors: UsageError."""
+    if timeout_s is None:
+        return default_s
+    if not (isinstance(timeout_s, int | float) and 0 < timeout_s <= CALL_S_MAX):
+        rule = f"timeout_s is a number of seconds above 0, and at most {CALL_S_MAX:g}"
+        raise UsageError(f"{rule}, but not {timeout_s!r}")
+    return timeout_s
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,7 @@ from muster.base.world import SeededEntropy
 from muster.client._backends.for_trio import TrioBackend
 from muster.client._steps import Step
 from muster.client.agents import answer
-from muster.client.bursts import Bursts
+from muster.client.bursts import Age, Bursts
 from muster.client.errors import error_of
 from muster.client.typed.cluster import AsyncCluster
 from muster.client.typed.queue import AsyncQueue
@@ -413,8 +413,11 @@ class Cluster(Scenario):
         return CallResult(answers=answers)
 
     async def _request(self, call: link.AgentCall, timeout_s: float) -> link.CallOutcome:
-        async def send(action: str, within_s: float, **options: Any) -> link.CallOutcome:
-            sent = link.as_try(call, action, within_s, **options)
+        age = Age()
+
+        async def send(action: str, within_s: float, *, may_defer: bool) -> link.CallOutcome:
+            waited_s = age.at(self.clock.now())
+            sent = link.as_try(call, action, within_s, may_defer=may_defer, waited_s=waited_s)
             outcome = await self._caller.call(sent, deadline=self.clock.now() + within_s)
             return link.for_caller(outcome, call, ADMIN)
 

@@ -22,7 +22,7 @@ import trio.testing
 
 from muster.base.world import SeededEntropy
 from muster.runtime import asyncio_actions
-from muster.runtime.actions import Action, ActionContext, OtherAgents, action
+from muster.runtime.actions import Action, ActionContext, OtherAgents, action, checked_timeout
 from muster.runtime.agent import Agent
 from muster.runtime.bus import Bus
 from muster.runtime.directives import Asked, Cause, Caused, Fail, Forget, Invoke, Reply, Schedule
@@ -81,18 +81,19 @@ def simulate(scenario: Callable[[], Awaitable[T]]) -> T:
 class _Peer(AsyncCalls):
     """An agent that another one calls."""
 
-    def __init__(self, name: str, host: _Host | None) -> None:
+    def __init__(self, name: str, host: _Host | None, timeout_s: float) -> None:
         self._name = name
         self._host = host
+        self._timeout_s = timeout_s
 
     async def _call(self, action: str, params: dict[str, Any], **more: Any) -> Any:
         self._found().check_kind(action, is_stream=False)
         command = Invoke(action, as_sent(params | more))
-        call = functools.partial(self._found().call, timeout_s=CALL_S)
+        call = functools.partial(self._found().call, timeout_s=self._timeout_s)
         return as_sent(await asyncio_actions.in_trio(call, command))
 
     def _stream(self, called: Called, timeout_s: float | None) -> AsyncGenerator[Any]:
-        return self._found().stream(called, timeout_s or CALL_S, asyncio_actions.in_trio)
+        return self._found().stream(called, timeout_s or self._timeout_s, asyncio_actions.in_trio)
 
     def _found(self) -> _Host:
         if self._host is None:
@@ -106,9 +107,9 @@ class _Peers(OtherAgents):
     def __init__(self, hosts: Mapping[str, _Host]) -> None:
         self._hosts = hosts
 
-    def agent(self, name: str, key: str = "") -> _Peer:
+    def agent(self, name: str, key: str = "", *, timeout_s: float | None = None) -> _Peer:
         name = with_key(name, key)
-        return _Peer(name, self._hosts.get(name))
+        return _Peer(name, self._hosts.get(name), checked_timeout(timeout_s, CALL_S))
 
     def executor(self, name: str) -> Any:  # noqa: ARG002 (any name will do)
         from muster.testing.executor import InlineExecutor  # it needs cloudpickle

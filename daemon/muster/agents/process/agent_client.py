@@ -33,11 +33,11 @@ from muster.client import _spans, calls
 from muster.client._backends.for_trio import TrioBackend
 from muster.client._blobs import Blobs
 from muster.client._steps import Outcome, Step
-from muster.client.bursts import Bursts
+from muster.client.bursts import Age, Bursts
 from muster.client.errors import TimedOut
 from muster.client.large_calls import ChunkedCall, arguments
 from muster.client.streamed_calls import LEAVE_TIMEOUT_S, StreamedCall
-from muster.runtime.actions import NO_OTHERS, OtherAgent, OtherAgents
+from muster.runtime.actions import NO_OTHERS, OtherAgent, OtherAgents, checked_timeout
 from muster.runtime.asyncio_actions import in_trio
 from muster.runtime.tracing import TRACE
 from muster_protocol.agents import payloads, traces
@@ -105,9 +105,9 @@ class AgentClient(OtherAgents):
         """The calls of this try, by their digests."""
         self._bursts = Bursts(TrioBackend(None))
 
-    def agent(self, name: str, key: str = "") -> OtherAgent:
+    def agent(self, name: str, key: str = "", *, timeout_s: float | None = None) -> OtherAgent:
         """An agent of this cluster."""
-        return _Other(self, with_key(name, key))
+        return _Other(self, with_key(name, key), checked_timeout(timeout_s, AGENT_CALL_TIMEOUT_S))
 
     @property
     def shared(self) -> AsyncShared:
@@ -128,25 +128,33 @@ class AgentClient(OtherAgents):
         """Errors: Refused, UsageError, OutcomeUnknown."""
         return payloads.decoded(await self.call_encoded(name, action, params))
 
-    async def call_encoded(self, name: str, action: str, params: dict[str, Any]) -> Any:
+    async def call_encoded(
+        self,
+        name: str,
+        action: str,
+        params: dict[str, Any],
+        timeout_s: float = AGENT_CALL_TIMEOUT_S,
+    ) -> Any:
         """As `call`, but a large reply may be a `Payload`."""
         with _spans.NO_SPAN if name == SHARED else _spans.of_call(name, action) as span:
-            return await in_trio(self._call, name, action, params, span.context)
+            return await in_trio(self._call, name, action, params, span.context, timeout_s)
 
-    async def _call(self, name: str, action: str, params: dict[str, Any], context: str) -> Any:
+    async def _call(
+        self, name: str, action: str, params: dict[str, Any], context: str, timeout_s: float
+    ) -> Any:
         bytes_max = CALL_BYTES_MAX if name == SHARED else BLOB_BYTES_MAX
         payload = arguments(name, action, params, bytes_max)
-        session, send = self._begin(name, action, payload)
+        session, send = self._begin(name, action, payload, timeout_s)
         call = ChunkedCall(name, action, payload, session, self._blobs, context)
         try:
             return _answer(await call.run_async(send))
         except TimedOut as error:
             raise Refused("timed-out", str(error)) from None
 
-    def stream(self, name: str, called: Called) -> AsyncGenerator[Any]:
+    def stream(self, name: str, called: Called, timeout_s: float) -> AsyncGenerator[Any]:
         """Errors: as `call`."""
         session, send = self._begin(
-            name, called.name, arguments(name, called.name, called.params, copy=False)
+            name, called.name, arguments(name, called.name, called.params, copy=False), timeout_s
         )
 
         async def request(step: Step) -> CallOutcome:
@@ -172,7 +180,7 @@ class AgentClient(OtherAgents):
         return call.async_items(request, functools.partial(in_trio, leave))
 
     def _begin(
-        self, name: str, action: str, payload: bytes | payloads.Payload
+        self, name: str, action: str, payload: bytes | payloads.Payload, timeout_s: float
     ) -> tuple[str, Callable[[Step], Awaitable[CallOutcome]]]:
         """The session of a new call, and the function that sends its requests. Errors: Refused."""
         first, *rest = (payload,) if isinstance(payload, bytes) else payload.plain_parts()
@@ -187,16 +195,17 @@ class AgentClient(OtherAgents):
         session = hashlib.blake2b(id_, digest_size=16).hexdigest()
 
         async def send(step: Step) -> CallOutcome:
-            attempt = functools.partial(self._send, step.as_call((*self._above, digest)))
-            return await self._bursts.call(step.agent, step.action, AGENT_CALL_TIMEOUT_S, attempt)
+            attempt = functools.partial(self._send, step.as_call((*self._above, digest)), Age())
+            return await self._bursts.call(step.agent, step.action, timeout_s, attempt)
 
         return session, send
 
     async def _send(
-        self, call: AgentCall, action: str, within_s: float, *, may_defer: bool, waited_s: float
+        self, call: AgentCall, age: Age, action: str, within_s: float, *, may_defer: bool
     ) -> CallOutcome:
         """Send a call until its outcome is certain. Errors: Refused, OutcomeUnknown."""
         deadline = trio.current_time() + within_s
+        waited_s = age.at(trio.current_time())
         sent = as_try(call, action, within_s, may_defer=may_defer, waited_s=waited_s)
         attempts = CallAttempts(sent, revision=0)
         outcome = None
@@ -242,17 +251,18 @@ class _SharedRequests:
 
 
 class _Other(AsyncCalls):
-    def __init__(self, others: AgentClient, name: str) -> None:
+    def __init__(self, others: AgentClient, name: str, timeout_s: float) -> None:
         self._others = others
         self._name = name
+        self._timeout_s = timeout_s
 
     async def _call(self, action: str, params: dict[str, Any], **more: Any) -> Any:
-        return await self._others.call_encoded(self._name, action, params | more)
+        return await self._others.call_encoded(self._name, action, params | more, self._timeout_s)
 
     def _stream(self, called: Called, timeout_s: float | None) -> AsyncGenerator[Any]:
         if timeout_s is not None:
-            raise UsageError("a stream inside an action takes no timeout_s: use asyncio.timeout")
-        return self._others.stream(self._name, called)
+            raise UsageError("a stream inside an action takes no timeout_s: give it to `agent`")
+        return self._others.stream(self._name, called, self._timeout_s)
 
 
 MERGE: Final = "Merge"

@@ -39,7 +39,7 @@ class Model:
         self.answers_pings = False
 
     async def call(self, number=0, agent="a", action="add", timeout_s=30.0):
-        async def send(sent, within_s, *, may_defer=False, waited_s=0.0):
+        async def send(sent, within_s, *, may_defer=False):
             if sent == PING:
                 return CallResult(refusal="" if self.answers_pings else "unknown-outcome")
             self.tries += 1
@@ -94,7 +94,7 @@ async def test_a_burst_to_a_missing_agent_fails_with_the_first_answer(autojump_c
     sent = []
     errors = []
 
-    async def send(action, _within_s, *, may_defer, waited_s):
+    async def send(action, _within_s, *, may_defer):
         sent.append(action)
         await trio.sleep(0.1)
         raise muster.NotFound("there is no agent 'nope'")
@@ -114,7 +114,7 @@ async def test_a_burst_to_a_missing_agent_fails_with_the_first_answer(autojump_c
 async def test_instances_that_are_all_stuck_are_no_progress(autojump_clock):
     counters = itertools.cycle([5, 9])
 
-    async def send(_action, _within_s, *, may_defer, waited_s):
+    async def send(_action, _within_s, *, may_defer):
         await trio.sleep(0.001)
         return CallResult(refusal="busy", deferred=next(counters))
 
@@ -134,7 +134,7 @@ def test_a_deferred_call_keeps_its_place_in_the_queue():
     finished = []
 
     async def call(line, number):
-        async def send(_action, _within_s, *, may_defer, waited_s):
+        async def send(_action, _within_s, *, may_defer):
             if len(begun) > len(finished):
                 return CallResult(refusal="busy", deferred=len(finished))
             begun.append(number)

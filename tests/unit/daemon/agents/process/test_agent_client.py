@@ -34,6 +34,17 @@ async def test_a_call_ends_after_its_time_out(autojump_clock: MockClock) -> None
     assert calls[0].params == encode({"kind": "x", "timeout_s": 1})  # a parameter like any other
 
 
+async def test_a_handle_may_wait_longer(autojump_clock: MockClock) -> None:
+    async def slow(call: AgentCall) -> CallReply:
+        await trio.sleep(200)
+        return CallReply(0, encode(CallOutcome(call.within_s)))
+
+    others = AgentClient(slow, "id")
+    assert await others.agent("writer", timeout_s=300).call("write") == 300
+    with pytest.raises(UsageError, match="at most 3600"):
+        others.agent("writer", timeout_s=4000)
+
+
 async def test_a_call_goes_on_after_the_daemon_has_restarted() -> None:
     calls: list[AgentCall] = []
 
