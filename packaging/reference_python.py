@@ -73,6 +73,7 @@ SECTIONS: Final = {
         ),
         Item("muster.Variable", members=""),
         Item("muster.Number", members=""),
+        Item("muster.Bandit", members=""),
         Item("muster.Signal"),
     ),
     "Connect": (
@@ -86,6 +87,15 @@ SECTIONS: Final = {
         _handle("Consumer", "typed.queue.AsyncWork", "work"),
         Item("muster.AsyncJob", "muster.AsyncJob", "job"),
         Item("muster.Job", "muster.Job", members=""),
+    ),
+    "Variables": (
+        Item(
+            "Variable handle",
+            "muster.client.typed.live_variable.AsyncLiveVariable",
+            "variable",
+            "ask tell best value",
+        ),
+        _handle("Trial", "typed.variable.AsyncTrial", "trial"),
     ),
     "Pools": (_handle("Executor", "batches.futures.PicklingExecutor", "pool"),),
     "The store": (
@@ -121,9 +131,6 @@ SECTIONS: Final = {
         Item("muster.Health"),
         Item("muster.DataRules", bookkeeping="use use_wall"),
         _handle("cluster.signals", "typed.cluster.AsyncSignals"),
-        Item(
-            "Variable handle", "muster.client.variable_handle.VariableHandle", "variable", "value"
-        ),
         _handle("cluster.admin", "typed.cluster.AsyncAdmin"),
     ),
     "Errors": tuple(Item(f"muster.{name}", members="") for name in _ERRORS),

@@ -22,6 +22,7 @@ import trio
 
 from muster.agents.handlers.calls import AgentHandlers
 from muster.agents.handlers.states import StateHandlers
+from muster.agents.handlers.variables import VariableHandlers
 from muster.backups.handlers.backups import BackupHandlers
 from muster.blobs.handlers.durable import DurableHandlers
 from muster.context import ClusterIdentity
@@ -206,6 +207,7 @@ class ProgramsDaemon:
             DurableHandlers(self.node, audit),
             AgentHandlers(self.node, audit),
             StateHandlers(self.node, audit),
+            VariableHandlers(self.node, audit),
         )
         row = METHODS[method]
         answer = handler_of(method, answering)(row.params(**params), caller)

@@ -16,6 +16,7 @@ from muster.access.handlers.grants import AccessHandlers
 from muster.agents.handlers.calls import AgentHandlers
 from muster.agents.handlers.queues import QueueHandlers
 from muster.agents.handlers.states import StateHandlers
+from muster.agents.handlers.variables import VariableHandlers
 from muster.backups.handlers.backups import BackupHandlers
 from muster.backups.handlers.one_program import RestoreHandlers
 from muster.backups.handlers.snapshots import SnapshotHandlers
@@ -206,6 +207,7 @@ def answering_objects(
         SharedHandlers(node.ports, audit),
         SignalHandlers(node.ports, audit),
         StateHandlers(node.ports, audit),
+        VariableHandlers(node.ports, audit),
         RestoreHandlers(node.ports, audit),
         SnapshotHandlers(node.ports, audit),
         StoreHandlers(node.ports, audit),

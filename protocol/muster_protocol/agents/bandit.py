@@ -137,7 +137,8 @@ def sampled(arms: Arms, choices: Sequence[Sequence[str]], *, sign: float, rng: R
         arm = arms.get(SEPARATOR.join(codes), _UNTRIED)
         return sign * sample(arm, prior, PARTS_WEIGHT if uses_parts else 1.0)
 
-    return SEPARATOR.join(max(itertools.product(*choices), key=score))
+    best = max(itertools.product(*choices), key=score)
+    return SEPARATOR.join(best)
 
 
 def ranked(arms: Arms, *, sign: float) -> list[str]:

@@ -35,6 +35,7 @@ from muster_protocol.control.signals import SIGNAL_METHODS
 from muster_protocol.control.signals import SignalItem as SignalItem
 from muster_protocol.control.store import LOCK_METHODS, STORE_METHODS, TRANSACTION_METHODS
 from muster_protocol.control.topology import TopologyResult
+from muster_protocol.control.variables import VARIABLE_METHODS
 from muster_protocol.limits import SECRETS_MAX
 from muster_protocol.types import Severity
 
@@ -678,6 +679,7 @@ METHODS: Final[Mapping[str, Method]] = {
     **PROGRAM_METHODS,
     **ROLLOUT_METHODS,
     **ROUTE_METHODS,
+    **VARIABLE_METHODS,
     **DECLARATION_METHODS,
     **QUEUE_METHODS,
     **SHARED_METHODS,

@@ -23,6 +23,7 @@ from muster_protocol.control.rollouts import HistoryResult
 from muster_protocol.control.routes import RoutesResult
 from muster_protocol.control.signals import SignalItem
 from muster_protocol.control.store import KvWatchItem, LocksResult
+from muster_protocol.control.variables import VariablesResult
 from muster_protocol.limits import CALL_BYTES_MAX
 from muster_protocol.programs.records import Program, Task
 
@@ -141,6 +142,17 @@ def _routes(result: RoutesResult, rights: Rights) -> RoutesResult:
     return replace(result, routes=rows)
 
 
+def _variables(result: VariablesResult, rights: Rights) -> VariablesResult:
+    """The results are figures, like those of calls. The values are stored data, such as prompts."""
+    rows = [
+        row
+        if rights.covers("use", row.name)
+        else replace(row, values=[replace(value, label=HIDDEN) for value in row.values])
+        for row in _covered(result.variables, rights)
+    ]
+    return replace(result, variables=rows)
+
+
 # --- problems and events --------------------------------------------------------------------------
 
 
@@ -209,6 +221,7 @@ _FILTERS: Final[Mapping[type[Result], Callable[[Any, Rights], Result | None]]] =
     p.DataResult: _listed_programs,
     p.NamesResult: _listed_programs,
     RoutesResult: _routes,
+    VariablesResult: _variables,
     StatusResult: _status,
     AlertsResult: _alerts,
     EventItem: _event,

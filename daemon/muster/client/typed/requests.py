@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from muster_protocol.control.routes import RoutesResult
     from muster_protocol.control.store import BackupItem, PartitionResult, RaftResult, VotesResult
     from muster_protocol.control.topology import TopologyResult
+    from muster_protocol.control.variables import VariablesResult
 
 
 class AsyncRequests:
@@ -344,6 +345,10 @@ class AsyncRequests:
     async def routes(self) -> RoutesResult:
         """List the routes, with their backends and the expiry of their certificates."""
         return await self._client.call("routes.list")
+
+    async def variables(self, name: str = "") -> VariablesResult:
+        """List the variables, with their results over time and their best values."""
+        return await self._client.call("variables.list", name=name)
 
     def export_programs(self, name: str = "") -> AsyncIterator[DeclarationItem]:
         """Read the stored declarations of programs, without the contents of their secrets."""

@@ -24,6 +24,7 @@ from muster_protocol.control.programs import (
 )
 from muster_protocol.control.rollouts import HistoryResult
 from muster_protocol.control.routes import RouteRow, RoutesResult
+from muster_protocol.control.variables import VariablesParams, VariablesResult
 from muster_protocol.errors import MusterError
 
 REPLY_TIMEOUT_S: Final = 3.0
@@ -59,6 +60,7 @@ class PageView(LiveView, frozen=True, kw_only=True):
     """The input of all pages. `events`: the newest first."""
 
     routes: RoutesResult | None = None
+    variables: VariablesResult | None = None
 
     @property
     def rows(self) -> list[ProgramRow]:
@@ -79,6 +81,7 @@ class ProgramDetails(msgspec.Struct, frozen=True, kw_only=True):
 
     history: HistoryResult | None = None
     output: Sequence[ProgramLogItem] | str | None = None
+    variables: VariablesResult | None = None
 
 
 class _Replies:
@@ -105,6 +108,9 @@ async def collect_view(source: Source, clock: Clock) -> PageView:
         nursery.start_soon(replies.add, "data", source.ask, "programs.data", DataParams())
         nursery.start_soon(replies.add, "topology", source.ask, "topology", NoParams())
         nursery.start_soon(replies.add, "routes", source.ask, "routes.list", NoParams())
+        nursery.start_soon(
+            replies.add, "variables", source.ask, "variables.list", VariablesParams()
+        )
         await replies.add("health", source.ask, "health", NoParams())
         if "health" in replies.by_name:
             params = _history(replies.by_name["health"], status.uptime_s)
@@ -117,6 +123,9 @@ async def collect_details(source: Source, clock: Clock, name: str) -> ProgramDet
     replies = _Replies(clock)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(replies.add, "output", source.output, name)
+        nursery.start_soon(
+            replies.add, "variables", source.ask, "variables.list", VariablesParams(name=name)
+        )
         await replies.add("history", source.ask, "programs.history", ProgramParams(name=name))
     return ProgramDetails(**replies.by_name)
 

@@ -16,6 +16,7 @@ from muster.health.page.markup import Html, join, tag
 from muster.health.page.program_page import program_headline, program_sections
 from muster.health.page.program_tables import programs, usage
 from muster.health.page.sections import event_table, hosts, links, past
+from muster.health.page.variables import variable_table
 from muster.health.page.widgets import NO_LEADER, section
 from muster_protocol.control.programs import ProgramRow
 
@@ -63,6 +64,12 @@ align-items:center;font-size:.92rem;margin-top:.2rem}
 .bar{width:100%;height:.6rem;background:var(--edge);border-radius:.15rem}
 td:has(.plot){width:30%;min-width:5.2rem;padding:.3rem}
 .plot{width:100%;height:3rem;display:block;border:1px solid var(--edge)}
+.chart{display:grid;grid-template-columns:auto minmax(0,1fr);gap:.2rem .5rem;color:var(--dim)}
+.chart .plot{height:11rem;background:var(--card)}
+.chart div{display:flex;justify-content:space-between}
+.chart div:first-child{flex-direction:column;text-align:right}
+.chart div:last-child{grid-column:2}
+td .bar{display:block;min-width:5rem}
 .line{fill:none;stroke:var(--text);stroke-width:1.5;stroke-linecap:round;
 vector-effect:non-scaling-stroke}
 .limit{fill:none;stroke:var(--bad);stroke-width:2;vector-effect:non-scaling-stroke}
@@ -130,7 +137,7 @@ BACK: Final = tag("nav", tag("a", "\u2190 Overview", href="?"))
 
 def document(view: PageView) -> str:
     """The overview, with the most important section first."""
-    now = [top(view), programs(view), hosts(view), usage(view)]
+    now = [top(view), programs(view), variable_table(view.variables), hosts(view), usage(view)]
     events = event_table(view.events, view.wall)
     return _document(view, headline(view), *now, events, links(view), past(view))
 

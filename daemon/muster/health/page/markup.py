@@ -62,6 +62,8 @@ def _line(values: Sequence[float | None]) -> str:
             pen = "M{}h0"
             continue
         x = index * WIDTH / max(len(values) - 1, 1)
-        steps.append(pen.format(f"{x:.0f} {(1 - min(max(value, 0), 1)) * HEIGHT:.0f}"))
+        steps.append(
+            pen.format(f"{round(x, 1):g} {round((1 - min(max(value, 0), 1)) * HEIGHT, 1):g}")
+        )
         pen = "L{}"
     return "".join(steps)

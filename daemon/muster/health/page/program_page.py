@@ -21,6 +21,7 @@ from muster.health.page.program_tables import (
     state_cell,
 )
 from muster.health.page.sections import event_table
+from muster.health.page.variables import variable_sections
 from muster.health.page.widgets import MARKS, NO_LEADER, clock, dim, marked, records, section
 from muster_protocol.control.programs import (
     HostDataRow,
@@ -64,6 +65,7 @@ def program_sections(view: PageView, row: ProgramRow, details: ProgramDetails) -
     return [
         _summary(view, row),
         lost_writes(view, row.name),
+        variable_sections(details.variables, view.wall),
         _routes(view, row),
         _members(row),
         _instances(view, row),

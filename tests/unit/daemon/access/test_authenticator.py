@@ -48,7 +48,7 @@ NEEDS = {
     ("view", "any"): """whoami status members version partition raft topology upgrade events alerts
         programs.balance programs.names routes.list""",
     ("view", "named"): """programs.list programs.explain programs.history programs.moves
-        programs.data volumes.snapshots blobs.list""",
+        programs.data volumes.snapshots blobs.list variables.list""",
     ("view", "all"): """info agents discovery keys votes debug.metrics hosts.fences health
         health.history health.performance""",
     ("use", "any"): """leases.open leases.renew leases.end queues.vouch signals.tail

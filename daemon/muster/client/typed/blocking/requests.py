@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from muster_protocol.control.routes import RoutesResult
     from muster_protocol.control.store import BackupItem, PartitionResult, RaftResult, VotesResult
     from muster_protocol.control.topology import TopologyResult
+    from muster_protocol.control.variables import VariablesResult
 
 
 class Requests:
@@ -345,6 +346,10 @@ class Requests:
     def routes(self) -> RoutesResult:
         """List the routes, with their backends and the expiry of their certificates."""
         return self._client.call("routes.list")
+
+    def variables(self, name: str = "") -> VariablesResult:
+        """List the variables, with their results over time and their best values."""
+        return self._client.call("variables.list", name=name)
 
     def export_programs(self, name: str = "") -> Iterator[DeclarationItem]:
         """Read the stored declarations of programs, without the contents of their secrets."""
