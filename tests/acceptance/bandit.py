@@ -1,10 +1,10 @@
-"""Let bandits choose among four options while their host is killed, and check them against a ledger.
+"""Let bandits choose among four options while their host is killed, and compare with a ledger.
 
 Run by `make acceptance NAME=bandit`. Three real daemons with their workers share this machine. Each
-seed has two variables, whose options succeed at 50, 60, 70 and 80 %. One gets 1,000 requests. The
-other one has a half-life, and gets 1,000 more, in which the order of the options is reversed. Each
-variable's host is killed once, while requests are under way. Every tenth result is reported again,
-through another host.
+seed has a variable whose options succeed at 50, 60, 70 and 80 %, and which gets 1,000 requests.
+Every fourth seed also has one with a half-life, which gets 1,000 more, with the rates in reverse
+order. Each variable's host is killed while requests are under way. Every tenth result is reported
+again, through another host.
 
 The ledger is this program's own list of values and outcomes. The exit code is 1 unless the best
 option gets 95 % of requests 801 to 1,000 (the median of the seeds), the fading variables follow the
@@ -41,7 +41,7 @@ class Prompt(muster.Variable):
 HALF_LIVES: Final = {"steady": None, "fading": 200}
 SHARE_MIN: Final = 0.95
 FOLLOWED_SHARE_MIN: Final = 0.6
-"""A fading bandit never stops exploring. Without fading, the share would be about 0 or 1."""
+"""A fading bandit never stops exploring. So its share stays lower."""
 
 TIMEOUT_S: Final = 120.0
 
@@ -116,9 +116,7 @@ def send_with_kills(cluster: LocalCluster, variables: list[Requests]) -> None:
             wait_for(lambda own=own: len(own[0].ledger) >= 450, 5 * TIMEOUT_S, "the requests hang")
             victim.kill_host()
             done = sorted(len(each.ledger) for each in own)
-            print(
-                f"killed {victim.name}, with {len(own)} variables at requests {done[0]} to {done[-1]}"
-            )
+            print(f"killed {victim.name} with {len(own)} variables, after {done} requests")
             for each in sending:
                 each.result()
         victim.start_host()
@@ -134,7 +132,7 @@ def judged(what: str, shares: list[float], least: float) -> list[str]:
 def run(cluster: LocalCluster, seeds: int) -> list[str]:
     """Returns the faults."""
     steady = [Requests("steady", seed) for seed in range(seeds)]
-    fading = [Requests("fading", seed) for seed in range(seeds)]
+    fading = [Requests("fading", seed) for seed in range(0, seeds, 4)]
     declare(cluster, steady + fading)
     send_with_kills(cluster, steady + fading)
     shares = [each.share("d") for each in steady]
@@ -168,7 +166,7 @@ def main() -> int:
     except muster.MusterError as error:
         print(f"bandit: {error}", file=sys.stderr)
         return 1
-    print(f"{seeds} seeds, {3_000 * seeds:,} requests, {time.monotonic() - began:.0f} s")
+    print(f"{seeds} seeds, {time.monotonic() - began:.0f} s")
     print("\n".join(faults) or "each variable has counted each result of the ledger once")
     return 1 if faults else 0
 

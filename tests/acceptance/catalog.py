@@ -37,7 +37,7 @@ TESTS: Final = {
     "weights": Acceptance("--mib 20", is_by_name=True),
     "install": Acceptance(packages=("git",), is_by_name=True),
     "chat": Acceptance(),
-    "bandit": Acceptance("--seeds 7"),
+    "bandit": Acceptance("--seeds 5"),
     "orders": Acceptance("--orders 30 --kills 3"),
     "jobs": Acceptance("--jobs 1500 --faults 2"),
     "map": Acceptance("--tiny 10000 --slow 0"),

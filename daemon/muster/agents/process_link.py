@@ -276,7 +276,7 @@ class AgentProcessLink:
 
     def _publish(self, message: link.PublishSignal) -> None:
         signal = signals.decode(message.signal)
-        if not self.rights.may_use(signal.type):
+        if not self.rights.may_publish(signal):
             self.log_refusal("its signal is dropped", self.rights.refusal(signal.type))
         elif not link.is_reserved_signal(signal.type):  # a process may send anything
             agent = signal.source.partition("/")[2]  # the process does not know its node

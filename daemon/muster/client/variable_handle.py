@@ -38,6 +38,7 @@ class VariableHandle:
 
     def __init__(self, path: str | Target, name: str) -> None:
         """`path`: of the daemon's socket."""
+        self._path = path
         self._client = BaseClient(path)
         self._name = name
         self._values: list[Any] = []
@@ -68,7 +69,8 @@ class VariableHandle:
         if not self._values:
             self._has_read.wait()
         if not self._values:
-            value = AgentOf(self._client, self._name).call("Get")
+            with BaseClient(self._path) as client:
+                value = AgentOf(client, self._name).call("Get")
             self._values = self._values or [value]
         return self._values[0]
 

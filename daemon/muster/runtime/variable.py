@@ -46,6 +46,7 @@ from muster_protocol.agents.trial_ledger import Issuer, Ledger
 from muster_protocol.agents.value_codes import digest
 from muster_protocol.effects import Effect, Emit, Notify
 from muster_protocol.errors import UsageError
+from muster_protocol.shared.values import VARIABLE_CHANGED
 from muster_protocol.types import Rng, Severity
 
 
@@ -183,14 +184,19 @@ class Variable(Agent):
         is_of_earlier_release = known.trials.coarse_for is None and self.state.value is not None
         if is_of_earlier_release and self.own_entries.why_not and self.surroundings is not None:
             known, ledger = self._ledger(known)  # that release has dropped the pages
-            ledger.expire(trial_ledger.time_name(self.surroundings.clock.wall()))
+            ledger.expire(trial_ledger.page_name(int(self.surroundings.clock.wall() * 1000)))
         known = self._choose_step(known, is_of_earlier_release=is_of_earlier_release)
         known = self._strategy.adopted(known)
         state = self._knowing(self.state, known)
         if not search.fits(self._strategy.values, state.value):
             state = replace(state, value=self._first, is_kept=False)
+            state = replace(state, value=self._best(state)) if known.trials.arms else state
         self.state = state
-        return (*super().mount(now=now), _changed(self.name, state.value))
+        effects = (*super().mount(now=now), _changed(self.name, state.value))
+        if self._strategy.values != self.values:
+            hint = "it keeps the step 1 of release 0.4.0: give `Number` a `step` to change that"
+            effects += (Notify("variable.step.kept", Severity.INFO, {"reason": hint}),)
+        return effects
 
     def _choose_step(self, known: Knowledge, *, is_of_earlier_release: bool) -> Knowledge:
         """Keep the step of releases up to 0.4.0 until the values change. Also use it while the
@@ -200,7 +206,9 @@ class Variable(Agent):
             return known.with_trials(coarse_for="")
         parts = coarse if isinstance(coarse, Mapping) else {"": coarse}
         mark = digest([(name, str(parts[name])) for name in sorted(parts)])
-        keeps_step = is_of_earlier_release or known.trials.coarse_for == mark
+        stored = (self.state.value, *(tried.value for tried in known.table.tried))
+        is_unchanged = is_of_earlier_release and all(search.fits(coarse, each) for each in stored)
+        keeps_step = is_unchanged or known.trials.coarse_for == mark
         runs_there = isinstance(self._strategy, Search) and search.fits(coarse, self._first)
         if keeps_step or (runs_there and not self.has_fine_steps):
             self._strategy = self._strategy_for(coarse)
@@ -315,6 +323,9 @@ class Variable(Agent):
         self, known: Knowledge, value: Any, result: float, call_id: str, wall: float
     ) -> Knowledge:
         known = self._strategy.learned(known, value, result, wall=wall, call_id=call_id)
+        if known.trials.arms and not self.own_entries.why_not:
+            # A bandit needs these only for a merge, and an agent with entries is never alone.
+            known = known.with_trials(results=())
         return known.with_trials(history=known.trials.history.added(Point(wall, 1, result)))
 
     def _knowing(self, state: VariableState, known: Knowledge) -> VariableState:
@@ -351,4 +362,4 @@ def _with_value(state: VariableState, value: Any, context: ActionContext) -> Ste
 
 
 def _changed(name: str, value: Any) -> Emit:
-    return Emit("variable.value.changed", {"name": name, "value": value})
+    return Emit(VARIABLE_CHANGED, {"name": name, "value": value})

@@ -26,7 +26,14 @@ from muster_protocol.effects import Effect
 from muster_protocol.errors import Refused
 from muster_protocol.shared import exchange as x
 from muster_protocol.shared.entries import REPLICA_ID_BYTES, ElementKey
-from muster_protocol.shared.values import ENTRIES_MAX, TOTAL_BYTES_MAX, VALUE, VARIABLES, Writer
+from muster_protocol.shared.values import (
+    ENTRIES_MAX,
+    TOTAL_BYTES_MAX,
+    VALUE,
+    VARIABLE_CHANGED,
+    VARIABLES,
+    Writer,
+)
 from muster_protocol.types import Address, NodeId
 
 if TYPE_CHECKING:
@@ -94,7 +101,7 @@ class SharedData(Agent):
     def __init__(self, node: HostContext) -> None:
         changed = action(name="KeepVariable", params=VariableChanged)(self._variable_changed)
         self.actions = (changed,)
-        self.routes = {"variable.value.changed": changed}
+        self.routes = {VARIABLE_CHANGED: changed}
         super().__init__()
         self._node = node
         self._clock = node.clock

@@ -27,6 +27,7 @@ from muster_protocol.access.rights import ADMIN, Grant, Rights, refusal, rights_
 from muster_protocol.agents import link
 from muster_protocol.agents.planned import FORGET, RESET, RETRY
 from muster_protocol.errors import Refused
+from muster_protocol.shared.values import VARIABLE_CHANGED
 from muster_protocol.signals import signal as signals
 
 _OF_AN_AGENT: Final = (link.SaveState, link.OpenAgent, link.OpenShard)
@@ -72,6 +73,12 @@ class ProcessRights:
     def may_use(self, name: str) -> bool:
         """Whether it may call this agent, or publish signals of this type."""
         return not self._is_limited or self.rights.covers("use", name)
+
+    def may_publish(self, signal: signals.Signal) -> bool:
+        """A variable may always publish its own value, which the replicas on the hosts need."""
+        program = str(signal.data.get("name")).partition("/")[0]
+        is_own_value = signal.type == VARIABLE_CHANGED and program in self._programs
+        return is_own_value or self.may_use(signal.type)
 
     def check_call(self, call: link.AgentCall) -> None:
         """Errors: Refused. The actions of operators erase or repeat an agent's work, so a process

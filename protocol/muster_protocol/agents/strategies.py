@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -15,10 +15,13 @@ from msgspec.structs import replace
 from muster_protocol.agents import bandit, search
 from muster_protocol.agents.bandit import Arm, Bandit
 from muster_protocol.agents.search import Number, SearchState, Tried, Values
-from muster_protocol.agents.trials import Result, Trials, joined, split
+from muster_protocol.agents.trials import Result, Trials, joined, newest, split
 from muster_protocol.agents.value_codes import ValueCodes
 from muster_protocol.errors import UsageError
 from muster_protocol.types import Rng
+
+TABLE_BYTES_MAX: Final = 98_304
+"""Half of what fits the state. With very long values, the search forgets its oldest rows sooner."""
 
 
 class Knowledge(msgspec.Struct, frozen=True):
@@ -67,7 +70,9 @@ class Search:
         self, known: Knowledge, value: Any, result: float, *, wall: float, call_id: str
     ) -> Knowledge:
         trials = known.trials.ended(value, result, wall=wall, call_id=call_id)
-        return Knowledge(search.learned(known.table, value, result), trials)
+        table = search.learned(known.table, value, result)
+        tried = newest(table.tried, len(table.tried), TABLE_BYTES_MAX)
+        return Knowledge(replace(table, tried=tried or table.tried[-1:]), trials)
 
     def proposed(self, known: Knowledge, present: Any, _rng: Rng) -> Any:
         """The value to try next."""

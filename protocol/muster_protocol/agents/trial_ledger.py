@@ -35,6 +35,9 @@ STATE_PAGES_MAX: Final = 64
 PREFIX: Final = "muster.trials/"
 HORIZON: Final = "muster.trials.horizon"
 
+NUMBERS: Final = 1 << 24
+"""For the pages that begin in the same millisecond."""
+
 _TIME_DIGITS: Final = 11
 
 
@@ -63,9 +66,9 @@ def parsed(text: str, variable: str) -> TrialId:
     raise UsageError(f"{text[:80]!r} is not the id of a trial of {variable}")
 
 
-def time_name(wall: float) -> str:
-    """The beginning of the name of a page that begins now. Names sort by time."""
-    return f"{int(wall * 1000):0{_TIME_DIGITS}x}"
+def page_name(ms: int, number: int = NUMBERS - 1) -> str:
+    """By default, the last one of this millisecond since 1970. Names sort by time."""
+    return f"{ms:0{_TIME_DIGITS}x}{number:06x}"
 
 
 class Issuer:
@@ -80,8 +83,7 @@ class Issuer:
         """A new id. It is beyond the horizon, even if this host's clock is behind."""
         if self._count == PAGE_TRIALS or self._page <= horizon:
             last_ms = int(max(self._page, horizon)[:_TIME_DIGITS] or "0", 16)
-            begins = max(time_name(wall), f"{last_ms + 1:0{_TIME_DIGITS}x}")
-            self._page = f"{begins}{self._rng.randrange(1 << 24):06x}"
+            self._page = page_name(max(int(wall * 1000), last_ms + 1), self._rng.randrange(NUMBERS))
             self._count = 0
         self._count += 1
         return TrialId(self._page, self._count - 1, code)

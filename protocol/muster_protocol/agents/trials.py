@@ -84,19 +84,19 @@ class Trials(msgspec.Struct, frozen=True, array_like=True):
         digest = hashlib.blake2b(encode(call_id or (value, result, wall)), digest_size=6).digest()
         latest = max(wall, self.results[-1].wall if self.results else 0.0)
         new = Result(value, result, latest, int.from_bytes(digest))
-        results = _newest((*self.results, new), RESULTS_MAX)
+        results = newest((*self.results, new), RESULTS_MAX)
         return replace(self, results=results, under_way=under_way, usual_s=usual_s)
 
     def begun(self, value: Any, *, wall: float) -> Trials:
         """Note that a host was asked to measure this value."""
         begun = (*self.under_way, (value, wall))
-        return replace(self, under_way=_newest(begun, UNDER_WAY_MAX))
+        return replace(self, under_way=newest(begun, UNDER_WAY_MAX))
 
     def merged(self, others: tuple[Result, ...]) -> Trials:
         """Add the results of the other side of a partition."""
         union = {result.call: result for result in (*others, *self.results)}
         by_time = sorted(union.values(), key=lambda result: (result.wall, result.call))
-        return replace(self, results=_newest(tuple(by_time), RESULTS_MAX))
+        return replace(self, results=newest(tuple(by_time), RESULTS_MAX))
 
     def only(self, values: Values) -> Trials:
         """Forget the trials of all other values."""
@@ -111,10 +111,10 @@ class Trials(msgspec.Struct, frozen=True, array_like=True):
         )
 
 
-def _newest(trials: tuple[T, ...], most: int) -> tuple[T, ...]:
+def newest(trials: tuple[T, ...], most: int, bytes_max: int = BYTES_MAX) -> tuple[T, ...]:
     """Forget the oldest ones, until there is space for the rest."""
     trials = trials[-most:]
-    while len(encode(trials)) > BYTES_MAX:
+    while len(encode(trials)) > bytes_max:
         trials = trials[1:]
     return trials
 

@@ -14,8 +14,10 @@ from muster_protocol.agents.planned import RESET
 from muster_protocol.control.bases import Params, Right
 from muster_protocol.control.methods import METHODS
 from muster_protocol.control.programs import AgentCallParams, ProgramParams
+from muster_protocol.control.shared import SharedReadParams
 from muster_protocol.control.signals import SendParams
 from muster_protocol.control.store import KvTransactParams, VoteParams
+from muster_protocol.shared.values import VARIABLES
 from muster_protocol.store.leases import LEASES, LOCKS, lock_of
 
 
@@ -23,6 +25,8 @@ def check(method: str, params: Params, rights: Rights, *, who: str) -> None:
     """Errors: Refused("permission"), which names the missing right. `who`: for its text."""
     right = METHODS[method].right
     if right.role is None or rights.is_admin:
+        return
+    if isinstance(params, SharedReadParams) and _is_usable_variable(params.key, rights):
         return
     missing = _missing(right, params, rights)
     if missing is not None and missing.startswith("\0"):
@@ -35,6 +39,11 @@ def check(method: str, params: Params, rights: Rights, *, who: str) -> None:
         check("programs.reset", ProgramParams(name=params.name), rights, who=who)
     if isinstance(params, VoteParams) and params.by and not rights.covers("use", params.by):
         raise refusal(who, rights, "use", params.by)  # the vote calls this agent
+
+
+def _is_usable_variable(key: str, rights: Rights) -> bool:
+    """A caller that may call a variable may also read the replica of its value."""
+    return key.startswith(VARIABLES) and rights.covers("use", key.removeprefix(VARIABLES))
 
 
 def _missing(right: Right, params: Any, rights: Rights) -> str | None:

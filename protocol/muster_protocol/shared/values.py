@@ -32,6 +32,9 @@ KINDS: Final = (SET, VALUE, MAP, COUNTER)
 VARIABLES: Final = "variable/"
 """Keys that begin with this have the values of variables, as JSON."""
 
+VARIABLE_CHANGED: Final = "variable.value.changed"
+"""The signal by which a variable publishes its `name` and its `value`."""
+
 ENTRIES_MAX: Final = 50_000
 """Every host has all of them in memory, at about 600 bytes each."""
 

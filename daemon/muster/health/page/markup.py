@@ -62,8 +62,7 @@ def _line(values: Sequence[float | None]) -> str:
             pen = "M{}h0"
             continue
         x = index * WIDTH / max(len(values) - 1, 1)
-        steps.append(
-            pen.format(f"{round(x, 1):g} {round((1 - min(max(value, 0), 1)) * HEIGHT, 1):g}")
-        )
+        y = (1 - min(max(value, 0), 1)) * HEIGHT
+        steps.append(pen.format(f"{round(x, 1):g} {round(y, 1):g}"))
         pen = "L{}"
     return "".join(steps)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import collections
 import random
 import re
-import statistics
 
 import msgspec
 import pytest
@@ -168,7 +167,7 @@ def test_a_full_ledger_refuses_old_trials_and_counts_none_twice(monkeypatch, has
     async def scenario():
         variable = knobs()() if has_entries else without_entries(knobs()())
         async with AgentHarness(variable) as harness:
-            trials, counted, expired = [], [], 0
+            trials, counted, refused = [], [], set()
             for _ in range(150):
                 trials.append(await AsyncVariableCalls(harness).ask())
                 trial = rng.choice(trials[-40:])
@@ -176,9 +175,8 @@ def test_a_full_ledger_refuses_old_trials_and_counts_none_twice(monkeypatch, has
                     assert await trial.tell(True) == (trial not in counted)
                     counted += [trial] * (trial not in counted)
                 except muster.Refused as refusal:
-                    assert (refusal.reason, trial in trials[-16:]) == ("expired", False)
-                    expired += 1
-            assert expired
+                    refused.add((refusal.reason, trial in trials[-16:]))
+            assert refused == {("expired", False)}
             assert sum((await counts(harness)).values()) == len(counted)
             assert len(variable.own_entries) == (4 if has_entries else 0)
 
@@ -208,44 +206,37 @@ def test_a_merge_counts_each_result_of_both_sides_once(strategy):
     simulate(scenario)
 
 
-def test_long_prompts_leave_the_state_and_the_ids_small():
-    prompts = [f"{'Be brief. ' * 1_000}{number}" for number in range(8)]
-    kind = knobs({"prompt": prompts, "temperature": muster.Number(0.0, 1.0)})
+@pytest.mark.parametrize(("strategy", "bytes_max"), [(None, 170_000), (BANDIT, 20_000)])
+def test_long_prompts_fit_the_state_and_leave_the_ids_short(strategy, bytes_max):
+    prompts = [f"{'Be brief. ' * 1_000}{number}" for number in range(30)]
+    kind = knobs({"prompt": prompts, "temperature": muster.Number(0.0, 1.0)}, strategy)
 
     async def scenario():
         async with AgentHarness(kind()) as harness:
-            for at in range(300):
+            for at in range(80):
                 trial = await AsyncVariableCalls(harness).ask()
                 assert re.fullmatch(r"[\w.-]{1,64}", trial.id)
                 assert await trial.tell(at % 2)
-            assert len(encode(harness.agent.state)) < 36_000
+                assert len(encode(harness.agent.state)) < bytes_max
 
     simulate(scenario)
 
 
-def test_the_best_of_four_gets_95_percent_with_a_host_killed_midway():
-    """`acceptance.bandit` does this on real nodes. Here, three variables run side by side."""
-    names = [f"v{seed}" for seed in range(3)]
-    shares = []
-
-    async def requests(cluster, name):
-        rng, chosen = random.Random(name), []
-        for at in range(1_000):
-            if (at, name) == (500, "v0"):
-                await cluster.kill_host()
-            trial = await handle(cluster, name).ask()
-            await trial.tell(rng.random() < RATES[trial.value])
-            chosen.append(trial.value)
-        assert await counts(cluster.agent(name)) == collections.Counter(chosen)
-        shares.append(chosen[800:].count("d") / 200)
+def test_a_bandit_goes_on_with_exactly_its_results_after_its_host_was_killed():
+    """`test_bandit` has 20 seeds without a runtime, and `acceptance.bandit` has real nodes."""
+    rng, chosen = random.Random(0), []
 
     async def scenario():
-        async with Cluster(**dict.fromkeys(names, knobs())) as cluster:
-            for name in names:
-                await requests(cluster, name)
+        async with Cluster(knobs=knobs()) as cluster:
+            for at in range(200):
+                if at == 100:
+                    cluster.kill_host_at_save(2)
+                trial = await handle(cluster).ask()
+                await trial.tell(rng.random() < RATES[trial.value])
+                chosen.append(trial.value)
+            assert await counts(cluster.agent("knobs")) == collections.Counter(chosen)
 
     simulate(scenario)
-    assert statistics.median(shares) >= 0.95, shares
 
 
 @pytest.mark.parametrize(
@@ -269,7 +260,7 @@ def test_a_class_of_an_earlier_release_may_use_the_new_names():
         strategy = "mine"
 
         @muster.action
-        def Best(self) -> str:
+        def Best(self) -> str:  # noqa: N802 (as the actions of a variable)
             return "mine"
 
     async def scenario():
@@ -304,7 +295,16 @@ def test_a_stored_variable_keeps_its_step_until_its_values_change():
             async with AgentHarness(version(state=state)) as harness:
                 assert await counts(harness) == {1.0: 2}
                 assert await takes(harness, 0.7) == is_fine
+                assert ("variable.step.kept" not in harness.notices) == is_fine
                 state = harness.agent.state
+
+    simulate(scenario)
+
+
+def test_a_variable_of_an_earlier_release_that_comes_with_other_values_gets_the_finer_step():
+    async def scenario():
+        async with AgentHarness(knobs(muster.Number(0.0, 1.0), None)(state={"value": 7})) as new:
+            assert await takes(new, 0.7)
 
     simulate(scenario)
 

@@ -16,6 +16,7 @@ from muster_protocol.agents.search import (
     SearchState,
     Values,
     checked,
+    coarse,
     first,
     fits,
     learned,
@@ -151,6 +152,24 @@ def test_any_other_value_is_refused_in_one_line(values: Values, given: Any, why:
 def test_a_result_that_would_spoil_all_means_is_refused(result: float) -> None:
     with pytest.raises(UsageError, match="must be a number between"):
         learned(SearchState(), 1, result)
+
+
+@pytest.mark.parametrize(
+    ("number", "count", "second", "count_before"),
+    [
+        (Number(0.0, 1.0), 11, 0.1, 2),
+        (Number(0, 1.5), 11, 0.15, 2),
+        (Number(0.1, 1.1), 11, 0.2, 2),
+        (Number(0.0, 0.5), 11, 0.05, 11),
+        (Number(0.0, 1.0, step=1), 2, 1.0, 2),
+        (Number(0, 1), 2, 1, 2),
+        (Number(0.0, 2.0), 3, 1.0, 3),
+    ],
+)
+def test_only_a_narrow_range_of_floats_gets_a_finer_default_step(
+    number: Number, count: int, second: float, count_before: int
+) -> None:
+    assert (number.count, number.at(1), coarse(number).count) == (count, second, count_before)
 
 
 def test_numbers_without_a_choice_are_refused_unless_both_ends_are_the_same() -> None:
