@@ -11,9 +11,16 @@ import msgspec
 import pytest
 
 import muster
+from compat.test_mixed_programs import Upgrade, hosts, today
+from muster.entry_points import WORKER
+from muster.node.commands.local_cluster import launch, wait_for
 from muster.testing import AgentHarness, simulate
 from muster_protocol.base.wire.framing import encode
+from testkit.daemons import IN_TIME_S
+from testkit.daemons import muster as command
 from testkit.releases import environment
+
+__all__ = ["today"]
 
 TAKE_OVER = """
 import sys
@@ -144,3 +151,39 @@ def test_trials_count_once_after_a_move_to_the_previous_release_and_back(
                 assert await again.call("Tell", id=(await again.call("Ask"))["id"], result=1)
 
     simulate(scenario)
+
+
+@pytest.mark.integration
+@pytest.mark.xdist_group("compat")
+@pytest.mark.timeout(600)
+def test_a_variable_moves_between_real_hosts_of_both_releases(
+    make_cluster: Any, previous: Path, today: Path, tmp_path: Path
+) -> None:
+    cluster = make_cluster()
+    new, old, _ = cluster.nodes
+    for node in cluster.nodes:
+        environ = Upgrade().install(node, today if node is new else previous)
+        node.start(environ | {"MUSTER_CLUSTER_AUTO_UPGRADE": "true"})
+        node.worker = launch(WORKER, node.config_path, environ=environ)
+    cluster.wait_for_leader()
+    wait_for(lambda: hosts(new) == 3, IN_TIME_S, "not all hosts run programs")
+    file = tmp_path / "heat.py"
+    file.write_text(HEAT.partition("async def")[0])
+    command(new, "run", str(file))
+    with new.client(IN_TIME_S) as client:
+
+        def move_to(node: Any) -> None:
+            if client.call("programs.list", name="heat").programs[0].copies[0].node != node.name:
+                command(new, "move", "heat", "--to", node.name)
+
+        heat, agent = client.variable("heat"), client.agent("heat")
+        move_to(new)
+        trials = [heat.ask() for _ in range(8)]
+        assert {trial.value for trial in trials} == {0.0, 1.0}
+        assert all(trial.tell(trial.value) for trial in trials[:-1])
+        move_to(old)
+        assert agent.call("Set") == 1.0
+        assert {row["value"] for row in agent.call("Tried")} == {0.0, 1.0}
+        move_to(new)
+        assert [trial.tell(trial.value) for trial in trials] == [False] * 7 + [True]
+        assert heat.best() == 1.0

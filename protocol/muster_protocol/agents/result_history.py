@@ -88,7 +88,7 @@ def _label(value: Any) -> str:
     if isinstance(value, Mapping):
         text = ", ".join(f"{name}: {_label(part)}" for name, part in value.items())
         return text[: 4 * LABEL_CHARS_MAX]
-    text = str(value)
+    text = f'"{value}"' if isinstance(value, str) else str(value)
     if len(text) <= LABEL_CHARS_MAX:
         return text
     half = LABEL_CHARS_MAX // 2  # the variants of a prompt often begin alike

@@ -50,7 +50,7 @@ class PageCache:
                 if row is None:
                     text = document(view)
                 else:
-                    details = await collect_details(source, self._clock, name)
+                    details = await collect_details(source, self._clock, view, name)
                     text = program_document(view, row, details)
                 edition.pages[name] = _page(200, text)
             return edition.pages[name]

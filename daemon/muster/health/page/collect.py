@@ -119,13 +119,16 @@ async def collect_view(source: Source, clock: Clock) -> PageView:
     return PageView(wall=wall, status=status, events=newest_first, **replies.by_name)
 
 
-async def collect_details(source: Source, clock: Clock, name: str) -> ProgramDetails:
+async def collect_details(
+    source: Source, clock: Clock, view: PageView, name: str
+) -> ProgramDetails:
+    variables = view.variables.variables if view.variables is not None else []
     replies = _Replies(clock)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(replies.add, "output", source.output, name)
-        nursery.start_soon(
-            replies.add, "variables", source.ask, "variables.list", VariablesParams(name=name)
-        )
+        if any(row.name == name for row in variables):
+            params = VariablesParams(name=name)
+            nursery.start_soon(replies.add, "variables", source.ask, "variables.list", params)
         await replies.add("history", source.ask, "programs.history", ProgramParams(name=name))
     return ProgramDetails(**replies.by_name)
 

@@ -72,13 +72,19 @@ def _value(rank: int, value: ValueRow) -> list[str]:
 
 def _plot(row: VariableRow) -> Html:
     low, high = _ends(row)
-    heights = [(point.mean - low) / (high - low) if high > low else 0.5 for point in row.points]
+    heights = [(mean - low) / (high - low) if high > low else 0.5 for mean in _means(row)]
     return plot(heights, None, f"the results of {row.name} over time")
 
 
+def _means(row: VariableRow) -> list[float]:
+    """The last point is left out until it is half full, because it would look like a spike."""
+    *earlier, last = row.points
+    is_shown = 2 * last.count >= row.points[0].count
+    return [point.mean for point in (row.points if is_shown else earlier)]
+
+
 def _ends(row: VariableRow) -> tuple[float, float]:
-    means = [point.mean for point in row.points]
-    return min(means), max(means)
+    return min(_means(row)), max(_means(row))
 
 
 def _count(row: VariableRow) -> int:
