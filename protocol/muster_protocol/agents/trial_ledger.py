@@ -13,7 +13,6 @@ Rejected: a record for each open trial, because most trials of a chat never get 
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Mapping, MutableMapping
 from typing import Final
 
@@ -133,8 +132,10 @@ class Ledger:
             self._pages[HORIZON] = msgspec.msgpack.encode(page)
 
     def _write(self, key: str, bits: int) -> None:
-        data = zlib.compress(bits.to_bytes(PAGE_TRIALS // 8))
-        self._pages[key] = msgspec.msgpack.encode(data)  # as every entry is
+        """Entries are in MessagePack. A page with all its results is just True."""
+        is_full = bits.bit_count() == PAGE_TRIALS
+        data = bits.to_bytes((bits.bit_length() + 7) // 8)
+        self._pages[key] = msgspec.msgpack.encode(True if is_full else data)
 
     def _trim(self) -> None:
         keys = sorted(key for key in self._pages if key.startswith(PREFIX))
@@ -146,7 +147,8 @@ class Ledger:
 def _bits(pages: Mapping[str, bytes], key: str) -> int:
     if key not in pages:
         return 0
-    return int.from_bytes(zlib.decompress(msgspec.msgpack.decode(pages[key])))
+    data = msgspec.msgpack.decode(pages[key])
+    return (1 << PAGE_TRIALS) - 1 if data is True else int.from_bytes(data)
 
 
 def _horizon(pages: Mapping[str, bytes]) -> str:

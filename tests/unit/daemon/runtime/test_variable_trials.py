@@ -158,6 +158,16 @@ def test_bad_ids_and_results_are_refused_and_leave_the_trial_open(strategy):
     simulate(scenario)
 
 
+def test_a_page_with_all_its_results_shrinks_and_still_knows_them():
+    pages = {}
+    ledger = trial_ledger.Ledger(pages, 1, {})
+    trials = [trial_ledger.TrialId("a", at, "") for at in range(trial_ledger.PAGE_TRIALS)]
+    random.Random(0).shuffle(trials)
+    assert all(map(ledger.record, trials))
+    assert not any(map(ledger.record, trials))
+    assert [len(page) for page in pages.values()] == [1]
+
+
 @pytest.mark.parametrize("has_entries", [True, False])
 def test_a_full_ledger_refuses_old_trials_and_counts_none_twice(monkeypatch, has_entries):
     monkeypatch.setattr(trial_ledger, "PAGE_TRIALS", 8)
