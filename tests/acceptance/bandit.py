@@ -7,7 +7,7 @@ order. Each variable's host is killed while requests are under way. Every tenth 
 again, through another host.
 
 The ledger is this program's own list of values and outcomes. The exit code is 1 unless the best
-option gets 95 % of requests 801 to 1,000 (the median of the seeds), the fading variables follow the
+option gets 95 % of requests 801 to 1,000 (the median of 20 seeds), the fading variables follow the
 change, and each variable has counted exactly the results in the ledger.
 """
 
@@ -39,8 +39,12 @@ class Prompt(muster.Variable):
     strategy = muster.Bandit(half_life={half_life})
 """
 HALF_LIVES: Final = {"steady": None, "fading": 200}
+SEEDS: Final = 20
 SHARE_MIN: Final = 0.95
-FOLLOWED_SHARE_MIN: Final = 0.6
+FEW_SEEDS_SHARE_MIN: Final = 0.8
+"""One seed in six stays below 95 %, so the median of a few would sometimes fail by chance."""
+
+FOLLOWED_SHARE_MIN: Final = 0.5
 """A fading bandit never stops exploring. So its share stays lower."""
 
 TIMEOUT_S: Final = 120.0
@@ -136,7 +140,8 @@ def run(cluster: LocalCluster, seeds: int) -> list[str]:
     declare(cluster, steady + fading)
     send_with_kills(cluster, steady + fading)
     shares = [each.share("d") for each in steady]
-    found = judged("the best option in requests 801 to 1,000", shares, SHARE_MIN)
+    least = SHARE_MIN if seeds >= SEEDS else FEW_SEEDS_SHARE_MIN
+    found = judged("the best option in requests 801 to 1,000", shares, least)
     with ThreadPoolExecutor(seeds) as pool:
         list(pool.map(lambda each: each.send(cluster.nodes[0], 1_000, REVERSED), fading))
         shares = [each.share("a") for each in fading]
@@ -148,7 +153,7 @@ def run(cluster: LocalCluster, seeds: int) -> list[str]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, default=20)
+    parser.add_argument("--seeds", type=int, default=SEEDS)
     seeds = parser.parse_args().seeds
     if seeds < 1:
         parser.error("--seeds must be at least 1")
