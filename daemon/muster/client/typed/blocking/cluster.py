@@ -238,7 +238,9 @@ class Signals:
 
         Errors: UsageError if the type is invalid.
         """
-        self._client.call("signals.send", type=signal_type, data=dict(data or {}), subject=subject)
+        self._client.call(
+            "signals.send", type=signal_type, data=dict(data or {}), subject=subject
+        )
 
     def listen(self, pattern: str = "**") -> Iterator[SignalItem]:
         """Iterate over the signals that match `pattern`, from the start of the loop on. `*` matches
