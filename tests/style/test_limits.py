@@ -295,6 +295,9 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
                                     protocol("agents.trace_context:STATE_MEMBERS_MAX")],
         "last export of spans, when a process stops": [
             daemon("agents.process.telemetry:FLUSH_TIMEOUT_S")],
+        "trials for which a variable accepts a result": [
+            protocol("agents.trial_ledger:PAGES_MAX"), protocol("agents.trial_ledger:PAGE_TRIALS")],
+        "values or combinations of a `Bandit`": [protocol("agents.bandit:ARMS_MAX")],
         "one entry": [protocol("limits:VALUE_BYTES_MAX")],
         "planned actions": [daemon("runtime.mailbox:TIMERS_MAX")],
         "tracebacks in an error": [protocol("agents.traces:TRACEBACKS_MAX"),
