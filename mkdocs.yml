@@ -95,6 +95,7 @@ nav:
       - Examples: examples/README.md
       - Web shop: examples/webshop/README.md
       - Chat: examples/chat/README.md
+      - DSPy: examples/tuning/README.md
       - Dask: examples/dask-cluster/README.md
   - Operate:
       - Install: docs/operating/install.md
