@@ -64,6 +64,7 @@ SECTIONS: Final = {
         Item("muster.resource"),
         Item("muster.artifact"),
         Item("muster.ActionContext", "muster.ActionContext", "self.current", members=""),
+        Item("muster.Batch", members=""),
         Item("muster.Backoff", members=""),
         Item("muster.Every"),
         Item(

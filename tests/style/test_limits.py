@@ -290,16 +290,15 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "entries of an agent": [protocol("agents.entries:ENTRIES_MAX"),
                                 protocol("agents.entries:ENTRIES_BYTES_MAX")],
         "entries that one action changes": [protocol("agents.entries:BULK_MAX"),
-                                            protocol("agents.entries:BULK_BYTES_MAX")],
+                                            protocol("agents.entries:BULK_BYTES_MAX"), 6,
+                                            protocol("agents.entries:CHANGES_MAX"),
+                                            protocol("agents.entries:CHANGES_BYTES_MAX")],
+        "one entry": [protocol("limits:VALUE_BYTES_MAX")],
+        "planned actions": [daemon("runtime.mailbox:TIMERS_MAX")],
         "`tracestate` of a trace": [protocol("agents.trace_context:STATE_CHARS_MAX"),
                                     protocol("agents.trace_context:STATE_MEMBERS_MAX")],
         "last export of spans, when a process stops": [
             daemon("agents.process.telemetry:FLUSH_TIMEOUT_S")],
-        "trials for which a variable accepts a result": [
-            protocol("agents.trial_ledger:PAGES_MAX"), protocol("agents.trial_ledger:PAGE_TRIALS")],
-        "values or combinations of a `Bandit`": [protocol("agents.bandit:ARMS_MAX")],
-        "one entry": [protocol("limits:VALUE_BYTES_MAX")],
-        "planned actions": [daemon("runtime.mailbox:TIMERS_MAX")],
         "tracebacks in an error": [protocol("agents.traces:TRACEBACKS_MAX"),
                                    protocol("agents.traces:TRACEBACK_BYTES_MAX"),
                                    protocol("agents.jobs:ERROR_BYTES_MAX")],
@@ -358,6 +357,10 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "failed host gets its shards back": [protocol("scheduler.instances:FAILBACK_DELAY_S")],
         "wait for the cluster with `--when-alone keep`": [
             protocol("agents.ownership:ALONE_AFTER_S")],
+        "trials for which a variable accepts a result": [
+            protocol("agents.trial_ledger:PAGES_MAX"), protocol("agents.trial_ledger:PAGE_TRIALS"),
+            protocol("agents.trial_ledger:STATE_PAGES_MAX")],
+        "values or combinations of a `Bandit`": [protocol("agents.bandit:ARMS_MAX")],
         "results that a variable keeps for a merge": [protocol("agents.trials:RESULTS_MAX")],
     },
     "Queues": {

@@ -47,7 +47,7 @@ def test_a_wrong_declaration_is_refused_with_the_line_of_its_class(
 
 
 def test_a_wrong_range_is_refused_with_the_users_line(tmp_path, monkeypatch):
-    (tmp_path / "rate_of_one.py").write_text("import muster\nmuster.Number(1e-5, 1e-1)\n")
+    (tmp_path / "rate_of_one.py").write_text("import muster\nmuster.Number(1e-5, 1e-1, 1)\n")
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(CannotLoad, match=r"or log=True \(rate_of_one.py, line 2\)$"):
         load(AgentCode(module="rate_of_one"))
