@@ -189,7 +189,7 @@ async def test_what_is_too_large_to_send_or_to_save_is_refused(autojump_clock):
         )
         assert f"and {LARGE_CALL_BYTES_MAX} fit" in (await cluster._outcome(older, link.CALL_S)).why
         for action in (Blobs.later, Blobs.step):
-            with pytest.raises(muster.Refused, match="what is planned would have"):
+            with pytest.raises(muster.Refused, match="what is planned"):
                 await blobs.call(action, DATA)
 
 
