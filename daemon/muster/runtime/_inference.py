@@ -12,6 +12,9 @@ type checkers can check its calls. A batch has calls to one agent, with equal fu
 
 **Errors.** A batch that fails is halved, and each half runs again, until the calls at fault are
 alone. That is safe because the action only reads. It also helps if a GPU runs out of memory.
+
+**Copies.** A method that may run again gets copies of its arguments, because it may change them
+before it fails. Results are copied too: a model may write the next ones into the same buffer.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import contextvars
+import copy
 import inspect
 import itertools
 import logging
@@ -44,6 +48,8 @@ THREADS_MAX: Final = 1_024
 BATCH_SIZE_MAX: Final = 65_536
 BATCH_WAIT_S_MAX: Final = 10.0
 """A third of a call's default timeout."""
+
+_SCALARS: Final = frozenset({str, int, float, bool, bytes, memoryview, type(None)})
 
 
 @dataclass(frozen=True, slots=True)
@@ -276,27 +282,36 @@ class Inference:
         """Call the method once. Returns the result of each job. Errors: any."""
         newest = jobs[-1]
         if self._batch is None:
-            return [self._method(newest.agent, **newest.arguments)]
+            return [_copied(self._method(newest.agent, **newest.arguments))]
         items = _joined([job.items for job in jobs])
         count = len(items)
         first_parameter = next(iter(newest.arguments))
-        results = self._method(newest.agent, **{**newest.arguments, first_parameter: items})
+        arguments = {**newest.arguments, first_parameter: items}
+        if len(jobs) > 1:
+            arguments = {name: _copied(value) for name, value in arguments.items()}
+        results = self._method(newest.agent, **arguments)
         is_array = arrays.is_array(type(results)) and results.ndim > 0
         if not (is_array or isinstance(results, list | tuple)):
             raise BatchMismatch(f"expected a list or an array, got a {type(results).__name__}")
         if len(results) != count:
             raise BatchMismatch(f"expected a result for each of {count} items, got {len(results)}")
-        # A model may write its next results into the same buffer, before these are sent.
-        results = results.copy() if is_array else list(results)
+        results = _copied(results if is_array else list(results))
         ends = itertools.accumulate((len(job.items) for job in jobs), initial=0)
         return [results[start:end] for start, end in itertools.pairwise(ends)]
 
 
 def _joined(parts: list[Any]) -> Any:
-    """A new list or array, so that a method which changes it does not change a caller's items."""
+    """One list or array with the items of all parts."""
     if arrays.is_array(type(parts[0])):
         return sys.modules["numpy"].concatenate(parts)
     return [item for part in parts for item in part]
+
+
+def _copied(value: Any) -> Any:
+    """A deep copy. For lists of numbers or texts, it is many times faster than `deepcopy`."""
+    if type(value) is list:
+        return [each if type(each) in _SCALARS else _copied(each) for each in value]
+    return value if type(value) in _SCALARS else copy.deepcopy(value)
 
 
 def _as_exception(error: BaseException) -> Exception:

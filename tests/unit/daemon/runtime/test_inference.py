@@ -293,6 +293,56 @@ async def test_a_change_of_the_state_fails_the_call(autojump_clock):
             await cluster.agent("careless").call("change")
 
 
+async def test_a_rerun_gets_the_arguments_as_their_callers_have_sent_them(autojump_clock):
+    gate = Gate()
+
+    class InPlace(muster.Agent):
+        @muster.action(read_only=True, batch=muster.Batch(4, wait_s=0.0))
+        def invert(self, rows: list[list[float]], options: dict[str, float]) -> list[list[float]]:
+            gate.enter(len(rows))
+            numerator = options.pop("numerator", 1.0)
+            for row in rows:
+                row[0] = numerator / row[0]
+            return rows
+
+    async with Cluster(model=InPlace) as cluster, trio.open_nursery() as nursery:
+        calls = Calls(nursery, cluster, cluster.agent("model"))
+        for number in (1.0, 2.0, 0.0, 4.0):
+            await calls.start(number, "invert", rows=[[number]], options={"numerator": 8.0})
+            await until(lambda: gate.batches)
+        gate.is_open.set()
+    assert "ZeroDivisionError" in str(calls.results.pop(0.0))
+    assert calls.results == {1.0: [[8.0]], 2.0: [[4.0]], 4.0: [[2.0]]}
+
+
+@pytest.mark.parametrize("batch", [None, muster.Batch(2, wait_s=0.0)])
+async def test_the_next_run_does_not_overwrite_a_result(autojump_clock, batch):
+    gate = Gate()
+    buffer = np.zeros((1, 1))
+    has_overwritten = threading.Event()
+
+    class Reusing(muster.Agent):
+        keyed = True
+
+        @muster.action(read_only=True, threads=1, batch=batch)
+        def same(self, numbers: list[float]) -> list[NDArray[np.float64]]:
+            gate.enter(numbers)
+            buffer[0] = numbers
+            if numbers == [2.0]:
+                has_overwritten.set()
+            return list(buffer)
+
+    async with Cluster(model=Reusing) as cluster, trio.open_nursery() as nursery:
+        calls = Calls(nursery, cluster, None)
+        for key, number in (("anna", 1.0), ("bob", 2.0)):
+            await calls.start(
+                key, Reusing.same, agent=cluster.agent("model", key), numbers=[number]
+            )
+        gate.is_open.set()
+        assert has_overwritten.wait(60)  # meanwhile, the event loop sends no reply
+    assert {key: rows[0][0] for key, rows in calls.results.items()} == {"anna": 1.0, "bob": 2.0}
+
+
 def many(self, texts: list[str]) -> list[str]: ...
 def one(self, text: str) -> list[str]: ...
 def count(self, texts: list[str]) -> int: ...
