@@ -22,6 +22,7 @@ from __future__ import annotations
 import enum
 import functools
 import itertools
+import weakref
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -46,9 +47,11 @@ from muster.runtime.directives import (
     StopAgent,
 )
 from muster.runtime.driver import DRAIN_EVENTS_MAX, OUTBOX_MAX, Driver, DriverStatistics, Overflow
+from muster.runtime.entries import AgentEntries
 from muster.runtime.executor import Executor, Handler, Services
 from muster.runtime.mailbox import TIMERS_MAX, AgentMachine, Mailbox
 from muster.runtime.sensors import Surroundings
+from muster_protocol.agents.entries import Entries
 from muster_protocol.effects import Effect
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
 from muster_protocol.types import Rng, Size
@@ -186,6 +189,8 @@ class AgentHost:
         """Whether the caller of this request still waits."""
         self._actions_running = self._actions_succeeded = self._actions_failed = 0
         self._slots_taken = 0
+        self._snapshots = weakref.WeakValueDictionary[tuple[int, int], Entries]()
+        """The copies of the entries that running actions read."""
         """The running actions that were not refused, and have no outcome yet."""
         self.slots = Slots(SlotTable(), agent.name, agent.async_actions_max, services.clock)
         self._actions_ended = trio.Event()
@@ -463,12 +468,21 @@ class AgentHost:
         state = self.agent.view_for(declared)
         prepared = self._prepared(declared)
         full_context = self._surrounded(context)
-        if declared.read_only and self.agent.exclusive_actions:  # a turn may end meanwhile
-            reason = f"action {declared.name} is read_only, so it cannot change entries"
-            snapshot = self.agent.own_entries.read_only(reason).fork()
-            full_context = replace(full_context, entries=snapshot)
+        # A turn may end meanwhile, and a thread even runs in the middle of a plain action.
+        if declared.read_only and (self.agent.exclusive_actions or declared.threads):
+            full_context = replace(full_context, entries=self._snapshot_for(declared))
         outcome = await attempt(
             prepared, state, params, full_context, clock=clock, rng=self._rng, slots=self.slots
         )
         self.agent.own_entries.note_failure(outcome.error)
         return outcome
+
+    def _snapshot_for(self, declared: Action) -> AgentEntries:
+        """The entries as they are now. Actions share one copy until the entries change."""
+        reason = f"action {declared.name} is read_only, so it cannot change entries"
+        view = self.agent.own_entries.read_only(reason)
+        version = view.encoded.commits, view.encoded.rollbacks
+        if (snapshot := self._snapshots.get(version)) is None:
+            snapshot = self._snapshots[version] = view.encoded.fork()
+        view.encoded = snapshot
+        return view

@@ -343,6 +343,34 @@ async def test_the_next_run_does_not_overwrite_a_result(autojump_clock, batch):
     assert {key: rows[0][0] for key, rows in calls.results.items()} == {"anna": 1.0, "bob": 2.0}
 
 
+async def test_the_entries_do_not_change_while_the_method_reads_them(autojump_clock):
+    gate = Gate()
+    replaced = []
+
+    class Index(muster.Agent):
+        @muster.action
+        def replace(self, key: str) -> None:
+            self.entries.clear()
+            self.entries[key] = key.upper()
+            replaced.append(key)
+
+        @muster.action(read_only=True, threads=2)
+        def search(self) -> list[str]:
+            keys = list(self.entries)
+            gate.enter(keys)
+            return [self.entries[key] for key in keys]
+
+    async with Cluster(Index) as cluster, trio.open_nursery() as nursery:
+        calls = Calls(nursery, cluster, cluster.agent("index"))
+        for count, key in enumerate("ab", 1):
+            nursery.start_soon(lambda key=key: cluster.agent("index").call("replace", key=key))
+            await until(lambda key=key: key in replaced)
+            await calls.start(key, "search")
+            await until(lambda count=count: len(gate.batches) == count)
+        gate.is_open.set()
+    assert calls.results == {"a": ["A"], "b": ["B"]}
+
+
 def many(self, texts: list[str]) -> list[str]: ...
 def one(self, text: str) -> list[str]: ...
 def count(self, texts: list[str]) -> int: ...
