@@ -351,6 +351,14 @@ class Action:
         """The slots of an inference action. While a batch runs, they let the next one fill."""
         return self.threads * (2 * self.batch.size if self.batch else 1)
 
+    def slots_for(self, arguments: Mapping[str, Any]) -> int:
+        """The slots that a call takes: one for each item. The limit of half a batch leaves slots
+        for other calls beside three very large ones."""
+        if self.batch is None:
+            return 1
+        items = arguments.get(self.params.__struct_fields__[0], ())
+        return max(1, min(len(items), self.batch.size // 2)) if getattr(items, "ndim", 1) else 1
+
     def timed_out(self) -> ActionTimedOut:
         """The error of an attempt that has exceeded the timeout."""
         return ActionTimedOut(f"action {self.name}: took longer than {self.timeout_s} s")

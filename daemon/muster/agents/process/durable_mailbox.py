@@ -327,7 +327,7 @@ class DurableMailbox:
         if isinstance(event, NotSaved):
             return self._roll_back(event.why, now)
         if isinstance(event, ActionEnded):
-            self.in_flight.count_end(event.action)
+            self.in_flight.count_end(event)
             self.calls.mark_done(event.request)
         if isinstance(event, Started):
             if self.plans.ended_in:

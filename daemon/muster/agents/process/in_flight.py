@@ -4,7 +4,8 @@ An action counts from the event that asks for it, also while it still waits for 
 holds the `TurnLock` for that time.
 
 Each action takes a slot of its *slot group*. An inference action is a group of its own, with its
-name. All other `async` actions share the group "".
+name. All other `async` actions share the group "". With batching, a call takes a slot for each
+of its items, up to half a batch: it uses up its timeout while the items ahead of it run.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from collections.abc import Callable, Iterable
 
 from muster.agents.process.turn_lock import TurnLock
 from muster.runtime.agent import Agent
-from muster.runtime.directives import RunAction
+from muster.runtime.directives import ActionFailed, ActionSucceeded, RequestId, RunAction
 from muster_protocol.agents.link import CallOutcome
 from muster_protocol.errors import UsageError
 
@@ -28,6 +29,8 @@ class InFlightActions:
         self._started = Counter[str]()
         self._ended = Counter[str]()
         """How many of each slot group have ended so far. Deferred callers see progress in it."""
+        self._further_slots: dict[str, dict[RequestId | str, int]] = {}
+        """For each batched action, the slots that its calls take beyond their first one."""
         self._planned_ids: set[str] = set()
         self.kept_slots: Callable[[str], int] = lambda _: 0
         """How many further slots of a group the threads of cancelled actions keep."""
@@ -56,6 +59,8 @@ class InFlightActions:
     def free_slots(self, group: str) -> int:
         """How many more actions of this slot group may start."""
         slots = self._agent.action(group).own_slots if group else self._agent.async_actions_max
+        if further := self._further_slots.get(group):
+            slots -= sum(further.values())
         return slots - self._started[group] + self._ended[group] - self.kept_slots(group)
 
     def lacks_slot(self, action: str) -> bool:
@@ -75,14 +80,22 @@ class InFlightActions:
 
     def count_start(self, run: RunAction) -> None:
         """An event has asked for an action."""
-        self._started[self.group_of(run.action) or ""] += 1
+        group = self.group_of(run.action) or ""
+        self._started[group] += 1
+        if group and (slots := self._agent.action(group).slots_for(run.params)) > 1:
+            self._further_slots.setdefault(group, {})[run.request or run.call_id] = slots - 1
         if run.action in self._agent.exclusive_actions:
             self._turn.acquire(run)
 
-    def count_end(self, action: str) -> None:
+    def count_end(self, ended: ActionSucceeded | ActionFailed) -> None:
         """The host has reported the end of an action."""
-        self._ended[self.group_of(action) or ""] += 1
-        self._turn.release(action)
+        self._ended[self.group_of(ended.action) or ""] += 1
+        self._release(ended)
+
+    def _release(self, run: RunAction | ActionSucceeded | ActionFailed) -> None:
+        self._turn.release(run.action)
+        if further := self._further_slots.get(run.action):
+            further.pop(run.request or run.call_id, None)
 
     def track(self, planned_ids: Iterable[str]) -> None:
         """These planned actions are in flight now."""
@@ -95,5 +108,5 @@ class InFlightActions:
     def cancel(self, run: RunAction) -> None:
         """This action never starts: the save for which it waited was refused."""
         self.untrack(run.call_id)
-        self._turn.release(run.action)
+        self._release(run)
         self._started[self.group_of(run.action) or ""] -= 1

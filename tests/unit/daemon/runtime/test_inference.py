@@ -102,11 +102,11 @@ async def behind_a_running_call(gate, kind, *calls):
 
 async def test_calls_share_a_batch_in_order_if_their_other_arguments_are_equal(autojump_clock):
     gate = Gate()
-    calls = [([1, 2], 0), ([3], 100), ([4], 0), ([5, 6], 0), ([7], 100), ([], 0)]
+    calls = [([1, 2], 0), ([3], 100), ([4], 0), ([5, 6, 8], 0), ([7], 100), ([], 0)]
     params = [{"numbers": numbers, "plus": plus} for numbers, plus in calls]
-    results = await behind_a_running_call(gate, model(gate), *params)
-    assert results == [[1, 2], [103], [4], [5, 6], [107], []]
-    assert gate.batches == [[0], [1, 2, 4], [3, 7], [5, 6], []]
+    results = await behind_a_running_call(gate, model(gate, size=5), *params)
+    assert results == [[1, 2], [103], [4], [5, 6, 8], [107], []]
+    assert gate.batches == [[0], [1, 2, 4], [3, 7], [5, 6, 8], []]
 
 
 async def test_only_the_calls_at_fault_fail(autojump_clock):
@@ -369,6 +369,25 @@ async def test_the_entries_do_not_change_while_the_method_reads_them(autojump_cl
             await until(lambda count=count: len(gate.batches) == count)
         gate.is_open.set()
     assert calls.results == {"a": ["A"], "b": ["B"]}
+
+
+async def test_calls_with_many_items_wait_where_they_can_be_deferred(autojump_clock):
+    """A call that has a slot uses up its timeout, so only four batches have slots."""
+    gate = Gate()
+    results = []
+
+    async def call(agent):
+        results.append(await agent.call("times", numbers=[1] * 8))
+
+    async with Cluster(model(gate, size=8)) as cluster, trio.open_nursery() as nursery:
+        for _ in range(10):
+            nursery.start_soon(call, cluster.agent("model"))
+        await until(lambda: gate.batches)
+        await trio.testing.wait_all_tasks_blocked()
+        with_slots = working(cluster)
+        gate.is_open.set()
+    assert with_slots == 4
+    assert results == [[1] * 8] * 10
 
 
 def many(self, texts: list[str]) -> list[str]: ...
