@@ -99,7 +99,7 @@ class ProcessServices(NamedTuple):
 
 class _MeasuredLine(Line):
     """Measures the calls to the agents of one process, from their arrival on this host until the
-    reply."""
+    reply. A call that was deferred counts once, from its first attempt on."""
 
     def __init__(self, sender: FrameBatcher, clock: Clock, recent: dict[str, RecentCalls]) -> None:
         super().__init__(sender)
@@ -109,7 +109,7 @@ class _MeasuredLine(Line):
     def begin(
         self, call: link.AgentCall, done: Callable[[link.Ending], object], *, deadline: float = inf
     ) -> int:
-        begun_at = self._clock.now()
+        begun_at = self._clock.now() - (call.waited_s or 0.0)
 
         def ended(ending: link.Ending) -> None:
             if _is_measured(call, ending):
@@ -478,4 +478,5 @@ def _is_measured(call: link.AgentCall, ending: link.Ending) -> bool:
         return call.action != streams.PULL
     if isinstance(ending, link.CallLost):
         return True
-    return bool(link.OUTCOMES.decode(ending.outcome).value != streams.YIELDS)  # `muster call` asks
+    outcome = link.OUTCOMES.decode(ending.outcome)
+    return outcome.progress is None and outcome.value != streams.YIELDS  # `muster call` asks

@@ -56,6 +56,20 @@ async def test_calls_are_measured_until_their_answer_or_the_end_of_their_agent(
     assert 0.047 < figures.median_s < 0.053
 
 
+async def test_a_deferred_call_counts_once_and_with_its_whole_wait(autojump_clock: Any) -> None:
+    recent: dict[str, RecentCalls] = {}
+    line = _MeasuredLine(FrameBatcher(None), TrioClock(), recent)
+    deferral = CallOutcome(7, "busy", "all threads are busy", is_forgotten=True)
+    for waited_s, outcome in enumerate([deferral] * 4 + [CallOutcome()]):
+        call = AgentCall(0, "model", "predict", b"\x80", "s", 1, waited_s=waited_s)
+        number = line.begin(call, lambda ending: None)
+        await trio.sleep(1.0)
+        line.answered(CallReply(number, encode(outcome)))
+    figures = recent["model"].figures(trio.current_time())
+    assert (figures.calls, figures.errors) == (1, 0)
+    assert figures.median_s == pytest.approx(5.0, rel=0.1)
+
+
 ANNA = "cart/17/anna"
 SHARD_EPOCH = 7
 
