@@ -20,13 +20,13 @@ from muster.api.http.declarations import (
 from muster.api.http.errors import ApiError
 from muster.api.http.streams import Duration
 from muster.client import _spans
-from muster.client.agents import MARGIN_S, AsyncAgentOf, answer
+from muster.client.agents import AsyncAgentOf, answer
 from muster_protocol.agents.arrays import readable
 from muster_protocol.agents.link import CALL_S
 from muster_protocol.agents.streams import YIELDS
 from muster_protocol.agents.trace_context import w3c_id
 from muster_protocol.control.bases import Result
-from muster_protocol.control.programs import AgentCallParams, StateResult
+from muster_protocol.control.programs import StateResult
 from muster_protocol.programs.agent_names import KEY_BYTES_MAX, with_key
 
 SINGLE_TTL_S: Final = 5.0
@@ -101,14 +101,10 @@ async def call(
     fields: dict[str, Any] = {"name": agent, "action": action, "params": params}
     with _spans.of_call(agent, action) as span:
         fields.update(within_s=within_s, trace_context=span.context)
-        if session is None:
-            result = await client.call_agent(fields)
-        else:
+        if session is not None:
             await _check_single(client, agent)
-            sent = AgentCallParams(session=session, request=1, **fields)
-            result = await client.ask("programs.call", sent, timeout_s=within_s + MARGIN_S)
-        if result.progress is not None:
-            raise ApiError("unavailable", result.why, "the call has not begun: try again")
+            fields.update(session=session, request=1)
+        result = await client.call_agent(fields)
         if result.refusal and result.value == YIELDS:
             raise ApiError("usage", result.why, f"POST /v1/streams/{agent}/{action}")
         request.reply_headers[TRACE_ID] = result.trace_id

@@ -183,7 +183,6 @@ async def test_an_idle_connection_is_closed(
         (CallResult(refusal="usage", why="no such action"), 400, {"code": "usage"}),
         (CallResult(refusal="not-found", why="no such job"), 404, {"code": "not-found"}),
         (CallResult(refusal="unknown-outcome", why="lost"), 504, {"code": "unknown-outcome"}),
-        (CallResult(refusal="overload", why="busy", deferred=3), 503, {"code": "unavailable"}),
         (refusal(Code.NOT_QUORATE, hint="wait"), 503, {"code": "not-quorate", "hint": "wait"}),
         (refusal(Code.TIMED_OUT), 503, {"code": "timed-out"}),
         (Failure(0, Code.UNKNOWN_OUTCOME, "old", details={FORGOTTEN: True}), 504, {}),
@@ -198,6 +197,17 @@ async def test_a_call_that_does_not_succeed_has_a_status_of_its_own(
     assert answer.status == status
     assert answer.json.items() >= fields.items()
     assert ("retry-after" in answer.headers) == (status == 503)
+
+
+@pytest.mark.parametrize("headers", [{}, {"idempotency_key": "1"}])
+async def test_a_deferred_call_keeps_its_place(api: Api, daemon: FakeDaemon, headers: Any) -> None:
+    deferral = CallResult(refusal="busy", why="all threads are busy", deferred=3)
+    daemon.answers("programs.call", deferral, CallResult(value=7))
+    answer = await api.ask("POST /v1/agents/cart/anna/add", **headers)
+    assert (answer.status, answer.json) == (200, {"value": 7})
+    first, second = daemon.params("programs.call")
+    assert second.waited_s > first.waited_s
+    assert not headers or (second.session, second.request) == (first.session, first.request)
 
 
 def test_each_code_of_the_daemon_has_a_status() -> None:
