@@ -30,6 +30,7 @@ import math
 import sys
 import threading
 import time
+import traceback
 import typing
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
@@ -264,7 +265,7 @@ class Inference:
                 jobs[0].future.set_exception(_as_exception(error))
                 _set_in_trio(jobs[0].token, [jobs[0].has_ended])
                 return False
-            reason = f"{type(error).__name__}: {error}"
+            reason = "".join(traceback.format_exception_only(error)).strip()  # `str` may raise
         else:
             for job, result in zip(jobs, results, strict=True):
                 job.future.set_result(result)

@@ -390,6 +390,25 @@ async def test_calls_with_many_items_wait_where_they_can_be_deferred(autojump_cl
     assert results == [[1] * 8] * 10
 
 
+async def test_an_error_without_a_text_does_not_end_the_thread(autojump_clock):
+    gate = Gate()
+
+    class Unprintable(Exception):
+        def __str__(self):
+            return self.never_set
+
+    class Small(muster.Agent):
+        @muster.action(read_only=True, batch=muster.Batch(4, wait_s=0.0))
+        def times(self, numbers: list[int]) -> list[int]:
+            gate.enter(numbers)
+            if len(numbers) > 1:
+                raise Unprintable
+            return numbers
+
+    params = [{"numbers": [number]} for number in range(2)]
+    assert await behind_a_running_call(gate, Small, *params) == [[0], [1]]
+
+
 def many(self, texts: list[str]) -> list[str]: ...
 def one(self, text: str) -> list[str]: ...
 def count(self, texts: list[str]) -> int: ...
