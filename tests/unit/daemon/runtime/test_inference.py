@@ -102,11 +102,11 @@ async def behind_a_running_call(gate, kind, *calls):
 
 async def test_calls_share_a_batch_in_order_if_their_other_arguments_are_equal(autojump_clock):
     gate = Gate()
-    calls = [([1, 2], 0), ([3], 100), ([4], 0), ([5, 6], 0), ([7], 100), ([], 0)]
+    calls = [([1, 2], 0), ([3], 100), ([4], 0), ([5, 6, 8], 0), ([7], 100), ([], 0)]
     params = [{"numbers": numbers, "plus": plus} for numbers, plus in calls]
-    results = await behind_a_running_call(gate, model(gate), *params)
-    assert results == [[1, 2], [103], [4], [5, 6], [107], []]
-    assert gate.batches == [[0], [1, 2, 4], [3, 7], [5, 6], []]
+    results = await behind_a_running_call(gate, model(gate, size=5), *params)
+    assert results == [[1, 2], [103], [4], [5, 6, 8], [107], []]
+    assert gate.batches == [[0], [1, 2, 4], [3, 7], [5, 6, 8], []]
 
 
 async def test_only_the_calls_at_fault_fail(autojump_clock):
@@ -291,6 +291,122 @@ async def test_a_change_of_the_state_fails_the_call(autojump_clock):
     async with Cluster(Careless) as cluster:
         with pytest.raises(muster.Refused, match="read_only, so it cannot change the state"):
             await cluster.agent("careless").call("change")
+
+
+async def test_a_rerun_gets_the_arguments_as_their_callers_have_sent_them(autojump_clock):
+    gate = Gate()
+
+    class InPlace(muster.Agent):
+        @muster.action(read_only=True, batch=muster.Batch(4, wait_s=0.0))
+        def invert(self, rows: list[list[float]], options: dict[str, float]) -> list[list[float]]:
+            gate.enter(len(rows))
+            numerator = options.pop("numerator", 1.0)
+            for row in rows:
+                row[0] = numerator / row[0]
+            return rows
+
+    async with Cluster(model=InPlace) as cluster, trio.open_nursery() as nursery:
+        calls = Calls(nursery, cluster, cluster.agent("model"))
+        for number in (1.0, 2.0, 0.0, 4.0):
+            await calls.start(number, "invert", rows=[[number]], options={"numerator": 8.0})
+            await until(lambda: gate.batches)
+        gate.is_open.set()
+    assert "ZeroDivisionError" in str(calls.results.pop(0.0))
+    assert calls.results == {1.0: [[8.0]], 2.0: [[4.0]], 4.0: [[2.0]]}
+
+
+@pytest.mark.parametrize("batch", [None, muster.Batch(2, wait_s=0.0)])
+async def test_the_next_run_does_not_overwrite_a_result(autojump_clock, batch):
+    gate = Gate()
+    buffer = np.zeros((1, 1))
+    has_overwritten = threading.Event()
+
+    class Reusing(muster.Agent):
+        keyed = True
+
+        @muster.action(read_only=True, threads=1, batch=batch)
+        def same(self, numbers: list[float]) -> list[NDArray[np.float64]]:
+            gate.enter(numbers)
+            buffer[0] = numbers
+            if numbers == [2.0]:
+                has_overwritten.set()
+            return list(buffer)
+
+    async with Cluster(model=Reusing) as cluster, trio.open_nursery() as nursery:
+        calls = Calls(nursery, cluster, None)
+        for key, number in (("anna", 1.0), ("bob", 2.0)):
+            await calls.start(
+                key, Reusing.same, agent=cluster.agent("model", key), numbers=[number]
+            )
+        gate.is_open.set()
+        assert has_overwritten.wait(60)  # meanwhile, the event loop sends no reply
+    assert {key: rows[0][0] for key, rows in calls.results.items()} == {"anna": 1.0, "bob": 2.0}
+
+
+async def test_the_entries_do_not_change_while_the_method_reads_them(autojump_clock):
+    gate = Gate()
+    replaced = []
+
+    class Index(muster.Agent):
+        @muster.action
+        def replace(self, key: str) -> None:
+            self.entries.clear()
+            self.entries[key] = key.upper()
+            replaced.append(key)
+
+        @muster.action(read_only=True, threads=2)
+        def search(self) -> list[str]:
+            keys = list(self.entries)
+            gate.enter(keys)
+            return [self.entries[key] for key in keys]
+
+    async with Cluster(Index) as cluster, trio.open_nursery() as nursery:
+        calls = Calls(nursery, cluster, cluster.agent("index"))
+        for count, key in enumerate("ab", 1):
+            nursery.start_soon(lambda key=key: cluster.agent("index").call("replace", key=key))
+            await until(lambda key=key: key in replaced)
+            await calls.start(key, "search")
+            await until(lambda count=count: len(gate.batches) == count)
+        gate.is_open.set()
+    assert calls.results == {"a": ["A"], "b": ["B"]}
+
+
+async def test_calls_with_many_items_wait_where_they_can_be_deferred(autojump_clock):
+    """A call that has a slot uses up its timeout, so only four batches have slots."""
+    gate = Gate()
+    results = []
+
+    async def call(agent):
+        results.append(await agent.call("times", numbers=[1] * 8))
+
+    async with Cluster(model(gate, size=8)) as cluster, trio.open_nursery() as nursery:
+        for _ in range(10):
+            nursery.start_soon(call, cluster.agent("model"))
+        await until(lambda: gate.batches)
+        await trio.testing.wait_all_tasks_blocked()
+        with_slots = working(cluster)
+        gate.is_open.set()
+    assert with_slots == 4
+    assert results == [[1] * 8] * 10
+
+
+async def test_an_error_without_a_text_does_not_end_the_thread(autojump_clock):
+    gate = Gate()
+
+    class Unprintable(Exception):
+        def __str__(self):
+            return self.never_set
+
+    class Small(muster.Agent):
+        @muster.action(read_only=True, batch=muster.Batch(4, wait_s=0.0))
+        def times(self, numbers: list[int]) -> list[int]:
+            gate.enter(numbers)
+            if len(numbers) > 1:
+                raise Unprintable
+            return numbers
+
+    params = [{"numbers": [number]} for number in range(2)]
+    assert await behind_a_running_call(gate, Small, *params) == [[0], [1]]
 
 
 def many(self, texts: list[str]) -> list[str]: ...
