@@ -189,9 +189,9 @@ class AgentHost:
         """Whether the caller of this request still waits."""
         self._actions_running = self._actions_succeeded = self._actions_failed = 0
         self._slots_taken = 0
+        """The running actions that were not refused, and have no outcome yet."""
         self._snapshots = weakref.WeakValueDictionary[tuple[int, int], Entries]()
         """The copies of the entries that running actions read."""
-        """The running actions that were not refused, and have no outcome yet."""
         self.slots = Slots(SlotTable(), agent.name, agent.async_actions_max, services.clock)
         self._actions_ended = trio.Event()
         self._stopping = trio.Event()
