@@ -75,6 +75,8 @@ class ValueCodes:
 
 
 def _code(part: Part, value: Any) -> str:
-    if isinstance(part, Number):  # 1 and 1.0 have the same code, and it is safe in a URL
+    """The code is safe in a URL, and the same for 1 and 1.0."""
+    if isinstance(part, Number):
         return repr(float(value)).removesuffix(".0").replace("+", "")
-    return "o" + digest(value)
+    is_whole = isinstance(value, float) and value.is_integer() and abs(value) < 2**63
+    return "o" + digest(int(value) if is_whole else value)

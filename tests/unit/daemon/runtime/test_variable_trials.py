@@ -142,6 +142,20 @@ def test_a_new_version_keeps_the_results_and_trials_of_the_values_that_it_has(ol
 
 
 @both
+@pytest.mark.parametrize(("old", "new"), [([0, 1], [0.0, 0.5, 1.0]), ([0.0, 1.0], [0, 1, 2])])
+def test_an_option_stays_the_same_as_an_integer_and_as_a_float(strategy, old, new):
+    with Cluster(knobs=knobs(old, strategy)) as cluster:
+        variable = cluster.variable("knobs")
+        cluster.agent("knobs").call("Set", value=1)
+        assert variable.ask().tell(True)
+        trial = variable.ask()
+        cluster.replace(knobs=knobs(new, strategy))
+        assert trial.tell(True)
+        assert variable.ask().tell(True)
+        assert cluster.agent("knobs").call("Tried") == [{"value": 1, "mean": 1.0, "results": 3}]
+
+
+@both
 def test_bad_ids_and_results_are_refused_and_leave_the_trial_open(strategy):
     async def scenario():
         kind = knobs(strategy=strategy)
