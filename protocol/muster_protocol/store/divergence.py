@@ -66,6 +66,11 @@ class Hashes:
             total += hashed
         self.sum = total % _MODULUS
 
+    def remove(self, names: Iterable[str]) -> None:
+        """As `renew`, but faster, for items that were all removed."""
+        hashes = self._hashes
+        self.sum = (self.sum - sum(hashes.pop(name, 0) for name in names)) % _MODULUS
+
 
 def fingerprint(tables: Iterable[Hashes], counters: Iterable[int]) -> bytes:
     """The fingerprint of all tables and of the state's counters."""

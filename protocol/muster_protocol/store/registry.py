@@ -328,13 +328,16 @@ class Registry:
         return keys
 
     def _delete_sorted(self, keys: Sequence[str]) -> None:
-        """Delete many keys. `_delete` would move all later ones for each of them."""
-        for key in keys:
-            self._drop(key, self.revision)
+        """Delete entries of an agent, which nobody can watch. There may be 250,000, and a voter
+        that pauses for a second causes an election. So this avoids a call of `_drop` for each."""
+        values = [self._entries.pop(key).value for key in keys]
+        key_bytes = len("".join(keys).encode())
+        self.store_bytes -= key_bytes + sum(map(len, values)) + ENTRY_BYTES * len(keys)
+        self._entry_hashes.remove(keys)
         start = bisect.bisect_left(self._keys, keys[0])
         end = bisect.bisect_right(self._keys, keys[-1])
-        self._keys[start:end] = [key for key in self._keys[start:end] if key in self._entries]
-        self._unhashed_bytes += CHANGE_BYTES * len(keys)
+        between = self._keys[start:end] if end - start > len(keys) else ()
+        self._keys[start:end] = [key for key in between if key in self._entries]
 
     def _end_lease(self, operation: commands.EndLease) -> commands.StoreResult:
         if reason := why_not_yet(operation, self.version):
