@@ -359,7 +359,12 @@ class _Shard(ShardRun):
 
 def _ports(process: AgentProcess) -> Ports:
     return Ports(
-        process.send, _nobody, _Clock(process), number_of=process.number_of, streams=process.streams
+        process.send,
+        _nobody,
+        _Clock(process),
+        number_of=process.number_of,
+        streams=process.streams,
+        saves_in_bulk=True,
     )
 
 

@@ -4,13 +4,14 @@ The agent keeps a list of what its callers have added. The list only grows. So e
 continue the one before, and the reply to a caller, the length of the list, names the allocation
 where its item must stand. That shows calls that were lost, done twice, or done in another order.
 
-Each item also has an entry. So a state with other entries than its own shows, too.
+Each item also has an entry. So a state with other entries than its own shows, too. Every
+few items, a deleted range replaces one more entry, the mark. That needs a `BulkTransaction`.
 """
 
 from __future__ import annotations
 
 import collections
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
@@ -19,6 +20,7 @@ import msgspec
 from muster.runtime.actions import ActionContext, Backoff, action
 from muster.runtime.agent import Agent
 from muster.runtime.directives import Invoke, Schedule
+from muster.runtime.entries import AgentEntries
 from muster_protocol.agents import link
 from muster_protocol.agents.planned import planned_in
 from muster_protocol.agents.state import SAVED_STATES, SavedState
@@ -30,6 +32,12 @@ STEPS: Final = {"Ship": 3, "Mail": 1}
 
 NOT_DONE: Final = "!"
 """Ends the item of a step that has certainly not been done."""
+
+MARK: Final = "~"
+"""Begins the key of the mark, which sorts after all items."""
+
+ITEMS_PER_MARK: Final = 4
+"""The saves of the other items can share a transaction."""
 
 
 class Items(msgspec.Struct):
@@ -47,7 +55,7 @@ class ItemParams(msgspec.Struct, frozen=True):
 @action(name="Add", params=ItemParams)
 def add(state: Items, params: ItemParams, context: ActionContext) -> Any:
     """Nobody may add two items in a row. So a call that was refused might succeed later."""
-    _append(state, params.item, context)
+    append(state, params.item, context.entries)
     if len(state.items) > 1 and _caller(state.items[-2]) == _caller(params.item):
         raise Refused("again", "another caller must add something first")
     return state, (context.reply(len(state.items)),)
@@ -55,7 +63,7 @@ def add(state: Items, params: ItemParams, context: ActionContext) -> Any:
 
 @action(name="Note", params=ItemParams)
 def note(state: Items, params: ItemParams, context: ActionContext) -> Any:
-    _append(state, params.item, context)
+    append(state, params.item, context.entries)
     return state, ()
 
 
@@ -100,7 +108,7 @@ mail = action(name="Mail", params=ItemParams)(_act_outside)
 def rung(state: Items, params: ItemParams, context: ActionContext) -> Any:
     """Note only what was planned. A caller of `Ring` has its reply."""
     if context.request is None:
-        _append(state, params.item, context)
+        append(state, params.item, context.entries)
     return state, ()
 
 
@@ -119,7 +127,7 @@ class UndoneParams(msgspec.Struct, frozen=True):
 
 @action(name="Undo", params=UndoneParams)
 def undo(state: Items, params: UndoneParams, context: ActionContext) -> Any:
-    _append(state, params.item + ("" if params.may_be_done else NOT_DONE), context)
+    append(state, params.item + ("" if params.may_be_done else NOT_DONE), context.entries)
     return state, ()
 
 
@@ -144,15 +152,20 @@ class KeyedLister(Lister):
     keyed = True
 
 
-def _append(state: Items, item: str, context: ActionContext) -> None:
+def append(state: Items, item: str, entries: AgentEntries) -> None:
+    """Add an item to the state and to the entries."""
     state.items.append(item)
-    context.entries[item] = len(state.items)
+    entries[item] = len(state.items)
+    if len(state.items) % ITEMS_PER_MARK == 0:
+        entries.delete_range(MARK)
+        entries[f"{MARK}{len(state.items) // ITEMS_PER_MARK}"] = item
 
 
-def check_entries(items: Iterable[str], entries: Iterable[str]) -> None:
+def check_entries(items: Sequence[str], entries: Iterable[str]) -> None:
     """Errors: Violated if these entries do not belong to a state with these items."""
     stored = list(entries)
-    if stored != sorted(items):
+    marks = len(items) // ITEMS_PER_MARK
+    if stored != sorted(items) + ([f"{MARK}{marks}"] if marks else []):
         raise Violated("entries", f"the entries {stored} stand beside the state {items}")
 
 

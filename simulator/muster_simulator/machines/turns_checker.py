@@ -16,7 +16,13 @@ from muster_protocol.agents import link, streams
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import Refused
 from muster_simulator.checkers.violated import Violated
-from muster_simulator.machines.agents_checker import AgentChecker, Began, Lister, check_entries
+from muster_simulator.machines.agents_checker import (
+    AgentChecker,
+    Began,
+    Lister,
+    append,
+    check_entries,
+)
 
 TURNS: Final = "talk", "insist"
 READS: Final = "peek", "peek_later"
@@ -51,7 +57,7 @@ class Talker(Lister):
             raise Refused("failed", "it is not retried after its first word")
         rng = self._cluster.rng
         draft = f"{item}{TRY}{rng.getrandbits(32)}"
-        self._append(draft)
+        append(self.state, draft, self.entries)
         self.do(Schedule(Invoke("Note", {"item": item + AFTER}), 1.0))
         for number in range(WORDS):
             await self._pause()
@@ -59,7 +65,7 @@ class Talker(Lister):
                 raise OSError("no answer")
             if outlet is not None:
                 await outlet.put(encode(f"{draft} {number}"))
-        self._append(item)
+        append(self.state, item, self.entries)
         return len(self.state.items)
 
     @action
@@ -83,10 +89,6 @@ class Talker(Lister):
         """The same, after a time in which a turn may end."""
         await self._pause()
         return self.peek(item)
-
-    def _append(self, item: str) -> None:
-        self.state.items.append(item)
-        self.entries[item] = len(self.state.items)
 
     async def _pause(self) -> None:
         assert self.current.clock is not None
