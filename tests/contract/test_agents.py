@@ -154,8 +154,9 @@ async def test_each_caller_of_a_batched_action_gets_its_own_result_or_error(case
 @contract
 async def test_a_call_ends_at_its_timeout_and_the_turn_goes_on(case):
     await case.agent.call(Single.total)
+    impatient = case.cluster.agent("keyed", case.key, timeout_s=case.cluster.arrival_s)
     with pytest.raises(muster.OutcomeUnknown):
-        await case.cluster.agent("keyed", case.key, timeout_s=0.5).call(Single.turn, case.gate)
+        await impatient.call(Single.turn, case.gate)
     await case.reached()
     case.open()
     assert await case.agent.call(Single.add) == State(2)

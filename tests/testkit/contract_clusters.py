@@ -50,6 +50,9 @@ def _wrapped(value):
 class RealCluster:
     """A client of real nodes, with the methods of the simulation that the contract uses."""
 
+    arrival_s = 8.0
+    """A call reaches its agent within this time, also on an overloaded host."""
+
     def __init__(self, client, nodes):
         self._client = client
         self._nodes = nodes
@@ -69,6 +72,8 @@ class RealCluster:
 
 
 class SimulatedCluster:
+    arrival_s = 0.5
+
     def __init__(self, cluster):
         self._cluster = cluster
 
