@@ -11,7 +11,7 @@ few items, a deleted range replaces one more entry, the mark. That needs a `Bulk
 from __future__ import annotations
 
 import collections
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, MutableMapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
@@ -152,11 +152,12 @@ class KeyedLister(Lister):
     keyed = True
 
 
-def append(state: Items, item: str, entries: AgentEntries) -> None:
+def append(state: Items, item: str, entries: MutableMapping[str, Any]) -> None:
     """Add an item to the state and to the entries."""
     state.items.append(item)
     entries[item] = len(state.items)
     if len(state.items) % ITEMS_PER_MARK == 0:
+        assert isinstance(entries, AgentEntries)
         entries.delete_range(MARK)
         entries[f"{MARK}{len(state.items) // ITEMS_PER_MARK}"] = item
 
