@@ -57,7 +57,8 @@ _SCALARS: Final = frozenset({str, int, float, bool, bytes, memoryview, type(None
 class Batch:
     """How an inference action joins concurrent calls: `@muster.action(batch=muster.Batch(32))`.
 
-    - `size`: the most items that the method gets at once. A call with more items is split.
+    - `size`: the most items that the method gets at once. A call with more items is split, unless a
+      further argument has as many.
     - `wait_s`: how long a call waits for others to join it, if a thread is idle.
 
     Errors: UsageError if `size` is not from 2 to 65,536, or `wait_s` not from 0 to 10.
@@ -169,15 +170,21 @@ class Inference:
     async def _submit_pieces(self, agent: Any, arguments: dict[str, Any], size: int) -> Any:
         """The pieces of a large call run one after the other, so other calls get their turn."""
         (name, items), *others = arguments.items()
-        if getattr(items, "ndim", 1) == 0:
+        if _length(items) is None:
             raise UsageError(f"parameter {name!r}: expected an array with at least one dimension")
         layout = (items.dtype, items.shape[1:]) if arrays.is_array(type(items)) else None
         rest = values.encoded(others, "a parameter") if others else b""
         kind = id(agent.current.instance), layout, rest, len(items) > 0
+        if len(items) <= size or any(_length(other) == len(items) for _, other in others):
+            # Such an argument may have a value for each item, which the pieces would misalign.
+            return await self._submit(agent, arguments, items, kind)
         results = [
             await self._submit(agent, arguments, items[start : start + size], kind)
-            for start in range(0, len(items) or 1, size)
+            for start in range(0, len(items), size)
         ]
+        if len({getattr(each, "shape", ())[1:] for each in results}) > 1:
+            reason = "the batches of this call have results of different shapes"
+            raise BatchMismatch(f"{reason}: pad them to a fixed width, or return a list")
         return _joined(results)
 
     async def _submit(self, agent: Any, arguments: dict[str, Any], items: Any, kind: object) -> Any:
@@ -249,7 +256,7 @@ class Inference:
         for job in self._jobs:
             if job.kind == first.kind:
                 free -= len(job.items)
-                if free >= 0:
+                if free >= 0 or job is first:
                     jobs.append(job)
                 if free <= 0:
                     return jobs, 0.0
@@ -291,14 +298,21 @@ class Inference:
         if len(jobs) > 1:
             arguments = {name: _copied(value) for name, value in arguments.items()}
         results = self._method(newest.agent, **arguments)
-        is_array = arrays.is_array(type(results)) and results.ndim > 0
-        if not (is_array or isinstance(results, list | tuple)):
-            raise BatchMismatch(f"expected a list or an array, got a {type(results).__name__}")
-        if len(results) != count:
-            raise BatchMismatch(f"expected a result for each of {count} items, got {len(results)}")
-        results = _copied(results if is_array else list(results))
+        # A tuple, such as `labels, scores`, would pass for the results of two items.
+        if not (isinstance(results, list) or arrays.is_array(type(results))):
+            raise BatchMismatch(f"expected a list or a numpy array, got a {type(results).__name__}")
+        if (length := _length(results)) != count:
+            got = "an array without dimensions" if length is None else length
+            raise BatchMismatch(f"expected a result for each of {count} items, got {got}")
+        results = _copied(results)
         ends = itertools.accumulate((len(job.items) for job in jobs), initial=0)
         return [results[start:end] for start, end in itertools.pairwise(ends)]
+
+
+def _length(value: Any) -> int | None:
+    """The number of items of a list, a tuple or an array; None for any other value."""
+    is_array = arrays.is_array(type(value)) and value.ndim > 0
+    return len(value) if is_array or isinstance(value, list | tuple) else None
 
 
 def _joined(parts: list[Any]) -> Any:

@@ -113,7 +113,7 @@ class Slots(msgspec.Struct, frozen=True):
     async def run(self, action: str, timeout_s: float, begin: Callable[[], Awaitable[Any]]) -> Any:
         """Run one attempt in the slot that `wait` has just found."""
         owner = self.agent, self.group
-        threads = Threads(self.table.pool(owner, self.count))
+        threads = Threads(lambda: self.table.pool(owner, self.count))
         attempt = _Attempt(action, self.clock.now() + timeout_s, threads)
         self.table.begin(owner, attempt)
         token = THREADS.set(attempt.threads)

@@ -75,11 +75,15 @@ class ThreadPool(Executor):
 class Threads:
     """The unfinished jobs that one attempt of an action has handed to threads."""
 
-    def __init__(self, pool: ThreadPool) -> None:
-        """`pool`: that of the action's agent."""
-        self.pool = pool
+    def __init__(self, find_pool: Callable[[], ThreadPool]) -> None:
+        self._find_pool = find_pool
         self._running: set[Future[Any]] = set()
         self._awaited: set[Future[Any]] = set()
+
+    @functools.cached_property
+    def pool(self) -> ThreadPool:
+        """The pool of the action's agent. Most actions need none."""
+        return self._find_pool()
 
     def add(self, job: Future[Any]) -> None:
         self._awaited.add(job)

@@ -107,6 +107,9 @@ REASON_LENGTH_MAX: Final = 10_000
 
 _Answer = Reply | Fail
 
+_EVEN_IF_FULL: Final = Saved, NotSaved, DeadlineReached
+"""The events that are handled while the next save is full."""
+
 
 class DurableMailbox:
     """The open calls and the saved state of one agent."""
@@ -236,7 +239,10 @@ class DurableMailbox:
         """The agent can go to sleep: all is saved, nobody waits for a reply, and no problem would
         be forgotten."""
         return self.gate.is_settled and not (
-            self.calls or self.queue or self.in_flight.has_planned or self._lasting_problem
+            self.calls
+            or not self.queue.is_empty
+            or self.in_flight.has_planned
+            or self._lasting_problem
         )
 
     # --- for the agent's host -----------------------------------------------------------------
@@ -276,23 +282,22 @@ class DurableMailbox:
             return self._resume_saving(max(now, event.at))  # a timer may fire a little early
         if isinstance(event, QueueCheck):
             self.queue.check(now)
-            return self._dispatch_waiting((), now)
-        if self._entries.is_save_full and not isinstance(event, Saved | NotSaved | DeadlineReached):
+            effects: tuple[Effect, ...] = ()
+        elif self._entries.is_save_full and not isinstance(event, _EVEN_IF_FULL):
             self._add_to_backlog(event)
             return self.gate.save(wall=self._wall())
-        return self._dispatch_waiting(self._dispatch(event, now), now)
-
-    def _dispatch_waiting(self, effects: tuple[Effect, ...], now: float) -> tuple[Effect, ...]:
-        """Handle the events that need wait no longer, and add their effects."""
+        else:
+            effects = self._dispatch(event, now)
         while not self._entries.is_save_full:
-            if waiting := self.turn.pop() or self.queue.pop():
+            if waiting := self.turn.pop() or (() if self.queue.is_empty else self.queue.pop()):
                 for each in waiting:
                     effects += self._dispatch(each, now)
             elif self._backlog:
                 effects += self._dispatch(self._backlog.popleft(), now)
             else:
                 break
-        return effects + self._resume_saving(now) + self.queue.timer(now)
+        effects += self._resume_saving(now)
+        return effects if self.queue.is_empty else effects + self.queue.timer(now)
 
     def _add_to_backlog(self, event: Any) -> None:
         """Hold an event back until the next save has capacity for what it may change."""

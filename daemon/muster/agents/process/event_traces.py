@@ -45,7 +45,8 @@ def run_traced(
     context_token = CONTEXT.set(cause.context if cause else "")
     try:
         effects = run(event, cause, now)
-        cause = in_span(cause, CONTEXT.get())
+        if context := CONTEXT.get():
+            cause = in_span(cause, context)
     finally:
         TRACE.reset(token)
         CONTEXT.reset(context_token)

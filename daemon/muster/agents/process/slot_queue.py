@@ -78,11 +78,10 @@ class SlotQueue:
         """The same places, the oldest first, for each slot group that has any."""
         self._vacated: dict[str, collections.deque[tuple[float, float]]] = {}
         """The places of deferred calls without an age: their arrival, and when they were left."""
+        self.is_empty = True
+        """Each event of the agent asks, and a method would cost a call a third of a percent."""
         self._has_timer = False
         self._is_closed = False
-
-    def __bool__(self) -> bool:
-        return bool(self._places)
 
     def holds(self, call: AgentCall) -> bool:
         """Whether this call has a place."""
@@ -90,12 +89,10 @@ class SlotQueue:
 
     def must_wait(self, called: Called) -> bool:
         """Whether this new call needs a slot, and cannot have one yet."""
-        action = called.call.action
-        if self._in_flight.lacks_slot(action):
-            return True
-        if not self._places or called.has_waited:
+        if (group := self._in_flight.group_of(called.call.action)) is None:
             return False
-        return self._in_flight.group_of(action) in self._groups
+        is_behind_others = group in self._groups and not called.has_waited
+        return is_behind_others or self._in_flight.free_slots(group) <= 0
 
     def hold(self, called: Called, *, received_at: float) -> None:
         """Let a call wait that `must_wait`. `received_at`: when it has reached this process."""
@@ -156,8 +153,8 @@ class SlotQueue:
         return []
 
     def timer(self, now: float) -> tuple[QueueCheck, ...]:
-        """The timer for the next `check`, unless it is set already, or nothing waits."""
-        if self._has_timer or not self._places:
+        """The timer for the next `check`, unless it is set already."""
+        if self._has_timer:
             return ()
         self._has_timer = True
         return (QueueCheck(now + CHECK_INTERVAL_S),)
@@ -194,10 +191,12 @@ class SlotQueue:
 
     def _add(self, place: _Place) -> None:
         self._places[place.key] = place
+        self.is_empty = False
         bisect.insort(self._groups.setdefault(place.group, []), place, key=_arrival)
 
     def _remove(self, place: _Place) -> None:
         del self._places[place.key]
+        self.is_empty = not self._places
         self._groups[place.group].remove(place)
         if not self._groups[place.group]:
             del self._groups[place.group]

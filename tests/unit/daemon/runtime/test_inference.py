@@ -272,12 +272,40 @@ async def test_an_idle_thread_waits_for_a_full_batch(autojump_clock):
         @muster.action(read_only=True, batch=muster.Batch(3, wait_s=10))
         def same(self, numbers: list[int]):
             gate.enter(numbers)
-            return tuple(numbers)
+            return numbers
 
     async with AgentHarness(Patient()) as harness, trio.open_nursery() as nursery:
         for number in range(3):
             nursery.start_soon(lambda number=number: harness.call("same", numbers=[number]))
     assert [sorted(batch) for batch in gate.batches] == [[0, 1, 2]]
+
+
+class Mistakes(muster.Agent):
+    @muster.action(read_only=True, batch=muster.Batch(2))
+    def pairs(self, queries: list[str], documents: list[str]) -> list[str]:
+        return [query + document for query, document in zip(queries, documents, strict=False)]
+
+    @muster.action(read_only=True, batch=muster.Batch(2))
+    def classify(self, texts: list[str], how: str):
+        labels_and_scores = texts, [1.0] * len(texts)
+        padded = np.zeros((len(texts), max(map(len, texts))))
+        return {"tuple": labels_and_scores, "padded": padded, "squeezed": np.array(1.0)}[how]
+
+
+async def test_a_call_with_a_value_for_each_item_in_another_argument_is_not_split(autojump_clock):
+    async with Cluster(Mistakes) as cluster:
+        pairs = await cluster.agent("mistakes").call(Mistakes.pairs, [*"abcde"], [*"12345"])
+    assert pairs == ["a1", "b2", "c3", "d4", "e5"]
+
+
+@pytest.mark.parametrize(
+    ("how", "message"),
+    [("tuple", "got a tuple"), ("padded", "different shapes"), ("squeezed", "without dimensions")],
+)
+async def test_results_that_cannot_be_divided_or_joined_fail(autojump_clock, how, message):
+    async with Cluster(Mistakes) as cluster:
+        with pytest.raises(muster.Refused, match=message):
+            await cluster.agent("mistakes").call(Mistakes.classify, ["a", "b", "cc", "dd"], how)
 
 
 async def test_a_change_of_the_state_fails_the_call(autojump_clock):
