@@ -188,9 +188,17 @@ class DurableAgentHost(AgentHost):
         """Retry an action after an error only if its author has allowed that (`may_repeat`). The
         mailbox counts the tries of a step. Errors go to the caller, and do not end the agent."""
         NAME.set(declared.name)
-        retries_here = declared.may_repeat and not self.agent.is_step(declared.name)
-        retries = declared.retries if retries_here else 0
-        return replace(declared, retries=retries, errors=(Exception,))
+        if (prepared := self._prepared_actions.get(declared.name)) is None:
+            retries_here = declared.may_repeat and not self.agent.is_step(declared.name)
+            retries = declared.retries if retries_here else 0
+            prepared = replace(declared, retries=retries, errors=(Exception,))
+            self._prepared_actions[declared.name] = prepared
+        return prepared
+
+    @functools.cached_property
+    def _prepared_actions(self) -> dict[str, Action]:
+        """The results of `_prepared`. To compute one takes a twentieth of a call."""
+        return {}
 
     async def _outcome(self, declared: Action, effect: RunAction, cause: Cause | None) -> Outcome:
         if (span := span_of(self.agent, declared.name, cause, effect.request)) is None:
