@@ -21,7 +21,8 @@ def format_number(value: float) -> str:
 def format_duration(seconds: float) -> str:
     """A time: "38 ms", "90 seconds", "5 days"."""
     size, name = duration_unit(seconds)
-    return f"{format_number(seconds / size)} {name}"
+    number = format_number(seconds / size)
+    return "1 second" if (number, name) == ("1", "seconds") else f"{number} {name}"
 
 
 def format_duration_range(low_s: float, high_s: float) -> str:

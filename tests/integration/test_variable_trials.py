@@ -112,3 +112,27 @@ def test_the_page_plots_the_results_of_many_callers_and_shows_values_only_to_use
         browser.click("knobs")
         browser.wait_for("<b>Think</b>", "[aria-label=values]")
         assert browser.value("document.documentElement.scrollWidth") <= 360
+
+
+def test_a_version_may_drop_the_pin_and_a_reset_ends_all_trials(node, tmp_path):
+    file = tmp_path / "pinned.py"
+    code = "import muster\n\nclass Pinned(muster.Variable):\n    values = {}\n"
+    file.write_text(code.format(["a", "b"]))
+    muster(node, "run", str(file))
+    with node.client(IN_TIME_S) as client:
+
+        def has_problem():
+            return "pinned value" in str(client.call("programs.list", name="pinned"))
+
+        client.agent("pinned").call("Set", value="b")
+        file.write_text(code.format(["a", "c"]))
+        muster(node, "run", "--replace", str(file))
+        wait_for(has_problem, IN_TIME_S, "the released pin is no problem")
+        assert client.agent("pinned").call("Set", value="c") == "c"
+        wait_for(lambda: not has_problem(), IN_TIME_S, "the problem has stayed")
+        trial = client.variable("pinned").ask()
+        muster(node, "state", "reset", "pinned", "--yes")
+        with pytest.raises(library.Refused, match="reset"):
+            trial.tell(True)
+        assert client.variable("pinned").ask().tell(True)
+    muster(node, "rm", "pinned")

@@ -86,7 +86,7 @@ class AgentEntries(MutableMapping[str, Any]):
         return self._view(self.encoded.fork(), self.why_not)
 
     def _view(self, entries: Entries, reason: str) -> AgentEntries:
-        view = AgentEntries(self.kind, entries, reason)
+        view = type(self)(self.kind, entries, reason)
         view.migrate = self.migrate
         return view
 
@@ -188,7 +188,10 @@ class AgentEntries(MutableMapping[str, Any]):
             if not isinstance(bound, str | None):
                 raise UsageError(f"the bounds of a range are keys or None, but not {bound!r}")
         self._check_change()
-        return self.encoded.delete_range(start or "", stop)
+        return self._delete_range(start or "", stop)
+
+    def _delete_range(self, start: str, stop: str | None) -> int:
+        return self.encoded.delete_range(start, stop)
 
     def clear(self) -> None:
         """Delete all entries, as one change. Errors: Refused."""

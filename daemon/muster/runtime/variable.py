@@ -31,11 +31,12 @@ import math
 import warnings
 from collections.abc import Callable, Mapping
 from functools import cached_property
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 import msgspec
 from msgspec.structs import replace
 
+from muster.runtime._variable_entries import VariableEntries
 from muster.runtime.actions import ActionContext, NoParams, action
 from muster.runtime.agent import Agent
 from muster_protocol.agents import search, trial_ledger
@@ -94,6 +95,8 @@ class Sides(msgspec.Struct, frozen=True):
 
 Step = tuple[VariableState, tuple[Effect, ...]]
 
+LOST_PIN: Final = "a new version has dropped its pinned value, so it explores: call Set or Adapt"
+
 
 class Variable(Agent):
     """An agent that holds one value for all hosts, and tunes it from measured results.
@@ -138,8 +141,9 @@ class Variable(Agent):
         contain `start`, or is too large for the strategy."""
         if hasattr(self, "minimise"):
             raise UsageError("write `minimize`, not `minimise`")
-        self._first = search.starting(self.values, self.start)
-        self._strategy = self._strategy_for(self.values)
+        self._declared_values: search.Values = search.plain(self.values)
+        self._first = search.starting(self._declared_values, search.plain(self.start))
+        self._strategy = self._strategy_for(self._declared_values)
         self.actions = (
             *self.actions,
             action(name="Get")(self._get),
@@ -153,6 +157,9 @@ class Variable(Agent):
         self._add_unless_own("Tell", self._tell, TrialResult)
         self._add_unless_own("Best", self._get_best, read_only=True)
         super().__init__(name=name, state=state)
+        entries = VariableEntries(self.entry_schema)
+        entries.migrate = self.own_entries.migrate
+        self.own_entries = entries
 
     def _add_unless_own(
         self,
@@ -180,29 +187,55 @@ class Variable(Agent):
     def mount(self, *, now: float) -> tuple[Effect, ...]:
         """Begin with a valid value, and forget the results of values that this version does not
         have. Publish the value: the signal of its last change may have got lost with its host."""
-        known = Knowledge.of(self.state.known)
-        is_of_earlier_release = known.trials.coarse_for is None and self.state.value is not None
-        if is_of_earlier_release and self.own_entries.why_not and self.surroundings is not None:
-            known, ledger = self._ledger(known)  # that release has dropped the pages
-            ledger.expire(trial_ledger.page_name(int(self.surroundings.clock.wall() * 1000)))
-        known = self._choose_step(known, is_of_earlier_release=is_of_earlier_release)
+        saved = Knowledge.of(self.state.known)
+        is_of_earlier_release = saved.trials.coarse_for is None and self.state.value is not None
+        known = self._choose_step(saved, is_of_earlier_release=is_of_earlier_release)
         known = self._strategy.adopted(known)
-        state = self._knowing(self.state, known)
-        if not search.fits(self._strategy.values, state.value):
-            state = replace(state, value=self._first, is_kept=False)
-            state = replace(state, value=self._best(state)) if known.trials.arms else state
-        self.state = state
-        effects = (*super().mount(now=now), _changed(self.name, state.value))
-        if self._strategy.values != self.values:
+        notices = []
+        if count := saved.value_count - known.value_count:
+            fields = {"values": count, "reason": "this version cannot use their results"}
+            notices.append(Notify("variable.results.discarded", Severity.WARNING, fields))
+        if self._strategy.values != self._declared_values:
             hint = "it keeps the step 1 of release 0.4.0: give `Number` a `step` to change that"
-            effects += (Notify("variable.step.kept", Severity.INFO, {"reason": hint}),)
-        return effects
+            notices.append(Notify("variable.step.kept", Severity.INFO, {"reason": hint}))
+        state = self._knowing(self.state, known)
+        has_turned = not is_of_earlier_release and saved.trials.history.minimize != self.minimize
+        if not search.fits(self._strategy.values, state.value):
+            if state.is_kept:
+                notice = Notify("variable.pin.released", Severity.WARNING, {"reason": LOST_PIN})
+                notices.append(notice)
+                state = _noting_lost_pin(state, has_lost_pin=True)
+            state = replace(state, value=self._successor(saved, known), is_kept=False)
+        elif has_turned and not state.is_kept:
+            state = replace(state, value=self._best(state))
+        self.state = state
+        return (*super().mount(now=now), _changed(self.name, state.value), *notices)
+
+    def _successor(self, saved: Knowledge, known: Knowledge) -> Any:
+        """The value that replaces a saved one which this version does not have: the best one that
+        remains, but a search that gets only `Feedback` begins again at the first one. If no results
+        remain, it is the first one, with the remaining parts of the pinned or best one."""
+        if known.value_count:
+            uses_only_feedback = not (known.trials.arms or known.trials.history.asked)
+            return self._first if uses_only_feedback else next(self._strategy.ranked(known)).value
+        old, values = self.state.value, self._strategy.values
+        if not (isinstance(old, Mapping) and isinstance(values, Mapping)):
+            return self._first
+        if not self.state.is_kept:
+            old = saved.best_parts(old, self._strategy.codes, minimize=self.minimize)
+        shared = (name for name in values if name in old and search.fits(values[name], old[name]))
+        return search.checked(values, self._first | {name: old[name] for name in shared})
+
+    @property
+    def own_trouble(self) -> str:
+        """Reports a pin that a new version has released."""
+        return LOST_PIN if Knowledge.of(self.state.known).trials.has_lost_pin else ""
 
     def _choose_step(self, known: Knowledge, *, is_of_earlier_release: bool) -> Knowledge:
         """Keep the step of releases up to 0.4.0 until the values change. Also use it while the
         variable may move to such a release, which would drop all other values."""
-        coarse = search.coarse(self.values)
-        if coarse == self.values:
+        coarse = search.coarse(self._declared_values)
+        if coarse == self._declared_values:
             return known.with_trials(coarse_for="")
         parts = coarse if isinstance(coarse, Mapping) else {"": coarse}
         mark = digest([(name, str(parts[name])) for name in sorted(parts)])
@@ -246,14 +279,14 @@ class Variable(Agent):
             value = self._best(state)
         else:
             value = search.checked(self._strategy.values, params.value)
-        return _with_value(replace(state, is_kept=True), value, context)
+        state = _noting_lost_pin(replace(state, is_kept=True), has_lost_pin=False)
+        return _with_value(state, value, context)
 
     def _ask(self, state: VariableState, _params: Any, context: ActionContext) -> Step:
         known = Knowledge.of(state.known)
         value = self._next(state, known)
-        horizon = self._ledger(known)[1].horizon
-        code = self._strategy.codes.code(value)
-        trial = self._issuer.issue(code, wall=context.wall, horizon=horizon)
+        known, ledger = self._ledger(known)
+        trial = self._issuer.issue(self._strategy.codes.code(value), ledger, wall=context.wall)
         # The runtime remembers the reply of a call that changes the state. So thanks to this count,
         # a retried action gets the same trial again.
         history = replace(known.trials.history, asked=known.trials.history.asked + 1)
@@ -290,7 +323,7 @@ class Variable(Agent):
         return _with_value(self._knowing(state, known), proposed, context)
 
     def _adapt(self, state: VariableState, _params: Any, context: ActionContext) -> Step:
-        state = replace(state, is_kept=False)
+        state = _noting_lost_pin(replace(state, is_kept=False), has_lost_pin=False)
         return _with_value(state, self._resumed(state), context)
 
     def _merge(self, state: VariableState, sides: Sides, context: ActionContext) -> Step:
@@ -301,6 +334,7 @@ class Variable(Agent):
         if other.kept != before.kept and (not state.is_kept or state.kept == before.kept):
             value = search.checked(self._strategy.values, other.value)
             state = replace(state, value=value, is_kept=other.is_kept)
+            state = _noting_lost_pin(state, has_lost_pin=False)
         theirs = self._strategy.adopted(Knowledge.of(other.known))
         common = self._strategy.adopted(Knowledge.of(before.known))
         known, ledger = self._ledger(Knowledge.of(state.known))
@@ -349,6 +383,11 @@ class Variable(Agent):
         if state.is_kept or not known.weight:
             return state.value
         return self._best(state) if known.trials.arms else self._next(state, known)
+
+
+def _noting_lost_pin(state: VariableState, *, has_lost_pin: bool) -> VariableState:
+    known = Knowledge.of(state.known).with_trials(has_lost_pin=has_lost_pin)
+    return replace(state, known=known.stored)
 
 
 def _with_value(state: VariableState, value: Any, context: ActionContext) -> Step:

@@ -117,7 +117,7 @@ class _LiveValue:
         return self._state().value
 
 
-class VariableOf(AsyncVariableCalls, _LiveValue):
+class VariableOf(_LiveValue, AsyncVariableCalls):
     """A handle to a variable of a `Cluster`."""
 
     def __init__(self, agent: AgentOf, state: Callable[[], Any]) -> None:
@@ -125,7 +125,7 @@ class VariableOf(AsyncVariableCalls, _LiveValue):
         self._state = state
 
 
-class BlockingVariableOf(VariableCalls, _LiveValue):
+class BlockingVariableOf(_LiveValue, VariableCalls):
     """A handle to a variable of a `BlockingCluster`."""
 
     def __init__(self, agent: BlockingAgentOf, state: Callable[[], Any]) -> None:

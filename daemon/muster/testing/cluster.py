@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import traceback
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import trio
@@ -128,7 +128,7 @@ class Cluster(Scenario):
     modules outlive a host only here, so a change of one gives an `UnsavedDataWarning`.
 
     Errors: UsageError under trio without a virtual clock, or if you pass an instance instead of a
-    class.
+    class; whatever the constructor of a class raises.
     """
 
     def __init__(self, *agents: type[Agent], **named: type[Agent]) -> None:
@@ -155,6 +155,7 @@ class Cluster(Scenario):
 
     @contextlib.asynccontextmanager
     async def _open(self) -> AsyncIterator[None]:
+        _construct(self._classes.values())
         self._renewer = Jobs(self.clock.now)
         self._bus = Bus()
         self._entropy = SeededEntropy("0")
@@ -299,6 +300,7 @@ class Cluster(Scenario):
         raises. For a keyed class, only the calls to such an agent fail.
         """
         new = _by_name(agents) | named
+        _construct(new.values())
         for name, kind in new.items():
             if not kind.keyed:
                 self._state(kind, name)
@@ -432,6 +434,12 @@ def _as_client_errors() -> Iterator[None]:
         yield
     except (Refused, OutcomeUnknown, UsageError) as error:
         raise error_of(failure_of(0, error)) from None
+
+
+def _construct(kinds: Iterable[type[Agent]]) -> None:
+    """Raise the error of a constructor, for which `muster run` would refuse the class."""
+    for kind in kinds:
+        with_values(kind, {})
 
 
 def _by_name(agents: Sequence[type[Agent]]) -> dict[str, type[Agent]]:

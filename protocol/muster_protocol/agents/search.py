@@ -99,6 +99,8 @@ class Number(msgspec.Struct, frozen=True, dict=True):
     log: bool = False
 
     def __post_init__(self) -> None:
+        for name in ("low", "high", "step"):
+            msgspec.structs.force_setattr(self, name, plain(getattr(self, name)))
         if cast("float | None", self.step) is None:
             width = self.high - self.low
             is_narrow = isinstance(width, float) and 0 < width < 2 - 1e-9 and not self.log
@@ -189,6 +191,17 @@ class SearchState(msgspec.Struct, frozen=True):
 
     tried: tuple[Tried, ...] = ()
     drift: float = 0.0
+
+
+def plain(values: Any) -> Any:
+    """Values, or one value, with Python's own types in place of numpy's scalars and arrays."""
+    if hasattr(values, "tolist"):
+        return values.tolist()
+    if isinstance(values, Mapping):
+        return {name: plain(part) for name, part in values.items()}
+    if isinstance(values, list | tuple) and any(hasattr(each, "tolist") for each in values):
+        return [plain(each) for each in values]
+    return values
 
 
 def coarse(values: Values) -> Values:

@@ -6,7 +6,7 @@ Each takes over what the other one has learned, so a new version may change its 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -45,6 +45,21 @@ class Knowledge(msgspec.Struct, frozen=True):
         """The number of results, of which old ones may count less."""
         rows: tuple[Tried | Arm, ...] = (*self.table.tried, *self.trials.arms.values())
         return sum(row.weight for row in rows)
+
+    @property
+    def value_count(self) -> int:
+        """The number of values that have results."""
+        return len(self.table.tried) + len(self.trials.arms)
+
+    def best_parts(
+        self, present: Mapping[str, Any], codes: ValueCodes, *, minimize: bool
+    ) -> Mapping[str, Any]:
+        """The best composite of another version, whose current value was `present`. A bandit knows
+        only the parts that `codes` still has."""
+        if arms := self.trials.arms:
+            return codes.remaining(bandit.ranked(arms, sign=-1.0 if minimize else 1.0)[0], present)
+        ranked = search.ranked(self.table, minimize=minimize)
+        return ranked[0].value if ranked else present
 
     def with_trials(self, **changes: Any) -> Knowledge:
         return replace(self, trials=replace(self.trials, **changes))

@@ -5,8 +5,9 @@ recorded, as one bit. Trials are numbered within a *page*, whose name is the tim
 and a random number. Each run of a variable begins its own pages, so no counter has to be saved, and
 the two sides of a partition never issue the same id.
 
-When the ledger is full, its oldest page is dropped, and becomes the *horizon*. Results for that
-page and for older ones are refused, because they might count twice.
+A page enters the ledger with its first trial. A result for any other page is refused: the ledger
+was reset or lost since, so the result might count twice. When the ledger is full, its oldest page
+is dropped, and becomes the *horizon*, so that no merge brings it back.
 
 Rejected: a record for each open trial, because most trials of a chat never get feedback.
 """
@@ -31,8 +32,11 @@ PAGES_MAX: Final = 16_384
 STATE_PAGES_MAX: Final = 64
 """In the state, for a variable without entries: at most 36 KiB."""
 
-PREFIX: Final = "muster.trials/"
-HORIZON: Final = "muster.trials.horizon"
+RESERVED: Final = "muster.trials"
+"""All keys of the ledger begin with this."""
+
+PREFIX: Final = f"{RESERVED}/"
+HORIZON: Final = f"{RESERVED}.horizon"
 
 NUMBERS: Final = 1 << 24
 """For the pages that begin in the same millisecond."""
@@ -55,19 +59,18 @@ class TrialId(msgspec.Struct, frozen=True):
 
 def parsed(text: str, variable: str) -> TrialId:
     """Errors: UsageError."""
+    reason = f"{text[:80]!r} is not the id of a trial of {variable}"
     try:
         _, page, index, code = text.split(SEPARATOR, 3)
         trial = TrialId(page, int(index), code)
-        if trial.text(variable) == text and 0 <= trial.index < PAGE_TRIALS:
-            return trial
     except ValueError:
-        pass
-    raise UsageError(f"{text[:80]!r} is not the id of a trial of {variable}")
-
-
-def page_name(ms: int, number: int = NUMBERS - 1) -> str:
-    """By default, the last one of this millisecond since 1970. Names sort by time."""
-    return f"{ms:0{_TIME_DIGITS}x}{number:06x}"
+        raise UsageError(reason) from None
+    if trial.text(variable) != text or not 0 <= trial.index < PAGE_TRIALS:
+        raise UsageError(
+            f"{reason}: it is damaged, or comes from another variable or instance "
+            "(run a variable without --replicas and --everywhere)"
+        )
+    return trial
 
 
 class Issuer:
@@ -78,11 +81,10 @@ class Issuer:
         self._page = ""
         self._count = PAGE_TRIALS
 
-    def issue(self, code: str, *, wall: float, horizon: str) -> TrialId:
-        """A new id. It is beyond the horizon, even if this host's clock is behind."""
-        if self._count == PAGE_TRIALS or self._page <= horizon:
-            last_ms = int(max(self._page, horizon)[:_TIME_DIGITS] or "0", 16)
-            self._page = page_name(max(int(wall * 1000), last_ms + 1), self._rng.randrange(NUMBERS))
+    def issue(self, code: str, ledger: Ledger, *, wall: float) -> TrialId:
+        """A new id, for which the ledger accepts a result."""
+        if self._count == PAGE_TRIALS or not ledger.has(self._page):
+            self._page = ledger.begin_page(wall, self._rng.randrange(NUMBERS))
             self._count = 0
         self._count += 1
         return TrialId(self._page, self._count - 1, code)
@@ -104,10 +106,25 @@ class Ledger:
         """The newest page that was dropped; "" if none was."""
         return max(_horizon(self._pages), _horizon(self._earlier))
 
+    def has(self, page: str) -> bool:
+        """Whether the ledger knows which trials of this page have a result."""
+        key = PREFIX + page
+        return page > self.horizon and (key in self._pages or key in self._earlier)
+
+    def begin_page(self, wall: float, number: int) -> str:
+        """Add a page, and return its name. It is the newest, even if this clock is behind."""
+        keys = (key for key in (*self._pages, *self._earlier) if key.startswith(PREFIX))
+        newest = max(keys, default="").removeprefix(PREFIX)
+        ms = max(int(wall * 1000), int(newest[:_TIME_DIGITS] or "0", 16) + 1)
+        page = f"{ms:0{_TIME_DIGITS}x}{number:06x}"
+        self._write(PREFIX + page, 0)
+        self._trim()
+        return page
+
     def record(self, trial: TrialId) -> bool:
         """Note that the trial has a result. Returns False if it had one. Errors: Refused."""
-        if trial.page <= self.horizon:
-            raise Refused("expired", "this trial is too old: its result cannot be counted any more")
+        if not self.has(trial.page):
+            raise Refused("expired", "this trial is too old, or the variable was reset after it")
         key = PREFIX + trial.page
         bits = _bits(self._pages, key) | _bits(self._earlier, key)
         if bits >> trial.index & 1:
@@ -120,13 +137,13 @@ class Ledger:
 
     def merge(self, others: Mapping[str, bytes]) -> None:
         """Add the pages of the other side of a partition."""
-        self.expire(_horizon(others))
+        self._expire(_horizon(others))
         for key in others:
             if key != HORIZON:
                 self._write(key, _bits(self._pages, key) | _bits(others, key))
         self._trim()
 
-    def expire(self, page: str) -> None:
+    def _expire(self, page: str) -> None:
         """Refuse results for this page, and for all before it."""
         if page > self.horizon:
             self._pages[HORIZON] = msgspec.msgpack.encode(page)
@@ -141,7 +158,7 @@ class Ledger:
         keys = sorted(key for key in self._pages if key.startswith(PREFIX))
         for key in keys[: -self._pages_max]:
             del self._pages[key]
-            self.expire(key.removeprefix(PREFIX))
+            self._expire(key.removeprefix(PREFIX))
 
 
 def _bits(pages: Mapping[str, bytes], key: str) -> int:

@@ -60,7 +60,8 @@ class Trials(msgspec.Struct, frozen=True, array_like=True):
     when. `usual_s`: how long that takes; 0 if it is not known. `coarse_for`: a digest of the
     `values` for which the variable keeps the step of an earlier release; "" if there are none, and
     None if such a release has saved this. `arms`: the table of a bandit. `pages`: those of the
-    `trial_ledger`, if the variable has no entries."""
+    `trial_ledger`, if the variable has no entries. `has_lost_pin`: a new version has dropped the
+    pinned value, and nobody has called `Set` or `Adapt` since."""
 
     results: tuple[Result, ...] = ()
     under_way: tuple[tuple[Any, float], ...] = ()
@@ -69,6 +70,7 @@ class Trials(msgspec.Struct, frozen=True, array_like=True):
     history: History = History()
     arms: dict[str, Arm] = {}
     pages: dict[str, bytes] = {}
+    has_lost_pin: bool = False
 
     def ended(self, value: Any, result: float, *, wall: float, call_id: str) -> Trials:
         """Note a result."""

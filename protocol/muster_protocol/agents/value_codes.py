@@ -6,8 +6,9 @@ code depends on a position, so it stays valid if a new version adds or reorders 
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from muster_protocol.agents.search import Number, Part, Values, fits
@@ -51,6 +52,15 @@ class ValueCodes:
         by_name = dict(zip(self._names, codes, strict=True))
         named = {name: self._part(name, by_name[name]) for name in self.parts}
         return named if self._is_composite else named[""]
+
+    def remaining(self, code: str, names: Iterable[str]) -> dict[str, Any]:
+        """Decode a composite of another version, which had these `names`. Parts that this version
+        lacks are left out."""
+        parts = {}
+        for name, part in zip(sorted(names), code.split(SEPARATOR)[1:], strict=False):
+            with contextlib.suppress(LookupError):
+                parts[name] = self._part(name, part)
+        return parts
 
     def _part(self, name: str, code: str) -> Any:
         part = self.parts[name]

@@ -7,7 +7,7 @@ from muster.client.typed.variable import AsyncCallee, AsyncVariableCalls
 from muster.client.variable_handle import VariableHandle
 
 
-class AsyncLiveVariable(AsyncVariableCalls, VariableHandle):
+class AsyncLiveVariable(VariableHandle, AsyncVariableCalls):
     """A handle to a `muster.Variable`, as `cluster.variable(name)` returns it."""
 
     def __init__(self, target: Target, name: str, agent: AsyncCallee) -> None:

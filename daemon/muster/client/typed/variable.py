@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Protocol, SupportsFloat
 
-from muster_protocol.errors import OutcomeUnknown
+from muster_protocol.errors import OutcomeUnknown, UsageError
 
 
 class AsyncCallee(Protocol):
@@ -38,6 +38,11 @@ class AsyncVariableCalls:
     def __init__(self, agent: AsyncCallee) -> None:
         self._agent = agent
 
+    @property
+    def value(self) -> Any:
+        """Only a client's handle follows the current value. Errors: UsageError in an action."""
+        raise UsageError("only a client can read a variable's `value`: an action awaits best()")
+
     async def ask(self) -> AsyncTrial:
         """Begin a trial: use its `value`, and report the result with its `tell`.
 
@@ -56,9 +61,13 @@ class AsyncVariableCalls:
         trial had a result already, or if a new version of the variable has dropped its value.
 
         Errors: UsageError if this is no id of this variable, or the result is not finite; Refused
-        with the reason "expired" if the trial is too old; those of a call to an agent.
+        with the reason "expired" if the trial is too old, or began before a reset; those of a call
+        to an agent.
         """
-        number = float(result) if isinstance(result, SupportsFloat) else result  # as of numpy
+        try:
+            number = float(result) if isinstance(result, SupportsFloat) else result  # as of numpy
+        except (OverflowError, TypeError, ValueError) as error:
+            raise UsageError(f"the result must be one finite number: {error}") from None
         return bool(await self._call("Tell", id=trial_id, result=number))
 
     async def best(self) -> Any:

@@ -7,6 +7,7 @@ import random
 import re
 
 import msgspec
+import numpy as np
 import pytest
 
 import muster
@@ -49,6 +50,10 @@ class Asker(muster.Agent):
         return [trial.value, await self.cluster.variable("knobs").best()]
 
     @muster.action
+    async def peek(self) -> str:
+        return self.cluster.variable("knobs").value
+
+    @muster.action
     def plain(self) -> None:
         self.cluster.variable("knobs")
 
@@ -64,6 +69,8 @@ def test_an_agent_asks_and_tells_and_its_retry_counts_once(strategy):
             assert best == value
             with pytest.raises(muster.UsageError, match="only an async action"):
                 await cluster.agent("asker").call("plain")
+            with pytest.raises(muster.UsageError, match=r"awaits best\(\)"):
+                await cluster.agent("asker").call("peek")
 
     simulate(scenario)
 
@@ -164,7 +171,11 @@ def test_bad_ids_and_results_are_refused_and_leave_the_trial_open(strategy):
             for wrong in ("", "t_1_2_3", trial.id[:-1], trial.id + " ", foreign.id):
                 with pytest.raises(muster.UsageError, match="not the id of a trial of knobs"):
                     await handle(cluster).tell(wrong, 1)
-            for wrong in (float("nan"), float("inf"), None, "good"):
+            with pytest.raises(
+                muster.UsageError, match=r"another variable or instance.*--replicas"
+            ):
+                await handle(cluster).tell(foreign.id, 1)
+            for wrong in (float("nan"), float("inf"), 10**400, np.ones(2), None, "good"):
                 with pytest.raises(muster.UsageError, match="result"):
                     await trial.tell(wrong)
             assert await trial.tell(1)
@@ -175,7 +186,8 @@ def test_bad_ids_and_results_are_refused_and_leave_the_trial_open(strategy):
 def test_a_page_with_all_its_results_shrinks_and_still_knows_them():
     pages = {}
     ledger = trial_ledger.Ledger(pages, 1, {})
-    trials = [trial_ledger.TrialId("a", at, "") for at in range(trial_ledger.PAGE_TRIALS)]
+    page = ledger.begin_page(0.0, 0)
+    trials = [trial_ledger.TrialId(page, at, "") for at in range(trial_ledger.PAGE_TRIALS)]
     random.Random(0).shuffle(trials)
     assert all(map(ledger.record, trials))
     assert not any(map(ledger.record, trials))
@@ -202,7 +214,7 @@ def test_a_full_ledger_refuses_old_trials_and_counts_none_twice(monkeypatch, has
                     refused.add((refusal.reason, trial in trials[-16:]))
             assert refused == {("expired", False)}
             assert sum((await counts(harness)).values()) == len(counted)
-            assert len(variable.own_entries) == (4 if has_entries else 0)
+            assert len(variable.own_entries.encoded) == (4 if has_entries else 0)
 
     simulate(scenario)
 
@@ -347,3 +359,128 @@ def test_a_new_variable_gets_the_finer_step_once_no_host_would_drop_its_values()
             assert await takes(cluster.agent("knobs"), 0.7)
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize("has_entries", [True, False])
+def test_no_trial_from_before_a_reset_counts(has_entries):
+    def blank():
+        return knobs()() if has_entries else without_entries(knobs()())
+
+    async def scenario():
+        async with AgentHarness(blank()) as old:
+            told, still_open = [await AsyncVariableCalls(old).ask() for _ in range(2)]
+            assert await told.tell(True)
+        async with AgentHarness(blank(), seed="1") as new:
+            variable = AsyncVariableCalls(new)
+            for _ in range(2):
+                for trial in (told, still_open):
+                    with pytest.raises(muster.Refused, match="reset") as refusal:
+                        await variable.tell(trial.id, True)
+                    assert refusal.value.reason == "expired"
+                assert await (await variable.ask()).tell(True)
+            assert sum((await counts(new)).values()) == 2
+
+    simulate(scenario)
+
+
+class Notes(muster.Variable):
+    values = ("a", "b")
+    entry_schema = int
+
+    @muster.action
+    def fill(self) -> list[int]:
+        self.entries.update(a=1, n=2, z=3)
+        return [len(self.entries), *self.entries.values()]
+
+    @muster.action(exclusive=True)
+    async def wipe(self) -> list[int]:
+        deleted = [self.entries.delete_range(*ends) for ends in (("b", "c"), ("x",), ("b", "o"))]
+        self.entries.clear()
+        return [*deleted, len(self.entries)]
+
+
+def test_a_subclass_neither_sees_nor_deletes_the_ledger():
+    with Cluster(Notes) as cluster:
+        told, still_open = [cluster.variable("notes").ask() for _ in range(2)]
+        assert told.tell(True)
+        assert cluster.agent("notes").call("fill") == [3, 1, 2, 3]
+        assert cluster.agent("notes").call("wipe") == [0, 1, 1, 0]
+        cluster.kill_host()
+        assert [told.tell(True), still_open.tell(True)] == [False, True]
+
+
+@both
+@pytest.mark.parametrize("remedy", ["Set", "Adapt"])
+def test_a_released_pin_is_a_problem_until_somebody_decides(strategy, remedy):
+    async def scenario():
+        async with AgentHarness(knobs(strategy=strategy)()) as old:
+            await old.call("Set", value="b")
+        kind = knobs(["a", "c"], strategy)
+        async with AgentHarness(kind(state=old.agent.state)) as new:
+            assert "variable.pin.released" in new.notices
+            await (await AsyncVariableCalls(new).ask()).tell(True)
+        async with AgentHarness(kind(state=new.agent.state)) as moved:
+            assert "dropped its pinned value" in moved.agent.own_trouble
+            await moved.call(remedy)
+            assert not moved.agent.own_trouble
+
+    simulate(scenario)
+
+
+@both
+@pytest.mark.parametrize(
+    ("values", "best"),
+    [
+        ({"p": ["a", "b"], "n": muster.Number(1, 3), "a": [0, 1]}, {"p": "b", "n": 2, "a": 0}),
+        ({"p": ["a", "b"]}, {"p": "b"}),
+        ({"p": ["a", "b"], "n": [7, 8]}, {"p": "b", "n": 7}),
+        (["x", "y"], "x"),
+    ],
+)
+def test_a_version_with_other_settings_keeps_the_rest_of_the_best_value(
+    strategy, values, best, capsys
+):
+    with Cluster(knobs=knobs({"p": ["a", "b"], "n": muster.Number(1, 3)}, strategy)) as cluster:
+        for p, n in [("a", 1), ("b", 2)] * 3:
+            cluster.agent("knobs").call("Feedback", value={"p": p, "n": n}, result=n)
+        cluster.kill_host()
+        assert "variable.results.discarded" not in capsys.readouterr().err
+        cluster.replace(knobs=knobs(values, strategy))
+        assert cluster.variable("knobs").best() == cluster.variable("knobs").value == best
+        assert "variable.results.discarded" in capsys.readouterr().err
+
+
+@both
+def test_a_version_that_minimizes_has_the_new_best_value(strategy):
+    with Cluster(knobs=knobs([1, 5], strategy)) as cluster:
+        variable = cluster.variable("knobs")
+        for trial in [variable.ask() for _ in range(30)]:
+            trial.tell(trial.value)
+        assert variable.value == 5
+        cluster.replace(knobs=knobs([1, 5], strategy, minimize=True))
+        assert variable.value == cluster.agent("knobs").call("Get") == 1
+
+
+@both
+def test_values_may_come_from_numpy(strategy):
+    values = {
+        "list": list(np.linspace(0, 1, 5)),
+        "array": np.arange(2),
+        "range": muster.Number(np.int64(1), np.int64(3)),
+    }
+    start = {"list": np.float64(0.25), "array": np.int64(1), "range": np.int64(2)}
+    with Cluster(knobs=knobs(values, strategy, start=start)) as cluster:
+        variable = cluster.variable("knobs")
+        assert variable.best() == {"list": 0.25, "array": 1, "range": 2}
+        assert all(variable.ask().tell(at) for at in range(10))
+
+
+@pytest.mark.parametrize("keyed", [False, True])
+def test_the_error_of_a_constructor_ends_the_test(keyed):
+    broken = knobs(strategy=muster.Bandit, keyed=keyed)
+    with pytest.raises(muster.UsageError, match="parentheses"), Cluster(knobs=broken):
+        pass
+    with Cluster(knobs=knobs(keyed=keyed)) as cluster:
+        cluster.settle()
+        with pytest.raises(muster.UsageError, match="parentheses"):
+            cluster.replace(knobs=broken)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from muster_protocol.health.signs import format_sign
-from muster_protocol.units import format_duration_range
+from muster_protocol.units import format_duration, format_duration_range
 
 
 @pytest.mark.parametrize(
@@ -36,3 +36,8 @@ def test_a_value_has_two_digits_and_its_unit(sign: str, value: float, words: str
 )
 def test_a_time_to_come_is_rounded_to_the_outside(low_s: float, high_s: float, words: str) -> None:
     assert format_duration_range(low_s, high_s) == words
+
+
+def test_one_second_is_singular() -> None:
+    texts = [format_duration(seconds) for seconds in (0.001, 1.02, 1.5, 60.0)]
+    assert texts == ["1 ms", "1 second", "1.5 seconds", "60 seconds"]

@@ -8,7 +8,7 @@ from muster.client.typed.blocking.variable import Callee, VariableCalls
 from muster.client.variable_handle import VariableHandle
 
 
-class LiveVariable(VariableCalls, VariableHandle):
+class LiveVariable(VariableHandle, VariableCalls):
     """A handle to a `muster.Variable`, as `cluster.variable(name)` returns it."""
 
     def __init__(self, target: Target, name: str, agent: Callee) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import Any, Protocol, SupportsFloat
 
-from muster_protocol.errors import OutcomeUnknown
+from muster_protocol.errors import OutcomeUnknown, UsageError
 
 
 class Callee(Protocol):
@@ -39,6 +39,11 @@ class VariableCalls:
     def __init__(self, agent: Callee) -> None:
         self._agent = agent
 
+    @property
+    def value(self) -> Any:
+        """Only a client's handle follows the current value. Errors: UsageError in an action."""
+        raise UsageError("only a client can read a variable's `value`: an action awaits best()")
+
     def ask(self) -> Trial:
         """Begin a trial: use its `value`, and report the result with its `tell`.
 
@@ -57,9 +62,13 @@ class VariableCalls:
         trial had a result already, or if a new version of the variable has dropped its value.
 
         Errors: UsageError if this is no id of this variable, or the result is not finite; Refused
-        with the reason "expired" if the trial is too old; those of a call to an agent.
+        with the reason "expired" if the trial is too old, or began before a reset; those of a call
+        to an agent.
         """
-        number = float(result) if isinstance(result, SupportsFloat) else result  # as of numpy
+        try:
+            number = float(result) if isinstance(result, SupportsFloat) else result  # as of numpy
+        except (OverflowError, TypeError, ValueError) as error:
+            raise UsageError(f"the result must be one finite number: {error}") from None
         return bool(self._call("Tell", id=trial_id, result=number))
 
     def best(self) -> Any:
