@@ -70,7 +70,7 @@ class Requests:
                 self.ledger.append((trial.id, trial.value, outcome))
 
     def share(self, option: str) -> float:
-        """Of the last 200 requests."""
+        """The best option's share of the last 200 requests."""
         return sum(value == option for _, value, _ in self.ledger[-200:]) / 200
 
     def faults(self, node: LocalNode) -> list[str]:

@@ -74,7 +74,7 @@ class Search:
         self._minimize = minimize
 
     def adopted(self, known: Knowledge) -> Knowledge:
-        """What still counts of the knowledge of any version."""
+        """Return the part of another version's knowledge that still counts."""
         if not known.trials.arms:
             return Knowledge(search.only(known.table, self.values), known.trials.only(self.values))
         table = SearchState(tuple(_rows(known.trials.arms, self.codes))[: search.AGE_MAX])
