@@ -372,6 +372,10 @@ CHANGES: Final = _by_source(
 IGNORED: Final[Mapping[str, str]] = {
     "agent.action.failed": "the caller gets the error",
     "agent.alone": "in the agent's own output",
+    "variable.pin.released": "the agent's problem says it",
+    "variable.results.discarded": "in the agent's own output",
+    "variable.result.dropped": "the caller gets False, and the agent's own output",
+    "variable.step.kept": "in the agent's own output",
     "agent.action.refused": "the caller gets the error",
     "agent.not-saved": "the callers get the error, and the agent's own output",
     "agent.spawn.refused": "the caller gets the error",
