@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from muster.runtime.bus import Bus
+from muster_protocol.health.event_rules import IGNORED
 from muster_protocol.signals.signal import Signal
 from simulation.test_fencing import fenced, hang
 
@@ -29,7 +30,7 @@ def test_each_type_that_the_source_names_is_in_the_table() -> None:
     texts = [path.read_text() for path in files]
     named = {name for text in texts for name in TYPE.findall(NO_SIGNAL.sub("", text))}
     assert len(named) > 20
-    assert named - {*TABLE, *INTERNAL} == set()
+    assert named - {*TABLE, *INTERNAL, *IGNORED} == set()  # `IGNORED` names lines of the log
 
 
 @pytest.mark.slow
