@@ -132,6 +132,7 @@ async def test_a_batch_that_is_too_large_for_the_model_is_halved_and_logged(auto
 
     params = [{"numbers": [number]} for number in range(4)]
     assert await behind_a_running_call(gate, Small, *params) == [[0], [1], [2], [3]]
+    await until(lambda: caplog.text)  # the thread logs after the last caller has its result
     assert "4 calls at once, but not in smaller batches: MemoryError" in caplog.text
 
 
