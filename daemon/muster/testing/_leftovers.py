@@ -18,7 +18,7 @@ DEPTH_MAX: Final = 3
 """Changes are noticed in so many levels of nested collections."""
 
 ITEMS_MAX: Final = 1_000
-"""Of a longer collection, such as a vocabulary, only the length and the first items count."""
+"""For a longer collection, such as a vocabulary, only the length and the first items count."""
 
 _COLLECTIONS: Final = (list, set, collections.deque, tuple)
 _SCALARS: Final = (bool, int, float, str, bytes, type(None))
