@@ -36,6 +36,8 @@ ORDER_BACKOFF: Final = ExponentialBackoff(15.0, 1_800.0)
 """Without a certificate, each handshake may cause an order, and CAs limit failed ones."""
 
 CONNECT_INTERVAL_S: Final = 10.0
+CONNECT_TIMEOUT_S: Final = 3.5
+"""Time for three SYN packets. `scheduler.downtime` counts on the sum of both."""
 
 ERROR_CHARACTERS_MAX: Final = 400
 ALL_ERRORS_CHARACTERS_MAX: Final = 60_000
@@ -186,7 +188,7 @@ class Probes:
     async def _why_unreachable(self, backend: BackendRow) -> str:
         family = trio.socket.AF_INET6 if ":" in backend.host else trio.socket.AF_INET
         reason = "no answer"
-        with self._clock.move_on_after(PROBE_TIMEOUT_S):
+        with self._clock.move_on_after(CONNECT_TIMEOUT_S):
             try:
                 with trio.socket.socket(family) as connection:
                     await connection.connect((backend.host, backend.port))

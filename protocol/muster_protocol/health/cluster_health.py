@@ -94,9 +94,16 @@ class ClusterHealth:
         me.signs = signs
         me.limits = self.evaluator.limits
         me.read_at = now
+        return self.replace_problems(others, observed)
+
+    def replace_problems(
+        self, others: Sequence[Problem], observed: Sequence[Problem] = ()
+    ) -> HealthReport:
+        """As `add_reading`, but the vital signs stay those of the last reading."""
+        me = self.hosts.setdefault(self._me, MemberHealth(self.evaluator.day))
         me.problems = (*self.evaluator.problems.values(), *others)
         problems = sorted((*observed, *me.problems), key=most_severe_first)[:PROBLEMS_MAX]
-        reported = dict(itertools.islice(signs.items(), SIGNS_MAX))
+        reported = dict(itertools.islice(me.signs.items(), SIGNS_MAX))
         return HealthReport(self._me, reported, tuple(problems), dict(self.evaluator.limits))
 
     def add_report(self, report: HealthReport, *, now: float) -> None:

@@ -41,6 +41,14 @@ class Problem(msgspec.Struct, frozen=True, omit_defaults=True):
     since: float
     drains: bool = False
     """The administrator wants its host to be drained for this check."""
+    alert_severity: Severity | None = None
+    """The severity that alerts give it, if that is lower. It is never stored."""
+
+    def for_alerts(self) -> Problem:
+        """This problem as the alert policy gets it."""
+        if self.alert_severity is None:
+            return self
+        return msgspec.structs.replace(self, severity=self.alert_severity, alert_severity=None)
 
 
 QUORUM: Final = "quorum"

@@ -176,7 +176,8 @@ class AlertSender(Agent):
         if self._term is not None and leadership is not None:
             before = self._problems
             monitor = node.health_monitor()
-            self._problems = monitor.published if monitor else {}
+            published = monitor.published if monitor else {}
+            self._problems = {key: each.for_alerts() for key, each in published.items()}
             # This adds channels.
             self.program_channels = self._find_program_channels(self._term, leadership)
             for channel in [channel for channel in self.failing if ":" in channel]:

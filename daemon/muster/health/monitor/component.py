@@ -22,7 +22,8 @@ from muster.health.monitor.problems import SlowProblems, own_problems, problems_
 from muster.health.monitor.recovery import Recovery
 from muster.runtime.actions import ActionContext, action
 from muster.runtime.agent import Agent
-from muster.runtime.sensors import at_polls
+from muster.runtime.directives import Sensed
+from muster.runtime.sensors import Sensor, at_polls
 from muster.runtime.supervisor import AgentSpec
 from muster_protocol.base.wire.membership import PRESENT, MemberState
 from muster_protocol.effects import Effect, Emit, Notify
@@ -112,12 +113,17 @@ def spec(node: HealthContext) -> AgentSpec:
             signs, found, tuple(own_problems(node)), limits_of(node.config.health.limits)
         )
 
+    async def follow_outages() -> Outages:
+        found = (*await slow.follow_outages(), *checks.problems())
+        return Outages(found, tuple(own_problems(node)))
+
     def make() -> HealthMonitor:
         before = node.health_monitor()
         notify = functools.partial(node.log, HealthMonitor.name)
         return HealthMonitor(
             cluster=before.cluster if before else ClusterHealth(node.me, node.name),
             read=read,
+            follow_outages=follow_outages,
             problems=functools.partial(problems_of, node),
             members=node.members,
             note_delay=clocks.heard,
@@ -136,6 +142,25 @@ class Reading(msgspec.Struct, frozen=True):
     limits: dict[str, float] = {}
 
 
+class Outages(msgspec.Struct, frozen=True):
+    """The problems of a `Reading`, when an outage has changed them between two readings."""
+
+    found: tuple[Problem, ...]
+    seen: tuple[Problem, ...]
+
+
+class OutageSensor(Sensor):
+    """Reports on the leader that a service has been down for too long, or is back."""
+
+    name = "OutageSensor"
+
+    def __init__(self, follow: Callable[[], Awaitable[Outages]]) -> None:
+        self._follow = follow
+
+    async def next(self) -> Sensed:
+        return Sensed(self.name, await self._follow())
+
+
 class HealthMonitor(Agent):
     """Evaluates this host, and knows the health of the others."""
 
@@ -150,6 +175,7 @@ class HealthMonitor(Agent):
         problems: Callable[[], Sequence[Problem]],
         members: Callable[[], Sequence[MemberView]],
         note_delay: Callable[..., None],
+        follow_outages: Callable[[], Awaitable[Outages]] = trio.sleep_forever,
         background: Sequence[Callable[[], Awaitable[None]]] = (),
     ) -> None:
         """`problems`: returns all problems of the cluster. `note_delay`: see `Clocks.heard`.
@@ -157,9 +183,13 @@ class HealthMonitor(Agent):
         note = action(name="UpdateHealthMetrics", params=HealthReport)(self._add_report)
         self.routes = {VITALS_REPORTED: note}
         self.readings = {
-            "NodeVitalsSensor": action(name="MonitorClusterHealth", params=Reading)(self._evaluate)
+            "NodeVitalsSensor": action(name="MonitorClusterHealth", params=Reading)(self._evaluate),
+            OutageSensor.name: action(name="ReportOutages", params=Outages)(self._report_outages),
         }
-        self.sensors = (at_polls(READ_INTERVAL_S, "NodeVitalsSensor", read),)
+        self.sensors = (
+            at_polls(READ_INTERVAL_S, "NodeVitalsSensor", read),
+            lambda _surroundings: OutageSensor(follow_outages),
+        )
         super().__init__()
         self.cluster = cluster
         self.published: Problems = {}
@@ -196,9 +226,16 @@ class HealthMonitor(Agent):
         present = [member.id for member in members if member.state in PRESENT]
         self.cluster.forget_absent(known, present, now=now)
         self._publish()
-        data = msgspec.to_builtins(report)
-        reported = Emit(VITALS_REPORTED, data, report.node, Scope.CLUSTER, Priority.LOW)
-        return state, (*_announced(before, self.cluster.own_problems()), reported)
+        return state, (*_announced(before, self.cluster.own_problems()), _sent(report))
+
+    def _report_outages(self, state: Any, outages: Outages, _context: ActionContext) -> Result:
+        """Send the last report again, with the present problems."""
+        before = self.cluster.own_problems()
+        found = tuple(began_before(outages.found, self.published))
+        seen = tuple(began_before(outages.seen, self.published))
+        report = self.cluster.replace_problems(found, seen)
+        self._publish()
+        return state, (*_announced(before, self.cluster.own_problems()), _sent(report))
 
     def _add_report(self, state: Any, report: HealthReport, context: ActionContext) -> Result:
         """Handle the report of another member."""
@@ -212,6 +249,11 @@ class HealthMonitor(Agent):
 
     def _publish(self) -> None:
         self.published = {(problem.key, problem.node): problem for problem in self._problems()}
+
+
+def _sent(report: HealthReport) -> Emit:
+    data = msgspec.to_builtins(report)
+    return Emit(VITALS_REPORTED, data, report.node, Scope.CLUSTER, Priority.LOW)
 
 
 def _announced(before: Problems, after: Problems) -> Iterator[Effect]:

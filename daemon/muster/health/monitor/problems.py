@@ -16,6 +16,8 @@ import math
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
+import trio
+
 from muster.health.monitor.bottlenecks import BottleneckProblems
 from muster.health.monitor.capacity import CapacityProblems
 from muster.health.monitor.cluster_problems import cluster_problems, leader_problems, why_no_quorum
@@ -24,6 +26,7 @@ from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.health.problem_list import merged
 from muster_protocol.health.problems import Problem
 from muster_protocol.programs.records import DECODERS, DRAINS
+from muster_protocol.scheduler.downtime import Downtime
 from muster_protocol.scheduler.missed_targets import missed_targets
 from muster_protocol.scheduler.overview import Overview, OverviewRequest
 from muster_protocol.scheduler.problems import problems_of_programs
@@ -36,6 +39,8 @@ if TYPE_CHECKING:
 
 HANDOVER_S: Final = 30.0
 """The next leader reads its problems within 10 s, and its report must arrive."""
+
+OUTAGE_INTERVAL_S: Final = 1.0
 
 
 def problems_of(node: HealthContext) -> list[Problem]:
@@ -62,10 +67,29 @@ class SlowProblems:
         self._bottlenecks = BottleneckProblems(node)
         self._capacity = CapacityProblems(node)
         self._programs: tuple[Problem, ...] = ()
+        self._others: tuple[Problem, ...] = ()
         self._led_at = -math.inf
+        self._downtime = Downtime()
+        self._is_urgent = trio.Event()
 
     async def read(self) -> tuple[Problem, ...]:
         """The present ones."""
+        await self._read_programs()
+        self._others = tuple(self._bottlenecks.read())
+        return (*self._programs, *self._others)
+
+    async def follow_outages(self) -> tuple[Problem, ...]:
+        """While a service is down, read the programs more often. Returns all present problems when
+        one has begun, ended or changed its severity."""
+        while True:
+            await self._is_urgent.wait()
+            await self._node.clock.sleep(OUTAGE_INTERVAL_S)
+            before = {(each.key, each.severity) for each in self._programs}
+            await self._read_programs()
+            if before != {(each.key, each.severity) for each in self._programs}:
+                return (*self._programs, *self._others)
+
+    async def _read_programs(self) -> None:
         clock = self._node.clock
         scheduler = self._node.scheduler()
         store = self._node.store()
@@ -73,28 +97,33 @@ class SlowProblems:
         if scheduler is not None and store and store.leads():
             overview = await scheduler.overview(OverviewRequest())
             if overview.is_leader:
-                members = self._node.members()
-                failed = [m.name for m in members if m.state is MemberState.FAILED]
-                stopped = [m.name for m in members if m.state is MemberState.STOPPED]
-                of_programs = problems_of_programs(
-                    overview,
-                    wall=clock.wall(),
-                    failed=failed,
-                    stopped=stopped,
-                    names=self._node.names(),
-                )
-                self._programs = (
-                    *of_programs,
-                    *missed_targets(overview, self._known(), wall=clock.wall()),
-                    *route_problems(overview, self._known(), wall=clock.wall()),
-                    *self._capacity.read(overview),
-                    *self._drained(overview),
-                    *self._node.blob_problems,
-                )
+                self._programs = tuple(self._of_overview(overview))
                 self._led_at = now
-        elif now - self._led_at > HANDOVER_S:
-            self._programs = ()  # the next leader reports them by now
-        return (*self._programs, *self._bottlenecks.read())
+        else:
+            self._downtime = Downtime()
+            is_reported = now - self._led_at > HANDOVER_S  # by the next leader
+            self._programs = () if is_reported else self._programs
+        if self._downtime.is_urgent(now):
+            self._is_urgent.set()
+        elif self._is_urgent.is_set():
+            self._is_urgent = trio.Event()
+
+    def _of_overview(self, overview: Overview) -> list[Problem]:
+        clock = self._node.clock
+        wall = clock.wall()
+        members = self._node.members()
+        failed = [m.name for m in members if m.state is MemberState.FAILED]
+        stopped = [m.name for m in members if m.state is MemberState.STOPPED]
+        names = self._node.names()
+        problems = (
+            *problems_of_programs(overview, wall=wall, failed=failed, stopped=stopped, names=names),
+            *missed_targets(overview, self._known(), wall=wall),
+            *route_problems(overview, self._known(), wall=wall),
+            *self._capacity.read(overview),
+            *self._drained(overview),
+            *self._node.blob_problems,
+        )
+        return self._downtime.escalated(problems, overview, now=clock.now(), wall=wall)
 
     def _known(self) -> dict[str, Problem]:
         """The problems so far, by key. A new leader goes on from those of its predecessor."""

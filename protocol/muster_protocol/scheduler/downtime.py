@@ -1,0 +1,140 @@
+"""Makes a service that is down an error, so that no status is HEALTHY after 30 s of an outage.
+
+A service is down if none of its instances serves, if a shard of its keys has no instance, or if one
+of its routes has no backend. The cause does not matter: it may be a deployment that takes long.
+
+The leader reads its programs every 10 s, and every second while one is down. So it notices an
+outage within 10 s, and reports it `GRACE_S` later. A failed health check or probe gets less grace,
+because the outage may have begun up to 15 s before it.
+
+Alerts keep their own patience (`Problem.alert_severity`). Nobody should be woken because the only
+host of a service reboots.
+"""
+
+from __future__ import annotations
+
+import collections
+import functools
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from muster_protocol.health.problems import Problem
+from muster_protocol.programs.exchange import MemberPhase, Phase
+from muster_protocol.programs.reasons import Code, code_of
+from muster_protocol.programs.records import Program
+from muster_protocol.scheduler.overview import InstanceView, Overview
+from muster_protocol.scheduler.progress_notes import health_note, reworded
+from muster_protocol.types import Severity
+
+GRACE_S: Final = 15.0
+"""Ordinary moves, restarts and deployments take less."""
+
+PROBED_GRACE_S: Final = 3.0
+
+URGENT_S: Final = 600.0
+"""After so long, the end of an outage may show up to 10 s late, which saves the leader's time."""
+
+_PENDING: Final = (MemberPhase.WAITING, MemberPhase.STARTING, MemberPhase.STOPPING)
+_ABOUT_PROGRAMS: Final = ("program", "data", "route")
+
+
+class _Outage(NamedTuple):
+    """`part`: a shard or a route; "" for the whole program. `known_s`: it has lasted at least so
+    long, which a new leader could not know otherwise."""
+
+    program: str
+    part: str
+    reason: str
+    grace_s: float = GRACE_S
+    known_s: float = 0.0
+
+
+class Downtime:
+    """Remembers since when the leader has seen each outage."""
+
+    def __init__(self) -> None:
+        self._since: dict[tuple[str, str], float] = {}
+
+    def is_urgent(self, now: float) -> bool:
+        """Whether the leader should read its programs every second."""
+        return any(now - since < URGENT_S for since in self._since.values())
+
+    def escalated(
+        self, problems: Sequence[Problem], overview: Overview, *, now: float, wall: float
+    ) -> list[Problem]:
+        """These problems of programs, with an error about each service that is down."""
+        outages = [] if overview.is_held else list(_outages(overview, wall))
+        self._since = {each[:2]: self._since.get(each[:2], now - each.known_s) for each in outages}
+        by_key = {(each.key, each.node): each for each in problems}
+        has_ingress_error = _has_error(by_key, "ingress")
+        for name, part, reason, grace_s, _ in outages:
+            down_s = now - self._since[name, part]
+            is_reported = any(_has_error(by_key, f"{kind}:{name}") for kind in _ABOUT_PROGRAMS)
+            if down_s < grace_s or is_reported or (name == "ingress" and has_ingress_error):
+                continue
+            key = f"program:{name}"
+            text, next_step = f"{name} is down: {reason}", f"muster explain {name}"
+            mild = Problem(key, "", Severity.INFO, text, next_step, wall - down_s)
+            mild = by_key.get((key, ""), mild)
+            by_key[key, ""] = replace(mild, severity=Severity.ERROR, alert_severity=mild.severity)
+        return list(by_key.values())
+
+
+def _has_error(problems: dict[tuple[str, str], Problem], key: str) -> bool:
+    problem = problems.get((key, ""))
+    return problem is not None and problem.severity is Severity.ERROR
+
+
+def _outages(overview: Overview, wall: float) -> Iterator[_Outage]:
+    instances = collections.defaultdict(list)
+    for instance in overview.instances:
+        instances[instance.name].append(instance)
+    services = {
+        name: program
+        for name, program in overview.programs.items()
+        if program.is_wanted
+        and not program.task.once
+        and not _is_being_installed(overview, name, instances[name])
+    }
+    for name, program in services.items():
+        found = [x for each in instances[name] if (x := _of_instance(program, each, wall))]
+        if program.keyed:
+            yield from found
+        elif len(found) == len(instances[name]):
+            default = _Outage(name, "", "no host runs it")
+            yield min(found, key=lambda each: (each.grace_s, each.known_s), default=default)
+    for view in overview.routes:
+        if view.program not in services:
+            continue
+        report = overview.ingress.names.get(view.route.name)
+        if not view.nodes:
+            yield _Outage(view.program, view.route.name, f"{view.route.name} has no backend")
+        elif report is not None and report.unreachable:
+            yield _Outage(view.program, view.route.name, report.unreachable, PROBED_GRACE_S)
+
+
+def _is_being_installed(overview: Overview, name: str, instances: Sequence[InstanceView]) -> bool:
+    """A first version may pull, build and load for minutes. Nobody has relied on it yet."""
+    rollout = overview.rollouts.get(name)
+    is_first = rollout is not None and rollout.state == "trial" and not rollout.good
+    return is_first and not any(each.is_refused or each.allocation.ended for each in instances)
+
+
+def _of_instance(program: Program, instance: InstanceView, wall: float) -> _Outage | None:
+    """None if this instance serves."""
+    state = instance.state if instance.epoch else None
+    outage = functools.partial(_Outage, instance.name, instance.slot if program.keyed else "")
+    if state is None:
+        ended = None if instance.epoch else instance.allocation.ended
+        known_s = max(0.0, wall - max(ended.wall, program.declared_wall)) if ended else 0.0
+        return outage(reworded(instance.reason) or "it waits for a host", known_s=known_s)
+    if state.phase is Phase.STARTING:
+        return outage("it is still starting", known_s=state.age_s)
+    if state.phase is not Phase.RUNNING:
+        return outage("it is stopping")
+    if pending := [each.name for each in state.members if each.phase in _PENDING]:
+        return outage(f"its member {pending[0]} is not up")
+    note = health_note(program, state)
+    return outage(str(note), PROBED_GRACE_S) if code_of(note) is Code.UNHEALTHY else None

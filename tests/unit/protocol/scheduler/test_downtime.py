@@ -1,0 +1,134 @@
+"""A service that is down becomes an error in time, and its alerts do not come earlier for that."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from muster_protocol.health.problems import Problem
+from muster_protocol.programs.exchange import InstanceState, MemberPhase, MemberState, Phase
+from muster_protocol.programs.ingress import IngressReport, NameReport
+from muster_protocol.programs.records import (
+    AgentCode,
+    Allocation,
+    Health,
+    InstanceEnd,
+    Program,
+    Route,
+    Task,
+)
+from muster_protocol.scheduler.downtime import GRACE_S, PROBED_GRACE_S, URGENT_S, Downtime
+from muster_protocol.scheduler.overview import InstanceView, Overview, RolloutView, RouteView
+from muster_protocol.types import Severity
+
+NOON = 1_800_014_400.0
+SERVICE = Program(task=Task(command=("wiki",), health=Health(target="a:1")))
+KEYED = Program(task=Task(agent=AgentCode(module="cart", keyed=True)))
+ROUTE = RouteView(Route(name="wiki.test", port=80), "wiki", "", 80, ("1" * 32,))
+
+
+def held(phase=Phase.RUNNING, slot="0", **state):
+    reported = InstanceState("wiki", slot, 7, phase, **{"age_s": 0.0, **state})
+    return InstanceView("wiki", slot, 7, Allocation(session="a"), reported)
+
+
+def free(slot="1", **allocation):
+    return InstanceView("wiki", slot, 0, Allocation(**allocation))
+
+
+def view(*instances, program=SERVICE, **fields):
+    return Overview(True, programs={"wiki": program}, instances=instances, **fields)
+
+
+def first_error(overview, problems=()):
+    """After how many seconds of this view there is an error, and its text; None if never."""
+    downtime = Downtime()
+    for now in range(100):
+        for each in downtime.escalated(problems, overview, now=now, wall=NOON + now):
+            if each.severity is Severity.ERROR:
+                return now, each.text.removeprefix("wiki is down: ")
+    return None
+
+
+UNREACHABLE = IngressReport(names={"wiki.test": NameReport(unreachable="no answer")})
+
+
+@pytest.mark.parametrize(
+    ("overview", "after_s", "reason"),
+    [
+        (view(free()), GRACE_S, "it waits for a host"),
+        (view(), GRACE_S, "no host runs it"),
+        (view(held(Phase.STARTING), free()), GRACE_S, "it is still starting"),
+        (view(held(Phase.STOPPING)), GRACE_S, "it is stopping"),
+        (view(held(problem="500")), PROBED_GRACE_S, "its health check fails: 500"),
+        (
+            view(held(members=(MemberState("db", MemberPhase.WAITING),))),
+            GRACE_S,
+            "its member db is not up",
+        ),
+        (view(held(), free(), program=KEYED), GRACE_S, "it waits for a host"),
+        (view(held(), routes=(replace(ROUTE, nodes=()),)), GRACE_S, "wiki.test has no backend"),
+        (view(held(), routes=(ROUTE,), ingress=UNREACHABLE), PROBED_GRACE_S, "no answer"),
+    ],
+)
+def test_each_kind_of_outage_becomes_an_error(overview, after_s, reason):
+    assert first_error(overview) == (after_s, reason)
+
+
+FIRST = {"wiki": RolloutView(1, "trial")}
+
+
+@pytest.mark.parametrize(
+    "overview",
+    [
+        view(held(), free(), held(slot="2", problem="500"), routes=(ROUTE,)),
+        view(free(), program=replace(SERVICE, is_wanted=False)),
+        view(free(), program=Program(task=Task(command=("wiki",), once=True))),
+        view(held(Phase.STARTING), rollouts=FIRST),
+    ],
+    ids=["another instance serves", "stopped", "a job", "being installed"],
+)
+def test_it_is_no_outage(overview):
+    assert first_error(overview) is None
+
+
+def test_a_first_version_that_no_host_can_run_is_down():
+    assert first_error(view(replace(free(), is_refused=True), rollouts=FIRST)) is not None
+
+
+@pytest.mark.parametrize(
+    "instance",
+    [free(ended=InstanceEnd(node="n", epoch=6, wall=NOON - 20)), held(Phase.STARTING, age_s=20.0)],
+)
+def test_a_new_leader_does_not_begin_the_grace_period_again(instance):
+    assert first_error(view(instance))[0] == 0
+
+
+def test_shards_that_move_one_after_the_other_are_no_outage():
+    downtime = Downtime()
+    for now in range(64):
+        overview = view(held(slot="x"), free(slot=str(now)), program=KEYED)
+        assert downtime.escalated([], overview, now=now, wall=NOON) == []
+
+
+@pytest.mark.parametrize("severity", [Severity.INFO, Severity.WARNING, Severity.ERROR])
+def test_alerts_get_the_problem_as_it_was(severity):
+    known = Problem("program:wiki", "", severity, "wiki: no host can run it", "", NOON)
+    overview = view(held(Phase.STARTING, age_s=60.0))
+    (listed,) = Downtime().escalated([known], overview, now=0.0, wall=NOON)
+    assert (listed.severity, listed.text) == (Severity.ERROR, known.text)
+    assert listed.for_alerts() == known
+
+
+def test_an_outage_that_another_error_reports_is_listed_once():
+    known = Problem("route:wiki", "", Severity.ERROR, "wiki.test has no backend", "", NOON)
+    overview = view(held(Phase.STARTING, age_s=60.0))
+    assert Downtime().escalated([known], overview, now=0.0, wall=NOON) == [known]
+
+
+def test_the_leader_reads_more_often_only_during_a_recent_outage():
+    downtime = Downtime()
+    downtime.escalated([], view(free()), now=0.0, wall=NOON)
+    assert (downtime.is_urgent(1.0), downtime.is_urgent(URGENT_S)) == (True, False)
+    downtime.escalated([], view(held()), now=2.0, wall=NOON)
+    assert not downtime.is_urgent(3.0)
