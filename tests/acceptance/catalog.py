@@ -64,6 +64,11 @@ TESTS: Final = {
     "stacks": Acceptance(
         "--events 6", True, ("iproute2", "debootstrap", "systemd-container", "pebble", "openssl")
     ),
+    "site": Acceptance(
+        "--files 2000 --only deploy,power,restore,sick+partition,rotate+disk",
+        True,
+        ("iproute2", "debootstrap", "systemd-container", "e2fsprogs", "mount"),
+    ),
     "health": Acceptance(
         "--fast --only clock,packets,cpu",
         True,

@@ -16,7 +16,7 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -70,18 +70,27 @@ class Container:
         self.upper = work / self.name / "upper"
         self._root = work / self.name / "root"
         self._log = work / self.name / "console"
-        layer = work / self.name / "work"
-        for directory in (self.upper, layer, self._root):
-            directory.mkdir(parents=True)
-        options = f"lowerdir={tree},upperdir={self.upper},workdir={layer}"
-        mount = ["mount", "-t", "overlay", "overlay", "-o", options, str(self._root)]
-        subprocess.run(mount, check=True, capture_output=True)
-        self.write("/etc/machine-id", f"{number:032x}\n")
+        self._tree = tree
+        self._nspawn: subprocess.Popen[bytes] | None = None
+        self._init = 0
+        self.prepare_disk()
+
+    def prepare_disk(self) -> None:
+        """Give a host with an empty disk its files and its name."""
+        self.mount()
+        self.write("/etc/machine-id", f"{self.number:032x}\n")
         self.write("/etc/hostname", f"{self.name}\n")
         # Without this, dpkg spends most of its time on syncs. No test cuts the power meanwhile.
         self.write("/etc/dpkg/dpkg.cfg.d/unsafe-io", "force-unsafe-io\n")
-        self._nspawn: subprocess.Popen[bytes] | None = None
-        self._init = 0
+
+    def mount(self) -> None:
+        """Mount its files: a layer of its own above the tree."""
+        layer = self.upper.with_name("work")
+        for directory in (self.upper, layer, self._root):
+            directory.mkdir(parents=True, exist_ok=True)
+        options = f"lowerdir={self._tree},upperdir={self.upper},workdir={layer}"
+        mount = ["mount", "-t", "overlay", "overlay", "-o", options, str(self._root)]
+        subprocess.run(mount, check=True, capture_output=True)
 
     # --- power --------------------------------------------------------------------------------
 
@@ -101,12 +110,12 @@ class Container:
         self.until(self._gets_address, BOOT_S, "no network")
         self.until(self._is_up, BOOT_S, "systemd does not come up")
 
-    def power_off(self) -> None:
+    def power_off(self, *, within_s: float = POWER_OFF_S) -> None:
         """Shut the host down. systemd stops its services first."""
         assert self._nspawn is not None
         os.kill(self._init, signal.SIGRTMIN + 4)  # systemd(1): poweroff.target
         try:
-            self._nspawn.wait(POWER_OFF_S)
+            self._nspawn.wait(within_s)
         except subprocess.TimeoutExpired as error:
             raise Failed(f"{self.name} does not power off") from error
         self._nspawn = None
@@ -123,6 +132,16 @@ class Container:
         self._nspawn.wait()
         self._nspawn = None
         subprocess.run(["ip", "link", "del", cable], check=False, capture_output=True)
+
+    @contextlib.contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Pause all processes of the host. They can still be killed."""
+        group = _hierarchies()[-1] / self._group
+        (group / "cgroup.freeze").write_text("1")
+        try:
+            yield
+        finally:
+            (group / "cgroup.freeze").write_text("0")
 
     def close(self) -> None:
         """End the host if it runs, and unmount its files."""

@@ -48,6 +48,17 @@ def _enter(namespace: int) -> None:
         raise OSError(ctypes.get_errno(), "setns")
 
 
+@contextlib.contextmanager
+def in_network(namespace: Path) -> Iterator[None]:
+    """Let this thread open its sockets in another network. Errors: OSError."""
+    with Path("/proc/thread-self/ns/net").open() as ours, namespace.open() as new:
+        _enter(new.fileno())
+        try:
+            yield
+        finally:
+            _enter(ours.fileno())
+
+
 class Lan:
     """`size` hosts with the addresses 10.77.0.1, 10.77.0.2, ..., each in its own namespace."""
 
@@ -73,19 +84,10 @@ class Lan:
         """Let another machine of this network have this address: the switch itself."""
         ip("-n", self._switch, "addr", "add", f"{address}/24", "dev", "br0")
 
-    @contextlib.contextmanager
-    def at(self, number: int) -> Iterator[None]:
+    def at(self, number: int) -> contextlib.AbstractContextManager[None]:
         """Let this thread open its sockets on this host; 0: on the switch."""
         name = self._hosts[number - 1] if number else self._switch
-        with (
-            Path("/proc/thread-self/ns/net").open() as ours,
-            Path("/run/netns", name).open() as new,
-        ):
-            _enter(new.fileno())
-            try:
-                yield
-            finally:
-                _enter(ours.fileno())
+        return in_network(Path("/run/netns", name))
 
     def plug(self, number: int) -> None:
         """Give this host its interface, with its address."""

@@ -1,0 +1,1 @@
+"""The acceptance test `site`: all features together, under faults."""

@@ -1,0 +1,57 @@
+"""A defect for each judge, which `--plant` puts into the installed muster."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from acceptance.site.hosts import Host
+from systemd.journey import expect
+
+
+class Defect(NamedTuple):
+    """`right` becomes `wrong` in this module. The `events` show it."""
+
+    module: str
+    right: str
+    wrong: str
+    events: str
+
+    def plant(self, host: Host) -> None:
+        """Call this before the daemons start."""
+        path = host.run(f"ls /usr/lib/muster/lib/*/site-packages/{self.module}").strip()
+        source = host.read(path)
+        expect(source.count(self.right) == 1, f"{self.module} does not have {self.right!r} once")
+        host.write(path, source.replace(self.right, self.wrong))
+        host.run(f"rm -r $(dirname {path})/__pycache__ && sync -f /srv")
+
+
+DEFECTS: Final = {
+    # A failover does not announce what it has lost.
+    "lost": Defect(
+        "muster_protocol/scheduler/hosts.py",
+        "if origin is None or origin.base == origin.before:",
+        "if True:",
+        "power:wiki,power:shop",
+    ),
+    # A worker does not stop its programs when its lease ends.
+    "twice": Defect(
+        "muster_protocol/worker/machine.py",
+        "def _lease_bound(self) -> Collection[TrackedInstance]:",
+        "def _lease_bound(self) -> Collection[TrackedInstance]:\n        return ()",
+        "partition:wiki",
+    ),
+    # The ingress sends requests to an instance that has not passed its health check.
+    "wrong": Defect(
+        "muster_protocol/scheduler/backends.py",
+        "if state is None or state.phase is not Phase.RUNNING:",
+        "if state is None:",
+        "sick:front",
+    ),
+    # The status leaves out the problems of programs.
+    "status": Defect(
+        "muster/health/monitor/problems.py",
+        "self._programs = tuple(self._of_overview(overview))",
+        "self._programs = ()",
+        "sick:shop",
+    ),
+}

@@ -1,0 +1,122 @@
+"""The four judges of `site`. They read only the records, and share no code with muster."""
+
+from __future__ import annotations
+
+import bisect
+import collections
+import hashlib
+import itertools
+import time
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from acceptance.site.declarations import PASSWORD, weights_digest
+from acceptance.site.records import Records, Request
+
+SERVICES: Final = ("shop", "wiki", "front", "cart", "mails", "model", "pool")
+SINGLE: Final = ("shop", "wiki")
+"""These have one instance."""
+
+DOWN_S: Final = 30.0
+NOTICE_S: Final = 3.0
+"""A service may be back for so long before its client gets an answer."""
+CRON_DELAY_S: Final = 75.0
+"""A run may be granted until the next one is due, and then takes a moment to start."""
+POOL_ARGUMENT_BYTES: Final = 1_000_000
+
+
+def clock(wall: float) -> str:
+    return time.strftime("%T", time.localtime(wall))
+
+
+def lost(records: Records) -> Iterator[str]:
+    """Nothing that was acknowledged is missing, unless muster has announced its loss."""
+    kept = {name: set(tokens) for name, tokens in records.kept.items()}
+    for each in records.requests:
+        is_due = each.answer and each.ended < records.kept_at and each.service in kept
+        if is_due and each.token not in kept[each.service]:
+            announced = (x for x in records.losses if x.program == each.service)
+            if not any(loss.overlaps(each.began, each.ended) for loss in announced):
+                yield f"{each.service} has lost {each.token}, acknowledged at {clock(each.ended)}"
+
+
+def twice(records: Records) -> Iterator[str]:
+    """No instance, write, attempt of a job or scheduled run exists twice."""
+    for name in SINGLE:
+        runs = sorted(each for each in records.runs if each.program == name)
+        for one, other in itertools.pairwise(runs):
+            if other.began < one.ended:
+                yield f"{name} ran twice from {clock(other.began)} to {clock(one.ended)}"
+    for name, tokens in records.kept.items():
+        yield from (f"{name} has {token} twice" for token in _repeated(tokens))
+    for token, tries in _repeated(records.attempts):
+        yield f"attempt {tries} of the job {token} ran twice"
+    minute = 0
+    for start in sorted(records.cron_starts):  # each start needs a due minute of its own
+        minute = max(minute + 1, int((start - CRON_DELAY_S) // 60) + 1)
+        if minute * 60 > start:
+            yield f"the cron job started again at {clock(start)}, although no run was due"
+            minute -= 1
+
+
+def _repeated(items: list) -> list:
+    return [item for item, count in collections.Counter(items).items() if count > 1]
+
+
+def wrong(records: Records) -> Iterator[str]:
+    """Each answer comes from the program that was asked, in a release that it may have then."""
+    for each in records.requests:
+        if not each.answer:
+            continue
+        what = f"the answer of {each.service} at {clock(each.ended)}"
+        allowed = {
+            release.name
+            for release in records.releases
+            if release.program == each.service
+            and release.began <= each.ended
+            and each.began <= release.ended
+        }
+        if each.answer["release"] not in allowed:
+            yield f"{what} is from release {each.answer['release']}, not from {sorted(allowed)}"
+        elif not _expected(each).items() <= each.answer.items():
+            yield f"{what} is {each.answer}, and should have {_expected(each)}"
+
+
+def _expected(request: Request) -> dict[str, str]:
+    token = request.token
+    fields = {"program": request.service}
+    if request.service == "shop":
+        fields["secret"] = PASSWORD
+    elif request.service == "cart":
+        fields["key"] = token[-1]
+    elif request.service == "model":
+        data = (weights_digest(request.answer["release"]) + token).encode()
+        fields["digest"] = hashlib.sha256(data).hexdigest()
+    elif request.service == "pool":
+        fields["digest"] = hashlib.sha256(token.encode().ljust(POOL_ARGUMENT_BYTES)).hexdigest()
+    return fields
+
+
+def status(records: Records) -> Iterator[str]:
+    """No host says HEALTHY while a service has been down for 30 s, unless the operator wants it."""
+    healthy = sorted((x.at, x.host) for x in records.statuses if x.verdict == "HEALTHY")
+    for name in SERVICES:
+        requests = [each for each in records.requests if each.service == name]
+        excused = [each.ended for each in records.stops if each.program == name]
+        signs = sorted([each.ended for each in requests if each.answer] + excused)
+        signs += [each.ended for each in requests[-1:]]  # it may still be down
+        for since, until in itertools.pairwise(signs):
+            first = bisect.bisect(healthy, (since + DOWN_S,))
+            for at, host in healthy[first : bisect.bisect(healthy, (until - NOTICE_S,))]:
+                if not any(x.program == name and x.overlaps(at, at) for x in records.stops):
+                    period = f"from {clock(since)} to {clock(until)}"
+                    yield f"{host} said HEALTHY at {clock(at)}, but {name} was down {period}"
+                    break
+
+
+JUDGES: Final[dict[str, Callable[[Records], Iterator[str]]]] = {
+    "lost": lost,
+    "twice": twice,
+    "wrong": wrong,
+    "status": status,
+}

@@ -1,0 +1,7 @@
+"""A queue."""
+
+import muster
+
+
+class Mails(muster.Queue):
+    tries = 20
