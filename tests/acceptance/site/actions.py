@@ -151,6 +151,7 @@ class Operator:
         if self._backup is None:
             self.back_up(host)
         path, releases, secret = self._backup
+        (self._work / "vault/secret").touch(0o600)
         (self._work / "vault/secret").write_text(secret)
         hosts = host, *self._others(host)
         self._records.stops.append(Period(name, began := time.time(), math.inf))

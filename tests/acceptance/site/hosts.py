@@ -7,7 +7,7 @@ import errno
 import fcntl
 import os
 import subprocess
-import tempfile
+import threading
 from pathlib import Path
 from typing import Final
 
@@ -30,6 +30,9 @@ DISK_BYTES: Final = 16 * 2**30
 """The image is sparse."""
 SHARED: Final = ("ledger", "ops", "vault")
 """Network storage: the records of the programs, the operator's files, and the backups."""
+
+_IMAGES_LOCK: Final = threading.Lock()
+"""The first host makes the images, so that all have the same ones."""
 
 
 def _run(*argv: str | Path) -> str:
@@ -93,10 +96,12 @@ class Host(Container):
         self.start()
         install(self, package)
         self.run("systemctl disable --now caddy haproxy")
-        with tempfile.TemporaryDirectory(dir=self.work) as directory:
-            for image in (POSTGRES, BASE):
-                debian_images.load([self], image, Path(directory))
-        self.run("sync -f /srv")
+        with _IMAGES_LOCK:
+            if not (self.work / "vault/images.tar").exists():
+                for image in (POSTGRES, BASE):
+                    debian_images.load([self], image, self.work)
+                self.run(f"podman save -m -o /vault/images.tar {POSTGRES.name} {BASE.name}")
+        self.run("podman load -q -i /vault/images.tar && sync -f /srv")
 
     def lose_power(self) -> None:
         """End the host at once. Its disk loses what was not synced.

@@ -20,8 +20,6 @@ SINGLE: Final = ("shop", "wiki")
 DOWN_S: Final = 30.0
 NOTICE_S: Final = 3.0
 """A service may be back for so long before its client gets an answer."""
-CRON_DELAY_S: Final = 75.0
-"""A run may be granted until the next one is due, and then takes a moment to start."""
 POOL_ARGUMENT_BYTES: Final = 1_000_000
 
 
@@ -51,12 +49,11 @@ def twice(records: Records) -> Iterator[str]:
         yield from (f"{name} has {token} twice" for token in _repeated(tokens))
     for token, tries in _repeated(records.attempts):
         yield f"attempt {tries} of the job {token} ran twice"
-    minute = 0
-    for start in sorted(records.cron_starts):  # each start needs a due minute of its own
-        minute = max(minute + 1, int((start - CRON_DELAY_S) // 60) + 1)
-        if minute * 60 > start:
-            yield f"the cron job started again at {clock(start)}, although no run was due"
-            minute -= 1
+    starts = collections.Counter(int(each // 60) for each in records.cron_starts)
+    for minute, count in starts.items():
+        is_late = minute - 1 not in starts  # that minute's run may have slipped into this one
+        if count > 1 + is_late:
+            yield f"the cron job started {count} times in the minute of {clock(minute * 60)}"
 
 
 def _repeated(items: list) -> list:

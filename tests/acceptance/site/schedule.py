@@ -83,5 +83,5 @@ def parse(text: str) -> list[Event]:
         for index, (name, _, target) in enumerate(each.partition(":") for each in event):
             names = ({*ACTIONS, *FAULTS}, FAULTS, ())[min(index, 2)]
             if name not in names or target not in ("", *TARGETS.get(name, WITH_HOST)):
-                raise ValueError(text)
+                raise ValueError(f"there is no such event: {event}")
     return found

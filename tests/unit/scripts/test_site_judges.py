@@ -1,0 +1,111 @@
+"""The judges of `make acceptance NAME=site` object to each violation, and to nothing else."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from pathlib import Path
+
+import pytest
+
+from acceptance.site import schedule
+from acceptance.site.defects import DEFECTS
+from acceptance.site.judges import JUDGES
+from acceptance.site.records import Period, Records, Release, Request, Status
+
+ROOT = Path(__file__).parents[3]
+NOON = 1_800_014_400.0
+
+
+def answered(at, token="a", **answer):
+    return Request("wiki", token, at - 0.5, at, {"program": "wiki", "release": "1", **answer})
+
+
+def objections(**fields):
+    records = Records(**{"releases": [Release("wiki", "1", 0.0)], "kept_at": 1e3, **fields})
+    return [name for name, judge in JUDGES.items() for _ in judge(records)]
+
+
+@pytest.mark.parametrize(
+    ("kept", "losses", "found"),
+    [
+        (["a"], [], []),
+        ([], [], ["lost"]),
+        ([], [Period("wiki", 9.9, 20.0)], []),
+        ([], [Period("wiki", 10.1, 20.0)], ["lost"]),
+        ([], [Period("shop", 0.0, 20.0)], ["lost"]),
+        (["a", "a"], [], ["twice"]),
+    ],
+)
+def test_a_write_is_kept_once_unless_its_loss_was_announced(kept, losses, found):
+    assert objections(requests=[answered(10.0)], kept={"wiki": kept}, losses=losses) == found
+
+
+@pytest.mark.parametrize(
+    ("fields", "count"),
+    [
+        ({"runs": [Period("wiki", 0, 5), Period("wiki", 6, 9), Period("shop", 0, 9)]}, 0),
+        ({"runs": [Period("wiki", 0, 7), Period("wiki", 6, 9)]}, 1),
+        ({"attempts": [("a", 1), ("a", 2), ("b", 1)]}, 0),
+        ({"attempts": [("a", 1), ("a", 1)]}, 1),
+        ({"cron_starts": [NOON + 1, NOON + 120.5, NOON + 125, NOON + 181]}, 0),
+        ({"cron_starts": [NOON - 59, NOON + 1, NOON + 12, NOON + 61]}, 1),
+    ],
+)
+def test_nothing_runs_twice(fields, count):
+    assert objections(**fields) == ["twice"] * count
+
+
+@pytest.mark.parametrize(
+    ("request_", "count"),
+    [
+        (answered(15.0), 0),
+        (answered(15.0, release="2"), 0),
+        (answered(5.0, release="2"), 1),
+        (answered(25.0), 1),
+        (answered(15.0, release="sick"), 1),
+        (answered(15.0, program="shop"), 1),
+    ],
+)
+def test_an_answer_is_from_its_program_and_release(request_, count):
+    releases = [Release("wiki", "1", 0.0, 20.0), Release("wiki", "2", 10.0)]
+    assert objections(requests=[request_], releases=releases) == ["wrong"] * count
+
+
+@pytest.mark.parametrize(
+    ("status", "stops", "count"),
+    [
+        (Status("n2", 39.0, "HEALTHY"), [], 0),
+        (Status("n2", 41.0, "HEALTHY"), [], 1),
+        (Status("n2", 41.0, "DEGRADED"), [], 0),
+        (Status("n2", 99.0, "HEALTHY"), [], 0),
+        (Status("n2", 79.0, "HEALTHY"), [Period("wiki", 9.0, 50.0)], 0),
+        (Status("n2", 81.0, "HEALTHY"), [Period("wiki", 9.0, 50.0)], 1),
+    ],
+)
+@pytest.mark.parametrize("last", [answered(100.0), Request("wiki", "b", 99, 100, error="refused")])
+def test_no_host_is_healthy_after_30_s_of_an_outage(status, stops, count, last):
+    found = objections(requests=[answered(10.0), last], statuses=[status], stops=stops)
+    assert found == ["status"] * count
+
+
+@pytest.mark.parametrize("judge", JUDGES)
+def test_each_judge_has_a_defect_that_fits_the_source(judge):
+    defect = DEFECTS[judge]
+    (path,) = ROOT.glob(f"[dp]*/{defect.module}")
+    assert path.read_text().count(defect.right) == 1
+    assert schedule.parse(defect.events)
+
+
+def test_a_round_has_each_action_and_fault_and_a_seed_repeats_it():
+    names = {*schedule.ACTIONS, *schedule.FAULTS}
+    size = len(names) + schedule.PAIRS_PER_ROUND
+    first, again = (list(itertools.islice(schedule.events(random.Random(7)), size)) for _ in "12")
+    assert first == again == schedule.parse(",".join(map("+".join, first)))
+    assert {event[0] for event in first if len(event) == 1} == names
+
+
+@pytest.mark.parametrize("text", ["", "jump", "power+drain", "power+disk+disk", "sick:pool"])
+def test_a_wrong_list_of_events_is_refused(text):
+    with pytest.raises(ValueError, match="no such event"):
+        schedule.parse(text)
