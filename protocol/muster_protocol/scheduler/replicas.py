@@ -261,6 +261,7 @@ class Replicas:
             receivers.choose(others, wanted, boot_s=self._known.boot_s, now=now)
         move = self._stored.moves.get(instance)
         more = [each for each in self._known.members if move and hosts.name(each) == move.record]
+        more = [each for each in more if each in hosts] or more  # not the host that it replaced
         # The program would stay down until every other receiver has caught up, too.
         to = more if needs_precopy and more else (*receivers.to, *more)
         return tuple(dict.fromkeys(each for each in to if each != node))

@@ -115,8 +115,11 @@ class KnownData(msgspec.Struct, frozen=True):
 
     def is_former(self, node: str) -> bool:
         """Whether this node will not return: it has left, or its host has an empty disk now."""
-        others = [each for each in self.found if each != node]
-        return node not in self.members or self.name(node) in map(self.name, others)
+        return node not in self.members or self.is_replaced(node)
+
+    def is_replaced(self, node: str) -> bool:
+        """Whether this node is away, and another one has answered under its name."""
+        return node not in self.found and self.name(node) in map(self.name, self.found)
 
     def label(self, node: str) -> str:
         """The name of a node, for users."""
@@ -186,8 +189,8 @@ def _was_stopped(allocation: Allocation, origin: Origin) -> bool:
 
 def _as_chosen(rules: DataRules, ended: Origin, known: KnownData) -> DataChoice:
     """An operator has chosen the volume of one host. All newer data are set aside."""
-    node = next((each for each in known.members if known.name(each) == rules.use), None)
-    if node is None or node not in known.found:
+    node = next((each for each in known.found if known.name(each) == rules.use), None)
+    if node is None:
         return DataChoice(why_not=say(Code.AWAITS_CHOSEN_HOST, host=rules.use))
     data = known.found[node]
     origin = _begin(data.mark if data is not None else NO_MARK, (node,), ended, known)
@@ -264,6 +267,7 @@ def _why_wait(rules: DataRules, origin: Origin, known: KnownData, nodes: Collect
     changes; "" if it does."""
     newest = known.newest
     may_come = bool(origin.node) and NodeId(origin.node) not in known.found
+    may_come = may_come and not known.is_replaced(origin.node)
     if origin.node and known.is_former(origin.node):
         away = f"its newest data were on {known.label(origin.node)}"
         if not any(known.found.values()):

@@ -299,6 +299,18 @@ def test_a_host_with_a_new_disk_is_not_waited_for_by_its_name() -> None:
     assert why.startswith("its newest data were on the former a, and no host has a replica: muster")
 
 
+def test_a_replaced_host_is_not_waited_for_after_a_lost_quorum() -> None:
+    new = NodeId("a" + "0" * 31)
+    facts = replace(known({new: None, B: has(9, 10)}, **DARK), members=(A, B, C, new))
+    assert choose(RULES, ended(9), facts).nodes == (B,)
+
+
+def test_the_name_of_a_replaced_host_chooses_its_successor() -> None:
+    new = NodeId("a" + "0" * 31)
+    facts = replace(known({new: has(9, 10), B: None}), members=(A, B, C, new))
+    assert choose(DataRules(use="a", use_wall=WALL), ended(9), facts).nodes == (new,)
+
+
 @pytest.mark.parametrize("is_urgent", [False, True])
 def test_a_sync_does_not_wait_for_the_host_of_the_replica_to_boot(is_urgent: bool) -> None:
     receivers = Receivers(9, (B,), is_urgent=is_urgent)
