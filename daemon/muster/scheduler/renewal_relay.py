@@ -4,7 +4,8 @@
 voter has a stream of its own, which only ever sends the newest renewal. No error reports a cut
 cable, and after a heal the kernel may wait for seconds before it sends again. So if a renewal has
 waited for its reply for `RENEWAL_TIMEOUT_S`, each voter gets a new stream. The old one is used
-until the new one is there.
+until the new one is there. It is then still read for the length of a lease, because the leader may
+only be slow, and replies on the stream that has brought the renewal.
 """
 
 from __future__ import annotations
@@ -91,6 +92,7 @@ class _Lane(msgspec.Struct, eq=False):
     scope: trio.CancelScope
     renewed: trio.Event
     """Set when there is a newer renewal to send."""
+    is_connected: bool = False
 
 
 class RenewalRelay:
@@ -171,26 +173,34 @@ class RenewalRelay:
             if needs_stream:
                 self._dialled_at[voter] = now + self._backoff_s * self._link.rng.uniform(0.5, 1.0)
                 lanes.append(_Lane(trio.CancelScope(), trio.Event()))
-                nursery.start_soon(self._run_lane, lanes[-1], lanes, voter, address)
+                nursery.start_soon(self._run_lane, nursery, lanes[-1], voter, address)
             for lane in lanes:
                 lane.renewed.set()
 
     async def _run_lane(
-        self, lane: _Lane, lanes: list[_Lane], voter: NodeId, address: Address
+        self, nursery: trio.Nursery, lane: _Lane, voter: NodeId, address: Address
     ) -> None:
         """Use one stream to a voter until it ends. The next renewal then opens another one."""
+        lanes = self._lanes[voter]
         try:
             with lane.scope:
                 connection = await self._dial(voter, address)
                 if connection is not None:
-                    # The new stream works, so the older ones are not needed any more.
-                    for older in lanes[: lanes.index(lane)]:
-                        older.scope.cancel()
+                    lane.is_connected = True
+                    while lane in lanes[1:]:  # the older streams carry no further renewals
+                        nursery.start_soon(self._close_replaced, lanes.pop(0))
                     await self._exchange(lane, connection)
         except* CONNECTION_ERRORS:
             pass  # the streams count refusals
         finally:
-            lanes.remove(lane)
+            if lane in lanes:
+                lanes.remove(lane)
+
+    async def _close_replaced(self, lane: _Lane) -> None:
+        """Close a stream once no reply on it could renew the lease any more."""
+        if lane.is_connected:
+            await self._clock.sleep(LEASE_S)
+        lane.scope.cancel()
 
     async def _dial(self, voter: NodeId, address: Address) -> PeerConnection | None:
         """Errors: `CONNECTION_ERRORS`."""

@@ -27,6 +27,7 @@ from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.errors import Refused, RemoteError
 from muster_protocol.programs.exchange import (
+    LEASE_S,
     MESSAGES,
     DataStreamWanted,
     HostFacts,
@@ -180,8 +181,23 @@ async def test_silence_leads_to_new_streams_and_the_old_ones_stay_until_then(
         await site.renew()
         assert site.numbers(A) == [[1, 2], []]
         assert site.numbers(B)[1] == [2]
-        assert [pipe.is_closed for pipe in site.dialled[A]] == [False, False]
+        await trio.sleep(LEASE_S + 0.1)
+        assert not site.dialled[A][0].is_closed
         assert [pipe.is_closed for pipe in site.dialled[B]] == [True, False]
+
+
+async def test_the_late_answer_of_a_slow_leader_arrives_on_a_replaced_stream(
+    autojump_clock: object,
+) -> None:
+    site = Site()
+    async with carrying(site):
+        for _ in range(3):
+            await site.renew()
+            await trio.sleep(RENEWAL_TIMEOUT_S)
+        assert site.numbers(B) == [[1, 2], [2, 3], [3]]
+        site.dialled[B][0].arrives(RenewalReply(1, SESSION))
+        await trio.testing.wait_all_tasks_blocked()
+        assert site.worker.sent == [RenewalReply(1, SESSION)]
 
 
 async def test_an_answer_keeps_the_streams(autojump_clock: object) -> None:
