@@ -135,7 +135,8 @@ DEVIATIONS: Final[Mapping[int, Deviation]] = {
     ),
     31: Deviation(
         "it sends and applies everything at once",
-        "what is sent, applied or kept in memory at once is limited",
+        "what is in flight, applied or kept in memory at once is limited, and an acknowledgement "
+        "does not make it send later entries again",
     ),
     32: Deviation(
         "a snapshot gets its final name before it is complete",

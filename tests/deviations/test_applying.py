@@ -291,7 +291,7 @@ def test_d30_commands_of_some_sizes_raise_half_way(stock: Stock) -> None:
 @deviation(
     31,
     stock="sends 10 MiB before the follower answers once",
-    ours="sends 5 MiB at most",
+    ours="sends 3 MiB at most",
 )
 def test_d31_all_that_a_follower_lacks_is_sent_at_once(stock: Stock) -> None:
     """A follower comes back that lacks 10 MiB of the log."""

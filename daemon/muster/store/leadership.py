@@ -86,7 +86,10 @@ class Leadership:
             if len(outcomes) == len(changes):
                 done.set()
 
-        changes = [PendingChange(self._command(operation), deadline) for operation in operations]
+        changes = [
+            PendingChange(self._command(operation), deadline, is_urgent=True)
+            for operation in operations
+        ]
         if self.has_ended or not changes:
             return [None] * len(changes)
         numbers = [change.command.request for change in changes]

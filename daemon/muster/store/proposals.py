@@ -17,6 +17,10 @@ in flight, the next one also waits for the end of the turn of the event loop, be
 that is read in this turn may bring changes. Under load the batches grow by themselves, and without
 load nothing waits.
 
+Large changes wait here, and not in the log, beyond `IN_FLIGHT_BYTES_MAX`. A handover and the first
+commit of a new leader need the whole log, and all leases wait for these. The leader's own changes,
+such as a failover, go ahead of the waiting ones.
+
 A waiting change is not a task, which would cost more than the rest of it. Its outcome arrives by a
 callback, and one timer handles all deadlines.
 
@@ -51,6 +55,7 @@ from muster_protocol.limits import (
     WAITING_COMMANDS_MAX,
 )
 from muster_protocol.store.commands import BATCH_TAG, Command, StoreResult, checked_command
+from muster_protocol.store.raft.replication import SEND_WINDOW_BYTES
 
 if TYPE_CHECKING:
     from muster.base.world import Clock
@@ -59,6 +64,9 @@ BATCH_OVERHEAD_BYTES: Final = 128
 
 IN_FLIGHT_MAX: Final = 2
 """One batch is in flight while the next one is made."""
+
+IN_FLIGHT_BYTES_MAX: Final = 2 * SEND_WINDOW_BYTES
+"""No further batch is proposed beyond this size. Half of it keeps each follower busy."""
 
 BATCH_COMMANDS_ENOUGH: Final = 128
 BATCH_BYTES_ENOUGH: Final = BATCH_BYTES_MAX // 2
@@ -105,6 +113,9 @@ class PendingChange(msgspec.Struct, eq=False):
 
     encoded: bytes = b""
 
+    is_urgent: bool = False
+    """Whether it goes ahead of the changes that wait. Urgent changes keep their order."""
+
 
 OnAttemptDone = Callable[[PendingChange, ResultOrError | None], None]
 
@@ -147,6 +158,7 @@ class _Batch(msgspec.Struct, frozen=True):
 
     changes: Sequence[PendingChange]
     proposed_at: float
+    size_bytes: int
 
 
 class Proposals:
@@ -163,6 +175,8 @@ class Proposals:
         self._waiting_commands = 0
         self._waiting_bytes = 0
         self._queued_bytes = 0
+        self._queued_urgent = 0
+        self._proposed_bytes = 0
         self._is_closed = False
         self._wake = trio.Event()
         self._timer = DeadlineTimer(clock, self._end_overdue)
@@ -213,7 +227,11 @@ class Proposals:
             self.overloaded += 1
             raise Refused("overload", "too many requests wait for the disk or the quorum")
         assert size_bytes <= LOG_ENTRY_BYTES_MAX - BATCH_OVERHEAD_BYTES, "it was checked before"
-        self._queue.append(change)
+        if change.is_urgent:
+            self._queue.insert(self._queued_urgent, change)
+            self._queued_urgent += 1
+        else:
+            self._queue.append(change)
         self._waiting_commands += 1
         self._waiting_bytes += size_bytes
         self._queued_bytes += size_bytes
@@ -232,6 +250,8 @@ class Proposals:
     def _propose_waiting(self) -> None:
         """Propose the changes that wait, unless they should wait for earlier batches."""
         while self._queue and (len(self._proposed) < IN_FLIGHT_MAX or self._has_enough):
+            if self._proposed_bytes >= IN_FLIGHT_BYTES_MAX and not self._queued_urgent:
+                return
             self._propose_batch()
 
     @property
@@ -253,6 +273,7 @@ class Proposals:
     def applied(self, number: int, results: Sequence[StoreResult]) -> None:
         """Complete the changes of a batch that this voter `awaits`, and has now applied."""
         batch = self._proposed.pop(number)
+        self._proposed_bytes -= batch.size_bytes
         self.commit_seconds.observe(self._clock.now() - batch.proposed_at)
         for change, result in zip(batch.changes, results, strict=True):
             self._waiting_bytes -= len(change.encoded)
@@ -270,12 +291,14 @@ class Proposals:
         reply at once. Refuse those that still wait, so that none is proposed in a later term."""
         proposed = self._proposed
         self._proposed = {}
+        self._proposed_bytes = 0
         for batch in proposed.values():
             for change in batch.changes:
                 self._fail(change, self._unknown)
         queue = self._queue
         self._queue = collections.deque()
         self._queued_bytes = 0
+        self._queued_urgent = 0
         for change in queue:
             self._fail(change, self._not_leader)
 
@@ -292,6 +315,7 @@ class Proposals:
             changes.append(self._queue.popleft())
             size += len(changes[-1].encoded)
         self._queued_bytes -= size
+        self._queued_urgent = max(0, self._queued_urgent - len(changes))
         # If this process was stopped for a while, nobody waits for some changes any more. Others
         # may have made newer ones.
         now = self._clock.now()
@@ -305,12 +329,14 @@ class Proposals:
             return
         self._number += 1
         number = self._number
-        self._proposed[number] = _Batch(waiting, now)
+        self._proposed[number] = _Batch(waiting, now, size)
+        self._proposed_bytes += size
         commands = [msgspec.Raw(change.encoded) for change in waiting]
         data = encode([BATCH_TAG, self.origin, number, commands])  # the same bytes as a `Batch`
         if not self._propose(data):
             batch = self._proposed.pop(number, None)  # None after `leadership_lost`
             if batch is not None:
+                self._proposed_bytes -= size
                 for change in batch.changes:
                     self._fail(change, self._not_leader)
 
@@ -340,6 +366,7 @@ class Proposals:
             for change in queue:
                 if change.deadline <= now:
                     self._queued_bytes -= len(change.encoded)
+                    self._queued_urgent -= change.is_urgent
                     self._fail(change, self._not_leader)
                 else:
                     self._queue.append(change)

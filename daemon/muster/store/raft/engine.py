@@ -3,9 +3,10 @@ files.
 
 It is passive. `RaftCore` calls it, and during such a call it calls back: `on_send` for every
 message, `on_role` for every change of role, `on_apply` for every committed batch. This module uses
-five of the library's private names: `__newAppendEntriesTime`, to send entries now instead of with
-the next heartbeat; `__doChangeCluster`, to change the electorate; `__loadDumpFile`, to start after
-a snapshot; `_checkCommandsToApply` and `__tryLogCompaction`, to leave them out of each tick.
+six of the library's private names: `__newAppendEntriesTime`, to send entries now instead of with
+the next heartbeat; `__raftNextIndex`, to send them only once; `__doChangeCluster`, to change the
+electorate; `__loadDumpFile`, to start after a snapshot; `_checkCommandsToApply` and
+`__tryLogCompaction`, to leave them out of each tick.
 """
 
 from __future__ import annotations
@@ -157,10 +158,19 @@ class Engine(pysyncobj.SyncObj):  # type: ignore[misc]  # the library has no typ
 
     def receive(self, peer: NodeId | None, message: Mapping[str, Any]) -> None:
         """Take a message that the guard has let through. `peer` None: the guard has made it
-        itself."""
+        itself.
+
+        After each acknowledgement, the library would send all later entries again, although they
+        are in flight (D31). A follower that lacks entries asks for them, with `reset`.
+        """
         node = None if peer is None else self._peer(peer)
+        next_indexes = self._SyncObj__raftNextIndex
+        is_plain_ack = message["type"] == "next_node_idx" and not message["reset"]
+        sent_before = next_indexes.get(node) if is_plain_ack else None
         # The library's own transports call these private methods, and there are no public ones.
         self._peer_transport._onMessageReceived(node, message)  # noqa: SLF001 (see above)
+        if sent_before is not None:
+            next_indexes[node] = max(next_indexes[node], sent_before)
 
     def open_gate(self, peer: NodeId) -> None:
         """Show the peer as connected: the engine sends only through an open gate."""

@@ -309,10 +309,8 @@ class RaftGuard:
                 return (events.TickEngine(flush=True),)
             self._heartbeat_at = now + HEARTBEAT_INTERVAL_S
             self.complete_at(now)  # records the time, for when this node no longer leads
-            self._progress.reopen_windows()
             return (
-                events.OpenGate(self.peers.followers()),
-                events.TickEngine(flush=True),
+                *self._heartbeats(),
                 *self._hand_over_if_stuck(now),
                 *self._reads.resend_probe(self.connected()),
                 *self._ask_witness(now, is_heartbeat=True),
@@ -333,6 +331,15 @@ class RaftGuard:
             round=pre_vote.number,
         )
         return tuple(events.SendFrame(peer, request) for peer in self.connected())
+
+    def _heartbeats(self) -> Effects:
+        """The engine would add entries to a heartbeat, so it skips followers with a full window."""
+        own = {peer: self._progress.heartbeat_if_full(peer) for peer in self.peers.followers()}
+        return (
+            events.OpenGate(tuple(peer for peer, frame in own.items() if frame is None)),
+            *(events.SendFrame(peer, frame) for peer, frame in own.items() if frame is not None),
+            events.TickEngine(flush=True),
+        )
 
     def _campaign(self, now: float, cause: ElectionCause) -> Effects:
         """Open the gate for the one tick that makes the engine a candidate. Shut it here as well,
@@ -501,7 +508,7 @@ class RaftGuard:
         deliver = events.Deliver(peer, self._progress.clamped(frame))
         if not must_send_more or peer == self.configuration.witness:
             return (deliver, *self._hand_over(), *self._ask_witness(now))
-        # The follower asked for entries again, or its send window was full: send more at once.
+        # The follower asked for entries again, or its send window has opened: send more at once.
         return (deliver, events.OpenGate((peer,)), events.TickEngine(flush=True))
 
     def _on_awaiting(self, peer: NodeId, frame: frames.Awaiting, _now: float) -> Effects:

@@ -61,8 +61,9 @@ LOG_LOSS_TIMEOUT_S: Final = 0.5
 """A follower has lost its log if it asks for acknowledged entries for this long. These are two
 heartbeats, and a follower that still has its log acknowledges what they send."""
 
-SEND_WINDOW_BYTES: Final = 4 * 1024 * 1024
-"""Bytes of commands sent to one follower before it answers: 100 ms of a slow LAN."""
+SEND_WINDOW_BYTES: Final = 2 * 1024 * 1024
+"""Bytes of commands that one follower has not acknowledged: 200 ms of a slow LAN. Heartbeats, and
+the probes on which all leases depend, wait behind them on the same stream."""
 
 
 class _Follower(msgspec.Struct):
@@ -75,11 +76,22 @@ class _Follower(msgspec.Struct):
     is_clamped: bool = False
     """Its newest acknowledgement goes beyond the leader's own disk."""
     sent_bytes: int = 0
-    """Commands sent since its last answer."""
+    """The sum of the bytes in `in_flight`."""
     is_new: bool = True
     """It has acknowledged nothing over the present connection."""
     doubted_since: float | None = None
     """When it first asked, over this connection, for entries that it had acknowledged."""
+    in_flight: list[tuple[int, int]] = []
+    """For each append with entries that it has not acknowledged: the last index, and the bytes."""
+
+    @property
+    def is_window_full(self) -> bool:
+        return self.sent_bytes > SEND_WINDOW_BYTES
+
+    def forget_in_flight(self) -> None:
+        """The appends in flight may be lost, or will be sent again."""
+        self.in_flight.clear()
+        self.sent_bytes = 0
 
 
 class Progress:
@@ -99,8 +111,8 @@ class Progress:
       follower has already acknowledged entries, such a request is a late message. And a follower
       that restarts with conflicting entries at the end of its log asks once for more than it needs.
     * **Send window (D31).** The engine would send all that a follower lacks in one call. After
-      `SEND_WINDOW_BYTES` it sends no more until the follower answers, or until the next heartbeat,
-      because a broken connection may have lost what was sent.
+      `SEND_WINDOW_BYTES` it sends no more until the follower acknowledges some of them, or asks for
+      them again. Meanwhile, the follower gets heartbeats without entries.
     * **Handover.** Only a follower that has acknowledged the whole log can take over.
 
     Sources: Ongaro's dissertation, 3.5 and 6.2. etcd calls such a record `Progress`, too.
@@ -133,6 +145,7 @@ class Progress:
         if node in self._followers:
             self._followers[node].is_new = True
             self._followers[node].doubted_since = None
+            self._followers[node].forget_in_flight()
 
     def leadership_began(self, now: float) -> None:
         """Forget what was known in earlier terms."""
@@ -141,20 +154,30 @@ class Progress:
             follower.acknowledged = 0
             follower.answered_at = None
             follower.is_clamped = False
+            follower.forget_in_flight()
 
     # --- the send window --------------------------------------------------------------------
 
-    def reopen_windows(self) -> None:
-        """Allow sending to all followers again, with each heartbeat."""
-        for follower in self._followers.values():
-            follower.sent_bytes = 0
-
-    def count_sent(self, node: NodeId, command_bytes: int) -> bool:
-        """Count commands that are being sent. True if the window is full: send nothing more before
-        the follower answers."""
+    def count_sent(self, node: NodeId, entries: Sequence[Entry]) -> bool:
+        """Count entries that are being sent. True if the window is full: send no more of them."""
         follower = self._followers[node]
-        follower.sent_bytes += command_bytes
-        return follower.sent_bytes > SEND_WINDOW_BYTES
+        if entries:
+            size = sum(len(entry.command) for entry in entries)
+            follower.in_flight.append((entries[-1].index, size))
+            follower.sent_bytes += size
+        return follower.is_window_full
+
+    def heartbeat_if_full(self, node: NodeId) -> Append | None:
+        """The heartbeat for a follower whose window is full. It names the last entry in flight, so
+        a follower that has dropped some asks for them. None: the engine may send."""
+        follower = self._followers[node]
+        if not follower.is_window_full:
+            return None
+        index, _ = follower.in_flight[-1]
+        if (term := self._log.term_at(index)) is None:  # the follower needs a snapshot by now
+            follower.forget_in_flight()
+            return None
+        return Append(self._log.current_term, self._log.commit_index, index, term, ())
 
     # --- acknowledgements -------------------------------------------------------------------
 
@@ -185,18 +208,21 @@ class Progress:
 
     def record(self, node: NodeId, ack: Ack, now: float) -> bool:
         """Record a reply of this term. True if the follower should be sent more at once and not
-        with the next heartbeat: it asks for entries again, or the window was full."""
+        with the next heartbeat: it asks for entries again, or its window is no longer full."""
         follower = self._followers[node]
+        was_full = follower.is_window_full
         follower.answered_at = now
         if ack.success:
             follower.acknowledged = max(follower.acknowledged, ack.next_index - 1)
             follower.is_clamped = follower.acknowledged > self._log.durable_index
             follower.is_new = False
+            while follower.in_flight and follower.in_flight[0][0] < ack.next_index:
+                follower.sent_bytes -= follower.in_flight.pop(0)[1]
+        if ack.reset:
+            follower.forget_in_flight()
         was_asked_before = follower.doubted_since is not None and follower.doubted_since < now
         wants_resend = ack.reset and not (follower.is_new and was_asked_before)
-        must_send_more = wants_resend or follower.sent_bytes > SEND_WINDOW_BYTES
-        follower.sent_bytes = 0
-        return must_send_more
+        return wants_resend or (was_full and not follower.is_window_full)
 
     def clamped(self, ack: Ack) -> Mapping[str, Any]:
         """The reply for the engine. It acknowledges nothing beyond the leader's own disk."""
@@ -587,7 +613,7 @@ class EngineOutput:
             return (shut, SendFrame(peer, SnapshotOffer(message["term"], manifest)))
         frame = append_of(message)
         self._news.sent(peer, frame)
-        if self._progress.count_sent(peer, sum(len(entry.command) for entry in frame.entries)):
+        if self._progress.count_sent(peer, frame.entries):
             return (SendFrame(peer, frame), ShutGate((peer,)))
         return (SendFrame(peer, frame),)
 

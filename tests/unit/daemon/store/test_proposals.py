@@ -12,6 +12,7 @@ import trio.testing
 from muster.base.world import TrioClock
 from muster.store.proposals import (
     BATCH_COMMANDS_ENOUGH,
+    IN_FLIGHT_BYTES_MAX,
     IN_FLIGHT_MAX,
     PendingChange,
     Proposals,
@@ -39,6 +40,7 @@ class Engine:
 async def proposing(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Proposals, Engine]]:
     """Nothing waits for the outcome of what was proposed before."""
     monkeypatch.setattr("muster.store.proposals.IN_FLIGHT_MAX", 1_000)
+    monkeypatch.setattr("muster.store.proposals.IN_FLIGHT_BYTES_MAX", WAITING_BYTES_MAX)
     engine = Engine()
     proposals = Proposals(clock=TrioClock(), origin="o", propose=engine.propose)
     async with trio.open_nursery() as nursery:
@@ -103,10 +105,10 @@ class Waiting:
         self.proposals = Proposals(clock=TrioClock(), origin="o", propose=self.engine.propose)
         self.outcomes: dict[int, ResultOrError | None] = {}
 
-    def begin(self, *numbers: int, within_s: float = 10.0) -> None:
+    def begin(self, *numbers: int, within_s: float = 10.0, value=b"v", **fields) -> None:
         deadline = trio.current_time() + within_s
-        commands = [Command(f"{number:032x}", 1, 0, 0.0, Put("k", b"v")) for number in numbers]
-        changes = [PendingChange(command, deadline, self._complete) for command in commands]
+        commands = [Command(f"{number:032x}", 1, 0, 0.0, Put("k", value)) for number in numbers]
+        changes = [PendingChange(each, deadline, self._complete, **fields) for each in commands]
         self.proposals.add(changes, self._told)
 
     def _told(self, change: PendingChange, outcome: ResultOrError | None) -> None:
@@ -172,6 +174,24 @@ async def test_many_changes_do_not_wait_for_earlier_ones(
     waiting = await busy(nursery)
     waiting.begin(*range(100, 100 + BATCH_COMMANDS_ENOUGH))
     assert len(waiting.engine.batches) == IN_FLIGHT_MAX + 1
+
+
+async def test_large_changes_wait_outside_the_log_and_behind_the_leaders_own(
+    autojump_clock: object,
+) -> None:
+    async with trio.open_nursery() as nursery:
+        waiting = Waiting()
+        batches = waiting.engine.batches
+        nursery.start_soon(waiting.proposals.run)
+        waiting.begin(*range(40), value=bytes(VALUE_BYTES_MAX))
+        assert sum(map(len, batches[:-1])) < IN_FLIGHT_BYTES_MAX < sum(map(len, batches))
+        waiting.begin(100, 101, is_urgent=True)
+        assert waiting.sessions(batches[-1])[:2] == [100, 101]
+        for batch in batches:  # each commit lets another batch follow
+            waiting.commit(batch)
+            await trio.testing.wait_all_tasks_blocked()
+        assert [number for number in waiting.outcomes if number < 100] == list(range(40))
+        nursery.cancel_scope.cancel()
 
 
 async def test_each_change_is_notified_at_its_own_deadline(autojump_clock: object) -> None:

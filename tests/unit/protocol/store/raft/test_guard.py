@@ -296,21 +296,40 @@ def test_d28_a_follower_that_asks_for_more_is_sent_it_at_once() -> None:
 # --- the window ---------------------------------------------------------------------------------
 
 
-def test_d31_a_full_window_shuts_the_gate_until_an_answer() -> None:
+def test_d31_a_full_window_shuts_the_gate_until_an_acknowledgement() -> None:
     leader = a_leader()
     big = b"\0" * (SEND_WINDOW_BYTES // 2 + 1)
     assert len(leader.do(EngineSent(A, engine_append(3, big)))) == 1
     assert leader.do(EngineSent(A, engine_append(4, big)))[1:] == (ShutGate((A,)),)
     leader.log.terms |= {4: TERM, 5: TERM}
     assert leader.hears(A, ack(4))[1:] == (OpenGate((A,)), TickEngine(flush=True))
-    assert len(leader.do(EngineSent(A, engine_append(5, big)))) == 1
+    assert leader.do(EngineSent(A, engine_append(5, big)))[1:] == (ShutGate((A,)),)
 
 
-def test_d31_a_heartbeat_opens_all_windows() -> None:
+def a_leader_with_a_full_window() -> Bench:
     leader = a_leader()
+    leader.log.terms |= {4: TERM}
     leader.do(EngineSent(A, engine_append(3, b"\0" * (SEND_WINDOW_BYTES + 1))))
+    return leader
+
+
+def test_d31_a_follower_with_a_full_window_gets_heartbeats_without_entries() -> None:
+    leader = a_leader_with_a_full_window()
+    assert OpenGate((A,)) not in leader.hears(A, ack(3)), "it acknowledges nothing in flight"
+    heartbeat = SendFrame(A, Append(TERM, leader.log.commit_index, 4, TERM, ()))
+    assert leader.time_is_up() == (OpenGate((B,)), heartbeat, TickEngine(flush=True))
+
+
+@pytest.mark.parametrize("loss", ["asks again", "new connection", "trimmed"])
+def test_d31_the_window_opens_if_the_entries_in_flight_are_lost(loss: str) -> None:
+    leader = a_leader_with_a_full_window()
+    if loss == "asks again":
+        leader.hears(A, Ack(TERM, 4, success=False, reset=True))
+    elif loss == "new connection":
+        leader.do(PeerUp(A, 2, "0" * 16))
+    else:
+        leader.log.terms = {5: TERM}
     assert leader.time_is_up() == (OpenGate((A, B)), TickEngine(flush=True))
-    assert len(leader.do(EngineSent(A, engine_append(3, b"\0")))) == 1
 
 
 # --- votes and elections ------------------------------------------------------------------------
