@@ -1,6 +1,6 @@
 """Inference actions: plain methods that only read, and run in threads of their own.
 
-    calls ─▶ `SlotQueue` of each agent ─▶ `Inference`: jobs in order of arrival ─▶ its threads
+    calls ─▶ `SharedSlots` of all keys ─▶ `Inference`: jobs in order of arrival ─▶ its threads
 
 To the rest of the runtime, such an action is an `async` one. Its threads belong to the process, as
 its resources do: with `threads=1`, a model is never entered twice, however many keys or instances
@@ -116,6 +116,10 @@ def _has_items(kind: Any) -> bool:
     return all((typing.get_origin(each) or each) is list or arrays.is_array(each) for each in bare)
 
 
+_Kind = tuple[object, ...]
+"""The identity of the agent, and then all else that the jobs of a batch have in common."""
+
+
 class _Job(msgspec.Struct, eq=False):
     """One call, or one piece of a call that exceeds a batch."""
 
@@ -123,7 +127,7 @@ class _Job(msgspec.Struct, eq=False):
     arguments: dict[str, Any]
     items: Any
     """The first argument; () without batching."""
-    kind: object
+    kind: _Kind
     """Only jobs of the same kind share a batch."""
     context: contextvars.Context
     token: trio.lowlevel.TrioToken
@@ -161,7 +165,7 @@ class Inference:
 
         async def infer(agent: Any, /, **arguments: Any) -> Any:
             if self._batch is None:
-                return await self._submit(agent, arguments, (), None)
+                return await self._submit(agent, arguments, (), ())
             return await self._submit_pieces(agent, arguments, self._batch.size)
 
         infer.__name__ = self._method.__name__
@@ -187,7 +191,7 @@ class Inference:
             raise BatchMismatch(f"{reason}: pad them to a fixed width, or return a list")
         return _joined(results)
 
-    async def _submit(self, agent: Any, arguments: dict[str, Any], items: Any, kind: object) -> Any:
+    async def _submit(self, agent: Any, arguments: dict[str, Any], items: Any, kind: _Kind) -> Any:
         context = contextvars.copy_context()
         token = trio.lowlevel.current_trio_token()
         job = _Job(agent, arguments, items, kind, context, token)
@@ -260,6 +264,8 @@ class Inference:
                     jobs.append(job)
                 if free <= 0:
                     return jobs, 0.0
+        if self._jobs[-1].kind[0] != first.kind[0]:
+            return jobs, 0.0  # further keys may wait for the slots of these two
         return jobs, first.queued_at + self._batch.wait_s - time.monotonic()
 
     def _run(self, jobs: list[_Job]) -> bool:

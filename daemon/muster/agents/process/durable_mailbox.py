@@ -263,6 +263,7 @@ class DurableMailbox:
             if isinstance(event, Called):
                 event.caller(NotHere(0))
         self.release_waiting()
+        self.in_flight.close()
         self.calls.drop_all()
 
     def release_waiting(self) -> None:
@@ -281,7 +282,7 @@ class DurableMailbox:
         if isinstance(event, LingerEnds):
             return self._resume_saving(max(now, event.at))  # a timer may fire a little early
         if isinstance(event, QueueCheck):
-            self.queue.check(now)
+            self.queue.check(event, now)
             effects: tuple[Effect, ...] = ()
         elif self._entries.is_save_full and not isinstance(event, _EVEN_IF_FULL):
             self._add_to_backlog(event)

@@ -32,6 +32,7 @@ from muster.agents.process.open_calls import OVERLOADED, Called, Respond, SendAn
 from muster.agents.process.open_streams import OpenStreams
 from muster.agents.process.plans import may_have_begun
 from muster.agents.process.services import ServiceAgent
+from muster.agents.process.shared_slots import InferenceSlots
 from muster.agents.process.slot_queue import QueueCheck
 from muster.base.world import Clock, SystemEntropy, TrioClock
 from muster.runtime._capacity import enforce_capacity
@@ -133,6 +134,7 @@ class Ports(msgspec.Struct):
     large: LargeValues = msgspec.field(default_factory=LargeValues)
     streams: OpenStreams = msgspec.field(default_factory=OpenStreams)
     slots: SlotTable = msgspec.field(default_factory=SlotTable)
+    inference_slots: InferenceSlots = msgspec.field(default_factory=InferenceSlots)
     saves_in_bulk: bool = False
     """As in `link.Begin`."""
     simulated_pool: Callable[[str], Any] | None = None
@@ -166,6 +168,11 @@ class DurableAgentHost(AgentHost):
         """Connect the agent with its process."""
         self.ports = ports
         self._driver.steps = ports.steps
+
+    def wake_queue(self, timer: QueueCheck) -> None:
+        """Another agent has left a slot to this one, which may be ending."""
+        if not self._driver.is_closed:
+            self._set_timer(timer, None)
 
     def _handlers(self) -> dict[type[Effect], Handler]:
         timers = dict.fromkeys((LingerEnds, QueueCheck), self._set_timer)
@@ -354,6 +361,9 @@ class AgentRun:
         table = self._ports.slots
         host.slots = Slots(table, self.start.agent, self._agent.async_actions_max, self._clock)
         mailbox.in_flight.kept_slots = functools.partial(table.kept, self.start.agent)
+        mailbox.in_flight.inference_slots = self._ports.inference_slots
+        # The action must not inherit the key and the trace of the agent that has left its slot.
+        mailbox.queue.set_timer = lambda timer: self._context.copy().run(host.wake_queue, timer)
         host.caller_of = mailbox.runner.caller_of
         host.is_awaited = mailbox.calls.is_awaited
         return host

@@ -85,19 +85,26 @@ class ShardRun:
         async with trio.open_nursery() as self._nursery:
             self._send_open()
             on_running()
-            while not self._is_stopping:
-                await self._wait(self._next_step())
-                self._handle_events()
-                self._step()
-            self._stop_agents()
-            until = self._clock.now() + actions_grace_s(self.start)
-            while self._awake or self._events:
-                await self._wait(until)
-                self._handle_events()
-                if self._clock.now() >= until:
-                    until = math.inf
-                    self.end_grace()
+            try:
+                await self._serve()
+            finally:
+                for run in self._awake.values():  # other shards wait for their slots
+                    run.end()
             self._nursery.cancel_scope.cancel()
+
+    async def _serve(self) -> None:
+        while not self._is_stopping:
+            await self._wait(self._next_step())
+            self._handle_events()
+            self._step()
+        self._stop_agents()
+        until = self._clock.now() + actions_grace_s(self.start)
+        while self._awake or self._events:
+            await self._wait(until)
+            self._handle_events()
+            if self._clock.now() >= until:
+                until = math.inf
+                self.end_grace()
 
     def stop(self) -> None:
         """End all agents gracefully."""

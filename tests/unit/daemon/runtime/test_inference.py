@@ -12,6 +12,7 @@ import trio
 from numpy.typing import NDArray
 
 import muster
+from muster.agents.process.shared_slots import SharedSlots
 from muster.testing import AgentHarness, Cluster
 
 
@@ -345,7 +346,8 @@ async def test_a_rerun_gets_the_arguments_as_their_callers_have_sent_them(autoju
 
 
 @pytest.mark.parametrize("batch", [None, muster.Batch(2, wait_s=0.0)])
-async def test_the_next_run_does_not_overwrite_a_result(autojump_clock, batch):
+async def test_the_next_run_does_not_overwrite_a_result(autojump_clock, monkeypatch, batch):
+    monkeypatch.setattr(SharedSlots, "has_slot", lambda *_: True)  # as for a planned action
     gate = Gate()
     buffer = np.zeros((1, 1))
     has_overwritten = threading.Event()
