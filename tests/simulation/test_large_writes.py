@@ -6,7 +6,8 @@ import pytest
 import trio
 
 from muster_protocol.programs.records import Program, Task
-from muster_protocol.store.commands import Put
+from muster_protocol.store.commands import Done, Put, Renew
+from muster_protocol.store.leases import LEASES
 from muster_simulator.links import Link
 from testkit.control import ask
 from testkit.node_cluster import node_cluster
@@ -64,3 +65,16 @@ async def test_the_leader_hands_over_while_large_writes_wait(autojump_clock):
             await cluster.until(lambda: cluster.leader() not in (None, leader), 3.0)
         await trio.sleep(10)
         assert lapses(cluster) == []
+
+
+async def test_a_lock_is_renewed_while_its_host_forwards_large_writes(autojump_clock):
+    async with node_cluster(3) as cluster:
+        leader = await run_everywhere(cluster)
+        follower = next(sim for sim in cluster.nodes if sim is not leader)
+        lease = "1" * 32
+        await cluster.put(follower, LEASES + lease, b"")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write, cluster, follower, 100)
+            for _ in range(3):
+                await trio.sleep(0.5)
+                assert isinstance(await cluster.do(follower, Renew(lease), 2.0), Done)

@@ -6,6 +6,8 @@ A put comes from `requests`, and goes to `forward_server` on the leader.
 the leader, and one timer for all deadlines. A voter knows who leads. A node without a journal (Raft
 log) asks any voter that it can reach, and a voter that does not lead answers who does.
 
+Renewals of clients' leases have a second stream. Behind large writes, they would come too late.
+
 If a request fails before it was handed to the stream, a retry is harmless. After that, the
 leader may have proposed it, so its outcome is unknown.
 """
@@ -15,7 +17,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
@@ -48,6 +50,13 @@ as often. The old leader may have died without closing the stream. The request c
 the new one: it carries the same number, and takes effect only once."""
 
 
+class _Route(NamedTuple):
+    """The voter to which a stream leads, and whether it is the one for renewals."""
+
+    voter: NodeId
+    is_for_renewals: bool = False
+
+
 class Forwarder:
     """Forwards this node's requests to the leader."""
 
@@ -65,8 +74,8 @@ class Forwarder:
         self._clock = ports.world.clock
         self._leader = leader
         self._on_leader_hint = on_leader_hint
-        self._channels: dict[NodeId, ForwardChannel] = {}
-        self._draining: list[tuple[NodeId, ForwardChannel]] = []
+        self._channels: dict[_Route, ForwardChannel] = {}
+        self._draining: list[tuple[_Route, ForwardChannel]] = []
         """Unresponsive streams on which calls still wait."""
         self._dialling = trio.Lock()
         self._leader_hint: NodeId | None = None
@@ -97,7 +106,7 @@ class Forwarder:
         with "overload" if too many requests wait here already.
         """
         target = self._target()
-        channel = self._channels.get(target) if target is not None else None
+        channel = self._channels.get(_Route(target)) if target is not None else None
         if channel is None or not channel.is_open or channel.is_unresponsive:
             return changes
         self._send(channel, changes, on_attempt_done)
@@ -116,11 +125,12 @@ class Forwarder:
         if target is None:
             return None
         command, data = commands.checked_command(command)
+        route = _Route(target, isinstance(command.operation, commands.Renew))
         channel: ForwardChannel | None = None
         self._reserve(len(data))
         try:
             with self._clock.move_on_at(deadline):
-                channel = await self._channel(target)
+                channel = await self._channel(route)
         finally:
             self._release(len(data))
         self._unreachable = target if channel is None else None
@@ -180,10 +190,10 @@ class Forwarder:
         leader = self._leader()
         earliest = math.inf
         self._draining = [
-            (node, channel) for node, channel in self._draining if channel.has_pending_calls
+            (route, channel) for route, channel in self._draining if channel.has_pending_calls
         ]
-        for node, channel in [*self._channels.items(), *self._draining]:
-            is_outdated = leader not in (node, None)
+        for route, channel in [*self._channels.items(), *self._draining]:
+            is_outdated = leader not in (route.voter, None)
             earliest = min(earliest, channel.end_overdue(now, is_outdated=is_outdated))
         return min(earliest, now + LEADER_CHECK_INTERVAL_S) if earliest < math.inf else math.inf
 
@@ -246,7 +256,7 @@ class Forwarder:
             done.set()
 
         with self._clock.move_on_at(deadline):
-            channel = await self._channel(voter)
+            channel = await self._channel(_Route(voter))
             if channel is None:
                 return None
             channel.call(encode_request, ForwardCall(on_reply, deadline, ends_with_leader))
@@ -291,16 +301,17 @@ class Forwarder:
         others.sort(key=lambda voter: voter == self._unreachable)
         return others[0] if others else self._unreachable
 
-    async def _channel(self, target: NodeId) -> ForwardChannel | None:
-        """The stream to `target`, dialled if need be; None if it cannot be reached."""
+    async def _channel(self, route: _Route) -> ForwardChannel | None:
+        """A stream, dialled if need be; None if its voter cannot be reached."""
+        target = route.voter
         async with self._dialling:
-            channel = self._channels.get(target)
+            channel = self._channels.get(route)
             if channel is not None and channel.is_open:
                 if not channel.is_unresponsive:
                     return channel
                 # The node may be isolated. Dial it again, but let the old stream's calls wait on.
                 channel.drain()
-                self._draining.append((target, channel))
+                self._draining.append((route, channel))
             address = self._ports.address_of(target)
             if address is None or self._nursery is None:
                 return None
@@ -312,13 +323,13 @@ class Forwarder:
             except (RemoteError, OSError, trio.BrokenResourceError):
                 return None  # the streams count refusals
             self._channels = {
-                node: other for node, other in self._channels.items() if other.is_open
+                each: other for each, other in self._channels.items() if other.is_open
             }
             channel = ForwardChannel(connection, self._clock)
             if not self._start_reading(channel):
                 await connection.aclose()
                 return None
-            self._channels[target] = channel
+            self._channels[route] = channel
             return channel
 
     def _start_reading(self, channel: ForwardChannel) -> bool:
