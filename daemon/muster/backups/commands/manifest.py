@@ -211,21 +211,25 @@ def publish(stage: Path, manifest: Manifest) -> Path:
 
 def prune(new: Path, keep: int) -> list[Path]:
     """Delete the backups beside this one, except for the newest `keep` with it. Returns them. Those
-    of other clusters stay, and an incomplete backup displaces no complete one. Errors: OSError."""
+    of other clusters stay, and an incomplete backup displaces no complete one. Neither does it
+    displace the newest copy of a part that it lacks. Errors: OSError."""
     manifest = read_manifest(new)
     same_kind = []
     deleted = []
+    newest_with: dict[str, Path] = {}
     for other in backups_in(new.parent):
         try:
             theirs = read_manifest(other)
         except (StorageCorrupt, OSError):
             continue  # nobody knows whose it is, so it stays
         if other != new and theirs.cluster == manifest.cluster:
+            newest_with |= {file: other for file in theirs.parts() if file in manifest.missing}
             if theirs.is_complete == manifest.is_complete:
                 same_kind.append(other)
             elif manifest.is_complete:
                 deleted.append(other)
-    deleted += same_kind[: max(0, len(same_kind) - keep + 1)]
+    surplus = same_kind[: max(0, len(same_kind) - keep + 1)]
+    deleted += [other for other in surplus if other not in newest_with.values()]
     for other in deleted:
         shutil.rmtree(other.rename(new.with_name(PARTIAL)))  # no half backup keeps its name
     return deleted

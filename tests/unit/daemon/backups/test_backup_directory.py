@@ -12,7 +12,11 @@ from muster.store.commands.contents import Contents
 from muster_protocol.errors import LocalError, StorageCorrupt
 
 
-def night(directory: Path, day: int, *, is_complete: bool = True, cluster: str = "a") -> Path:
+def night(
+    directory: Path, day: int, *, is_complete: bool = True, cluster: str = "a", has="", lacks=""
+) -> Path:
+    """`has`, `lacks`: the blobs, one for each letter."""
+    part = m.BlobPart(bytes=0, sha256="0" * 64, node="", wall=0.0, holds="")
     manifest = m.Manifest(
         is_complete=is_complete,
         cluster=cluster,
@@ -25,7 +29,8 @@ def night(directory: Path, day: int, *, is_complete: bool = True, cluster: str =
         shared=None,
         shared_keys=0,
         volumes={},
-        missing={},
+        blobs={letter * 64: part for letter in has},
+        missing={m.blob_file(letter * 64): "No space left on device" for letter in lacks},
         lacks=[],
     )
     with m.staged(directory) as stage:
@@ -82,3 +87,10 @@ def test_a_changed_manifest_or_part_is_found(tmp_path: Path) -> None:
     path.write_text(path.read_text().replace("n1", "n2"))
     with pytest.raises(StorageCorrupt, match="does not match"):
         m.read_manifest(backup)
+
+
+def test_keep_deletes_no_newest_copy_of_a_part_that_the_new_backup_lacks(tmp_path: Path) -> None:
+    older, newer = (night(tmp_path, day, is_complete=False, has="a", lacks="b") for day in (1, 2))
+    empty = night(tmp_path, 3, is_complete=False, lacks="ab")
+    assert m.prune(empty, 1) == [older]
+    assert m.prune(night(tmp_path, 4, is_complete=False, has="a", lacks="b"), 1) == [newer, empty]
