@@ -136,9 +136,7 @@ def _found_cluster_here(args: argparse.Namespace, context: Context, backup: Path
         steps.append(f"then, for volumes and programs: muster restore {quote(args.directory)}")
     shared = counted(manifest.shared_keys, "shared key")
     lines = [
-        render.Styled(
-            f"new cluster {cluster[:8]}: {manifest.contents.summary()}, {shared}", "good"
-        ),
+        render.Styled(f"new cluster {cluster[:8]}: {manifest.contents.summary(shared)}", "good"),
         f"from {backup}, as of {render.local_time(manifest.store.wall)}",
         *(f"the backup lacks {file}: {reason}" for file, reason in manifest.missing.items()),
         *(f"next: {step}" for step in steps),

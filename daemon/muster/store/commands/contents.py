@@ -35,15 +35,15 @@ class Contents(msgspec.Struct, frozen=True, kw_only=True):
     sealed: list[str] = []
     rollouts: list[str] = []
 
-    def summary(self) -> str:
-        """Such as "3 keys, 2 programs, 1 agent, 0 queued jobs"."""
+    def summary(self, *more: str) -> str:
+        """Such as "3 keys, 2 programs, 1 agent, 0 queued jobs". `more`: further counts."""
         counts = {
             "key": self.keys,
             "program": len(self.programs),
             "agent": self.agents,
             "queued job": sum(self.queued.values()),
         }
-        text = ", ".join(counted(number, word) for word, number in counts.items())
+        text = ", ".join([*(counted(number, word) for word, number in counts.items()), *more])
         return f"{text}; unfinished rollouts: {listed(self.rollouts)}" if self.rollouts else text
 
     def repeats(self) -> list[str]:
