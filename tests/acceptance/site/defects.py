@@ -33,11 +33,11 @@ DEFECTS: Final = {
         "if True:",
         "power:wiki,power:shop",
     ),
-    # A worker does not stop its programs when its lease ends.
+    # A worker takes its lease for five times as long as the leader does.
     "twice": Defect(
-        "muster_protocol/worker/machine.py",
-        "def _lease_bound(self) -> Collection[TrackedInstance]:",
-        "def _lease_bound(self) -> Collection[TrackedInstance]:\n        return ()",
+        "muster_protocol/worker/lease.py",
+        "self.renewed_at + (self._length_s - ordinary_s)",
+        "self.renewed_at + (5 * self._length_s - ordinary_s)",
         "partition:wiki",
     ),
     # The ingress sends requests to an instance that has not passed its health check.

@@ -16,6 +16,7 @@ format.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
@@ -53,6 +54,10 @@ FLUSH_BYTES: Final = BUFFER_BYTES_MAX // 4
 
 FLUSH_INTERVAL_S: Final = 5.0
 
+RELAPSE_S: Final = 60.0
+"""A failure so soon after another belongs to the same incident. On a full disk, each file that is
+begun anew frees space for a few more writes."""
+
 UNENCODABLE: Final = (TypeError, ValueError, OverflowError, RecursionError)
 
 
@@ -76,6 +81,10 @@ class FlightRecorder:
         self._buffer = bytearray()
         self._buffered_records = 0
         self._is_failing = False
+        self._failed_at = -math.inf
+        self._is_relapse = False
+        self._has_begun_anew = False
+        """The current file was begun after a failure."""
         self._filled = trio.Event()
         self._writing = trio.Lock()
         self._machines: dict[str, _Taped] = {}
@@ -195,7 +204,10 @@ class FlightRecorder:
         self._written_bytes = 0  # the other file is begun anew
         for name in self._machines:
             self._gaps.setdefault(name, reason)
-        if not self._is_failing:
+        now = self._clock.now()
+        self._is_relapse = now - self._failed_at < RELAPSE_S
+        self._failed_at = now
+        if not self._is_failing and not self._is_relapse:
             self._is_failing = True
             fields = {"why": reason, "records_dropped": self.records_dropped}
             self._notify(Notify("recorder.failed", Severity.WARNING, fields))
@@ -211,11 +223,15 @@ class FlightRecorder:
         """Append to the current file, and begin the other one if it is full. Blocks."""
         if self._generation == 0:  # the first write of this run, or the last one failed
             generations = [file_generation(self._files.read(name)) for name in FILE_NAMES]
-            file_index = generations.index(min(generations))
+            # The other file has what led to the incident.
+            older = generations.index(min(generations))
+            file_index = self._file_index if self._has_begun_anew and self._is_relapse else older
+            self._has_begun_anew = self._failed_at > -math.inf
             self._begin_file(file_index, max(generations) + 1, data)
         else:
             self._append_to_file(data)
         if is_full:
+            self._has_begun_anew = False
             self._begin_file(1 - self._file_index, self._generation + 1, memories)
 
     def _begin_file(self, file_index: int, generation: int, data: bytes) -> None:

@@ -312,6 +312,20 @@ async def test_a_disk_that_fails_costs_records_and_nothing_else(action: str) -> 
     assert event.now == 3.0
 
 
+async def test_a_disk_that_takes_every_other_write_is_one_incident() -> None:
+    disk = SimDisk(SeededEntropy("recorder").stream("disk"))
+    notices = list[Notify]()
+    files = disk.mount()
+    recorder = a_recorder(files, notices.append)
+    for number in range(9):
+        if number % 2:
+            disk.fail("write")
+        recorder.record("swim", Ping(number), 0.0)
+        await recorder.flush()
+    assert numbers(files) == [0, 8]
+    assert [notice.event for notice in notices] == ["recorder.failed", "recorder.recovered"]
+
+
 async def test_what_led_to_the_failure_of_the_disk_is_kept() -> None:
     disk = SimDisk(SeededEntropy("recorder").stream("disk"))
     files = disk.mount()
