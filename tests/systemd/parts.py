@@ -69,7 +69,12 @@ def _upgrade(commit: str) -> Part:
     def run(report: Report, hosts: Sequence[Container], package: Path) -> None:
         upgrade.upgrade(report, hosts, commit, old=released_package(commit), new=package)
 
-    return Part(run, packages=release.PACKAGES, fill_cache=lambda: released_package(commit))
+    return Part(
+        run,
+        numbers=range(2, 8 if commit in upgrade.WITH_BACKUP else 5),
+        packages=release.PACKAGES,
+        fill_cache=lambda: released_package(commit),
+    )
 
 
 DEFAULT: Final = {

@@ -45,7 +45,7 @@ def restore(report: Report, hosts: Sequence[Container], package: Path) -> None:
     secret = old[0].read(SECRET)
     step("cut the power of all", lambda: each(old, Container.cut_power))
     step("three new hosts get the package and the images", lambda: _prepare(new, package))
-    step("restore, until all services run", lambda: _restore(new, secret))
+    step("restore, until all services run", lambda: restore_cluster(new, secret))
     step("all earlier writes are there", lambda: _compare(new, acknowledged))
     expect(_sql(new, CHECKSUM) == checksum, "the large table has changed")
     expect(new[2].run("muster shared get bans") == "192.0.2.7\n", "the shared data differ")
@@ -96,14 +96,15 @@ def _prepare(hosts: Sequence[Container], package: Path) -> None:
         debian_images.load(hosts, image, package.parent)
 
 
-def _restore(hosts: Sequence[Container], secret: str) -> None:
+def restore_cluster(hosts: Sequence[Container], secret: str, *, allowed: str = ALLOWED) -> None:
+    """Restore the backup in the first host's VAULT. `allowed`: the settings of [worker]."""
     first, *others = hosts
     for host in hosts:
         host.write("/root/secret", secret, 0o600)
     first.run(f"muster restore {VAULT} --secret-file /root/secret")
     for host in others:
         host.run(f"muster join {first.address} </root/secret")
-    each(hosts, lambda host: allow(host, ALLOWED))
+    each(hosts, lambda host: allow(host, allowed))
     first.run(f"muster restore {VAULT} --yes")
 
 

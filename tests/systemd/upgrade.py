@@ -1,6 +1,7 @@
 """A rolling upgrade from an earlier release's package, as docs/operating/upgrade.md says.
 
-No command has a terminal. Clients outside the hosts write all the time: see `workload`.
+No command has a terminal. Clients outside the hosts write all the time: see `workload`. If the
+release has `muster backup`, this code also restores its backup: see `old_backup`.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from systemd import workload
 from systemd.cluster import each, install, set_up
 from systemd.containers import Container, join_bridge
 from systemd.journey import CONFIG, READY_S, expect, installed, is_healthy
+from systemd.old_backup import OldBackup
 from systemd.report import Report
 from systemd.worker import ADDRESS, shown
 from systemd.workload import SERVICE, Client
@@ -26,6 +28,9 @@ PROGRAMS: Final = {
     "9e03eb2e": ("service", "tally", "backlog"),
 }
 """For each release. Queues and volumes came together."""
+
+WITH_BACKUP: Final = ("9e03eb2e",)
+"""The releases that have `muster backup`. Their tests need three more hosts."""
 
 UNATTENDED: Final = """set -e
 mkdir /srv/apt && cd /srv/apt && mv {package} muster.deb
@@ -50,14 +55,20 @@ def upgrade(
     step = report.step
     programs = PROGRAMS[commit]
     is_recent = "backlog" in programs
+    allowed = f'addresses = ["{ADDRESS}/24"]\n' + ('data = ["/srv"]\n' if is_recent else "")
+    hosts, spares = hosts[:3], hosts[3:]
+    backup = OldBackup(hosts, spares, new.parent) if commit in WITH_BACKUP else None
     join_bridge()
     step("boot three hosts", lambda: each(hosts, Container.boot))
     step(f"install {commit}", lambda: each(hosts, lambda host: install(host, old)))
     step("muster init on one, muster join on the others", lambda: set_up(hosts))
-    step(f"run {', '.join(programs)}", lambda: _run(hosts, programs, has_volume=is_recent))
+    step("start the workers", lambda: _start_workers(hosts, allowed))
+    step(f"run {', '.join(programs)}", lambda: _run(hosts, commit, has_volume=is_recent))
     kinds = ("store", "agent", "queue") if is_recent else ("store", "agent")
     clients = [Client(kind, workload.gateways(hosts)) for kind in kinds]
     service = Client("service", [SERVICE])
+    if backup:
+        step(f"{commit} makes a backup", lambda: backup.make([*clients, service]))
     for host, how in zip(hosts, (install, install, _unattended), strict=True):
         step(f"upgrade {host.name}", partial(_upgrade, host, partial(how, host, new)))
     expect(not service.retried, "the upgrade of a package has interrupted the service")
@@ -74,16 +85,20 @@ def upgrade(
         step(f"no request to the {client.kind} has failed", client.check_requests)
     for client in (*clients, service) if is_recent else clients:
         step(f"the {client.kind} has each number once", client.check_data)
+    if backup:
+        backup.restore(report, new, allowed=allowed)
 
 
-def _run(hosts: Sequence[Container], programs: Sequence[str], *, has_volume: bool) -> None:
-    allowed = f'addresses = ["{ADDRESS}/24"]\n' + ('data = ["/srv"]\n' if has_volume else "")
+def _start_workers(hosts: Sequence[Container], allowed: str) -> None:
     for host in hosts:
         host.write(CONFIG, host.read(CONFIG) + allowed)
         host.run("systemctl enable --now muster-worker")
+
+
+def _run(hosts: Sequence[Container], commit: str, *, has_volume: bool) -> None:
     each(hosts, workload.start_gateway)
-    workload.run_service(hosts[0], has_volume=has_volume)
-    for host, name in zip(hosts[1:], programs[1:], strict=False):
+    workload.run_service(hosts[0], has_volume=has_volume, has_secret=commit in WITH_BACKUP)
+    for host, name in zip(hosts[1:], PROGRAMS[commit][1:], strict=False):
         host.run(f"muster run /opt/{name}.py --prefer {host.name}")
 
 

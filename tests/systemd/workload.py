@@ -24,6 +24,7 @@ from systemd.worker import ADDRESS
 GATEWAY_PORT: Final = 8001
 SERVICE: Final = f"{ADDRESS}:8000"
 VOLUME: Final = "/srv/numbers"
+PASSWORD: Final = "correct-horse"
 REQUEST_INTERVAL_S: Final = 0.1
 CONNECT_TIMEOUT_S: Final = 2.0
 
@@ -95,7 +96,8 @@ def add(kind, number):
         print(number, file=file)
 
 def read(kind):
-    with open(FILE) as file:
+    path = os.environ["MUSTER_SECRETS"] + "/password" if kind == "password" else FILE
+    with open(path) as file:
         return set(file.read().split())
 {SERVER}"""
 
@@ -125,21 +127,28 @@ class Tally(muster.Agent):
 QUEUE: Final = "import muster\n\nclass Backlog(muster.Queue):\n    pass\n"
 
 
-def start_gateway(host: Container) -> None:
-    """Also give the host the files of the programs."""
+def write_programs(host: Container) -> None:
     files = {"gateway": GATEWAY, "service": NUMBERS, "tally": AGENT, "backlog": QUEUE}
     for name, text in files.items():
         host.write(f"/opt/{name}.py", text)
+
+
+def start_gateway(host: Container) -> None:
+    """Also give the host the files of the programs."""
+    write_programs(host)
     host.run("cp -a /usr/lib/muster /opt/venv")
     host.run("systemd-run --unit=gateway /opt/venv/bin/python3 /opt/gateway.py")
     host.until(lambda: f":{GATEWAY_PORT}" in host.run("ss -ltn"), READY_S, "no gateway")
 
 
-def run_service(host: Container, *, has_volume: bool) -> None:
+def run_service(host: Container, *, has_volume: bool, has_secret: bool = False) -> None:
     """Start it on this host."""
     options = f"--address {ADDRESS}/24 --prefer {host.name}"
     if has_volume:
         options += f" --data {VOLUME} --data-every 2 --data-copies 2"
+    if has_secret:
+        host.write("/root/password", PASSWORD, 0o600)
+        options += " --secret password=/root/password"
     host.run(f"muster run --name service {options} -- /usr/bin/python3 /opt/service.py")
 
 
