@@ -1,4 +1,4 @@
-"""Install muster as a developer does, outside the checkout, and run a program and an agent.
+"""Install muster outside the checkout, as developers do, and run a program, an agent and a pool.
 
 Each case has a new virtual environment: with pip or uv, from a wheel or a local Git URL, for the
 oldest and the newest Python. The dependencies are the newest of the index, not those of the lock.
@@ -30,6 +30,10 @@ muster run counter.py --prefer n1
 test "$(muster call counter add amount=3)" = 3
 muster move counter --to n3
 test "$(python -W error -c "$CLIENT")" = 4
+mkdir project && cd project
+echo 'def square(number): return number * number' >arithmetic.py
+muster run --pool . --name pool
+test "$(python -W error -c "$POOL_CLIENT")" = 332833500
 muster status --strict
 """
 
@@ -40,6 +44,16 @@ import muster
 assert muster.__file__.startswith(sys.prefix), muster.__file__
 with muster.Client() as cluster:
     print(cluster.agent("counter").call("add"))
+"""
+
+POOL_CLIENT = """
+import os
+import muster
+from arithmetic import square
+
+with muster.Client() as cluster, cluster.executor("pool") as pool:
+    assert pool.submit(lambda: os.environ["MUSTER_NODE"]).result() in ("n1", "n2", "n3")
+    print(sum(pool.map(square, range(1000))))
 """
 
 
@@ -66,6 +80,7 @@ def check(python, installer, requirement, directory):
         "HOME": str(directory),
         "MUSTER_SOCKET": f"{directory}/cluster/n2/muster.sock",
         "CLIENT": CLIENT,
+        "POOL_CLIENT": POOL_CLIENT,
     }
     run("sh", "-exc", SESSION, cwd=directory, env=environ)
     logs = sorted(directory.glob("cluster/*/log"))
