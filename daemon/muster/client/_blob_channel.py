@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from muster.client import errors
+from muster.client._decoding import analysed
 from muster.client.portable import NO_SIGPIPE, READABLE, new_poll
 from muster_protocol.base.wire.framing import PREFIX_BYTES, encode
 from muster_protocol.blobs.layout import Buffer
@@ -102,7 +103,7 @@ class Channel:
     def receive(self, kind: Any) -> Any:
         """The next message, of this class or union."""
         try:
-            return msgspec.msgpack.decode(self.receive_frame(), type=kind)
+            return msgspec.msgpack.decode(self.receive_frame(), type=analysed(kind))
         except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
             raise broken(f"undecodable message: {error}") from error
 

@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from muster.client._decoding import analysed
 from muster_protocol.agents import chunks
 from muster_protocol.agents.chunks import Missing
 from muster_protocol.agents.link import AgentCall
@@ -125,6 +126,6 @@ def to_instance(agent: str, action: str, params: object, instance: str) -> Steps
 def typed(value: Any, kind: type[T]) -> T:
     """The value of an outcome in this type. Errors: RemoteError."""
     try:
-        return msgspec.convert(value, kind)
+        return msgspec.convert(value, analysed(kind))
     except msgspec.ValidationError as error:
         raise RemoteError("garbage", f"the agent's answer is not valid: {error}") from error

@@ -17,6 +17,7 @@ import msgspec
 
 from muster.client import _spans, calls
 from muster.client._call_all import CallAll
+from muster.client._decoding import analysed
 from muster.client._steps import Outcome, Step
 from muster.client.errors import BadRequest, Failed, RequestError, Unknown
 from muster.client.large_calls import ChunkedCall, arguments
@@ -34,6 +35,14 @@ if TYPE_CHECKING:
 MARGIN_S = 2.0
 """How much longer the client waits than the daemon. The daemon's reply gives the reason, which the
 client's own timeout cannot."""
+
+
+class _Called(Called):
+    """Several threads may get their first replies of this type at once."""
+
+    def _converted(self, value: Any, what: str) -> Any:
+        analysed(self._reply_type)
+        return super()._converted(value, what)
 
 
 class Refused(Failed, errors.Refused):
@@ -86,7 +95,7 @@ class AgentOf(_OneAgent):
         unknown action or wrong arguments; NotFound if there is no such agent; TimedOut if the agent
         did not get the call in time; OutcomeUnknown if it may have, and may still carry it out.
         """
-        called = Called(action, args, params)
+        called = _Called(action, args, params)
         send = _blocking_sender(self._client, self._wait_s(timeout_s), {})
         payload = arguments(self._name, called.name, called.params, copy=False)
         with _spans.of_call(self._name, called.name) as span:
@@ -115,7 +124,7 @@ class AgentOf(_OneAgent):
         Errors: those of `call`; UsageError if the action does not yield; OutcomeUnknown if the
         stream breaks off, as when its host dies.
         """
-        called = Called(action, args, params)
+        called = _Called(action, args, params)
         return stream_blocking(self._client, self._name, called, self._wait_s(timeout_s))
 
     def call_all(
@@ -127,7 +136,7 @@ class AgentOf(_OneAgent):
         If an instance fails, its value is the exception that `call` would raise. Structs arrive as
         dicts.
         """
-        call = CallAll(self._name, Called(action, args, params), self._client._blobs, answer)
+        call = CallAll(self._name, _Called(action, args, params), self._client._blobs, answer)
         wait_s = self._wait_s(timeout_s)
         with call.span:
             result = _blocking_sender(self._client, wait_s, {"to_all": True})(call.step)
@@ -179,7 +188,7 @@ class AsyncAgentOf(_OneAgent, AsyncCalls):
         If an instance fails, its value is the exception that `call` would raise. Structs arrive as
         dicts.
         """
-        call = CallAll(self._name, Called(action, args, params), self._client._blobs, answer)
+        call = CallAll(self._name, _Called(action, args, params), self._client._blobs, answer)
         with call.span:
             result = await self._sender(timeout_s, to_all=True)(call.step)
             return await call.finish_async(result, self._sender(timeout_s))

@@ -33,6 +33,7 @@ from typing import Any, Final
 
 import msgspec
 
+from muster.client._decoding import analysed
 from muster.client.errors import (
     Forbidden,
     Incompatible,
@@ -448,7 +449,7 @@ def _min_revision(params: Params, seen: Seen) -> int:
 def typed(value: Any, kind: type[Result]) -> Any:
     """Convert a result to its type. Errors: RemoteError."""
     try:
-        return msgspec.convert(value, kind)
+        return msgspec.convert(value, analysed(kind))
     except msgspec.ValidationError as error:
         raise RemoteError("garbage", f"the daemon's answer is not valid: {error}") from error
 

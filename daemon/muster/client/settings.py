@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from muster.base.config.paths import client_socket, login_file
+from muster.client._decoding import analysed
 from muster.client.errors import malformed_token
 from muster.client.target import Target
 from muster_protocol.errors import UsageError
@@ -94,7 +95,7 @@ def _stored_login(environ: Mapping[str, str]) -> Login | None:
         return None
     try:
         with open(path, "rb") as file:  # noqa: PTH123 (the CLI starts without pathlib)
-            return msgspec.json.decode(decode_text(file.read()), type=Login)
+            return msgspec.json.decode(decode_text(file.read()), type=analysed(Login))
     except (FileNotFoundError, NotADirectoryError, PermissionError):  # after su, HOME is another's
         return None
     except (OSError, ValueError, NotUtf8) as error:

@@ -8,6 +8,7 @@ from typing import Any, Final, Generic, Literal, TypeVar
 
 import msgspec
 
+from muster.client._decoding import json_decoder
 from muster.client.errors import RequestError, TimedOut, Unknown, Unreachable
 from muster_protocol.base.wire.framing import TOO_DEEP, check_depth
 from muster_protocol.control.shared import PARTS_MAX, SharedItem
@@ -46,7 +47,7 @@ class Values(Generic[T]):
         self.key = key
         self._kind = kind
         self._encoder = msgspec.json.Encoder(order=order)
-        self._decoder = msgspec.json.Decoder(kind)
+        self._decoder = json_decoder(kind)
 
     def text(self, value: T) -> str:
         """Errors: UsageError if the value has another type."""

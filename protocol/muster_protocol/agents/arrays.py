@@ -60,6 +60,10 @@ class _Packed(msgspec.Struct, frozen=True, tag=TAG, forbid_unknown_fields=True):
             raise ValueError(f"this shape and dtype need {size} bytes, got {len(self.data)}")
 
 
+# Analyse it before threads can race to do so: see `muster.client._decoding`.
+msgspec.msgpack.Decoder(_Packed)
+
+
 def is_array(kind: Any) -> bool:
     """Whether this class or annotation is that of an array."""
     return _inherits(kind, "ndarray")

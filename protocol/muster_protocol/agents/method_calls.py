@@ -37,7 +37,7 @@ class Called:
     def __init__(self, action: Any, args: tuple[Any, ...], params: dict[str, Any]) -> None:
         self.name = action
         self.params = params
-        self._reply_type = Any
+        self._reply_type: Any = Any
         if isinstance(action, str):
             if args:
                 raise UsageError(f"a call by name takes keyword arguments: call({action!r}, x=...)")

@@ -88,6 +88,10 @@ class Batch(msgspec.Struct, frozen=True):
     is_last: bool
 
 
+# Analyse it before threads can race to do so: see `muster.client._decoding`.
+msgspec.msgpack.Decoder(Batch)
+
+
 def broken(reason: str) -> CallReply:
     """The reply to a pull that cannot be served, while the action may or may not succeed."""
     return CallReply(0, encode(CallOutcome(refusal="unknown-outcome", why=reason)))

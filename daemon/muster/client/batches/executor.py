@@ -23,6 +23,7 @@ from typing import Any, Final
 import msgspec
 
 from muster.client._blob_channel import BlobsUnavailable, NoSpace
+from muster.client._decoding import analysed
 from muster.client.batches.backlog import Backlog, Call, chunk_of
 from muster.client.batches.futures import PicklingExecutor, resolve
 from muster.client.batches.link import Link, is_passing
@@ -167,7 +168,7 @@ class PoolExecutor(PicklingExecutor):
 
     def _ask_size(self) -> int:
         reply = self._link.call(self._queue, "collect", CALL_S, executor="nobody", fetched=[])
-        news = msgspec.convert(reply, Collected)
+        news = msgspec.convert(reply, analysed(Collected))
         self._receive(news)
         return news.processes
 
@@ -176,7 +177,7 @@ class PoolExecutor(PicklingExecutor):
             for each in (self._name, self._queue):
                 self._link.check_runs(each)
             self._ask_size()
-            return msgspec.convert(self._link.call(self._name, "code", CALL_S), PoolCode)
+            return msgspec.convert(self._link.call(self._name, "code", CALL_S), analysed(PoolCode))
         except NotFound:
             hint = f"muster run --pool . --name {self._name} starts one"
             raise NotFound(f"there is no pool {self._name}", hint) from None
@@ -321,7 +322,7 @@ class PoolExecutor(PicklingExecutor):
                 expected = [id_ for id_ in self._backlog.jobs if id_ not in self._unsent]
             ids = {"executor": self._id, "fetched": fetched, "expected": expected}
             reply = self._call("collect", within_s=POLL_TIMEOUT_S, **ids)
-            changes = msgspec.convert(reply, Collected)
+            changes = msgspec.convert(reply, analysed(Collected))
             fetched = [*changes.done, *changes.failed]
             self._receive(changes)
             if changes.processes:

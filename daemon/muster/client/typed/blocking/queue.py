@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 import msgspec
 
 from muster.client import _spans
+from muster.client._decoding import analysed
 from muster.client.agents import CallRefused
 from muster.client.errors import LeaseLost, TimedOut, Unreachable
 from muster.client.job_leases import Attempt, consumer_name
@@ -205,7 +206,7 @@ class Queue:
         while True:
             within_s = min(left_s, RESULT_TIMEOUT_S)
             reply = self._call("result", id=job, within_s=within_s)
-            row = msgspec.convert(reply, JobRow)
+            row = msgspec.convert(reply, analysed(JobRow))
             if row.state == "done":
                 return row.data
             if row.state == "failed":
@@ -221,7 +222,7 @@ class Queue:
         """Return the `counts` of jobs by state, and up to `limit` `jobs`. `state` lists only those
         that are "waiting", "planned", "running", "failed" or "done"."""
         reply = self._call("show", state=state, limit=limit)
-        return msgspec.convert(reply, QueueView)
+        return msgspec.convert(reply, analysed(QueueView))
 
     def _call(self, action: str, context: str = "", /, **params: Any) -> Any:
         """Call the queue, and retry while it is overloaded. `context`: of the producer's span."""
@@ -600,7 +601,7 @@ class _Consumer:
                 raise
             self._prefetch = 0  # the queue has moved to a host of an earlier release
             return None
-        return msgspec.convert(taken, list[TakenJob])
+        return msgspec.convert(taken, analysed(list[TakenJob]))
 
     def _confirm(self, attempt: Attempt) -> bool:
         """Renew the lease of a job that has come late: it counts from the request, so another
