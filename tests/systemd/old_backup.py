@@ -47,6 +47,9 @@ class OldBackup:
         # The request after the last acknowledged one may be under way.
         self._first_after = {client.kind: client.ledger[-1] + 2 for client in clients}
         self._await_writes(clients)
+        each(self._hosts, workload.check_gateway)
+        for client in clients:
+            client.check_requests()
         return output.splitlines()[0]
 
     def restore(self, report: Report, package: Path, *, allowed: str) -> None:

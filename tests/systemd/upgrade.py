@@ -80,6 +80,7 @@ def upgrade(
         step(f"drain {host.name}, and restart its worker", partial(_drain_and_restart, host))
     step("the status names none", lambda: _await_outdated(hosts[0], []))
     step("configure the package on all at once: they take turns", lambda: _all_at_once(hosts))
+    step("the gateways still run", lambda: each(hosts, workload.check_gateway))
     for client in (*clients, service):
         client.close()
         step(f"no request to the {client.kind} has failed", client.check_requests)
@@ -100,6 +101,7 @@ def _run(hosts: Sequence[Container], commit: str, *, has_volume: bool) -> None:
     workload.run_service(hosts[0], has_volume=has_volume, has_secret=commit in WITH_BACKUP)
     for host, name in zip(hosts[1:], PROGRAMS[commit][1:], strict=False):
         host.run(f"muster run /opt/{name}.py --prefer {host.name}")
+    each(hosts, workload.check_gateway)
 
 
 def _unattended(host: Container, package: Path) -> None:

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from systemd.background import Background
-from systemd.containers import Container
+from systemd.containers import Container, Failed
 from systemd.journey import READY_S, expect
 from systemd.worker import ADDRESS
 
@@ -50,8 +50,16 @@ socketserver.ThreadingTCPServer(("", PORT), Handler).serve_forever()
 """
 
 GATEWAY: Final = f"""\
+import importlib.util, threading
 from concurrent.futures import ThreadPoolExecutor
-import muster
+import msgspec, muster
+
+# Up to 0.4.0, the library can crash if two threads get their first replies at once.
+if not importlib.util.find_spec("muster.client._decoding"):
+    def convert(*args, lock=threading.RLock(), unlocked=msgspec.convert, **options):
+        with lock:
+            return unlocked(*args, **options)
+    msgspec.convert = convert
 
 CONSUMERS = 16
 PORT = {GATEWAY_PORT}
@@ -139,6 +147,13 @@ def start_gateway(host: Container) -> None:
     host.run("cp -a /usr/lib/muster /opt/venv")
     host.run("systemd-run --unit=gateway /opt/venv/bin/python3 /opt/gateway.py")
     host.until(lambda: f":{GATEWAY_PORT}" in host.run("ss -ltn"), READY_S, "no gateway")
+
+
+def check_gateway(host: Container) -> None:
+    """Errors: Failed, with the gateway's log, if it has ended."""
+    if host.run("systemctl is-active gateway", code=None) != "active\n":
+        log = host.run("journalctl --no-pager --lines=30 --unit=gateway")
+        raise Failed(f"the gateway of {host.name} has ended: {log}")
 
 
 def run_service(host: Container, *, has_volume: bool, has_secret: bool = False) -> None:
