@@ -74,6 +74,7 @@ class Container:
         self._nspawn: subprocess.Popen[bytes] | None = None
         self._init = 0
         self.prepare_disk()
+        self._log.touch()
 
     def prepare_disk(self) -> None:
         """Give a host with an empty disk its files and its name."""

@@ -52,6 +52,7 @@ class Host(Container):
         self._format()
         super().__init__(number, tree=tree, work=work, options=images.OPTIONS)
         self._log = work / f"{self.name}.console"
+        self._log.touch()
 
     @property
     def is_up(self) -> bool:
