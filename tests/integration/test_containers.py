@@ -340,6 +340,17 @@ def test_a_host_says_why_it_cannot_run_an_image(worker: Worker) -> None:
     assert "refused" in why
 
 
+def test_a_podman_that_fails_is_not_taken_for_a_missing_image(worker: Worker) -> None:
+    leader = worker.lead()
+    settings = Path(os.environ["CONTAINERS_STORAGE_CONF"])
+    intact = settings.read_text()
+    settings.write_text(STORAGE_CONF.format("/dev/null"))
+    leader.order(CheckProgram("shop", 1, Task(container=Container(image=IMAGE))))
+    (fit,) = leader.until(lambda renew: renew.fits).fits
+    settings.write_text(intact)
+    assert fit.why_not.startswith(f"cannot inspect {IMAGE}: ")
+
+
 def test_a_container_gets_only_its_own_gpu(podman: Podman, tmp_path: Path, group: Path) -> None:
     """The devices are /dev/null under other names. Only the worker sees their specification."""
     devices = [

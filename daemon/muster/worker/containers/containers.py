@@ -47,7 +47,7 @@ from muster.worker.host.host_command import (
     token_variables,
     volume_variables,
 )
-from muster.worker.instances import NOT_STARTED, PAYLOAD, CannotStart
+from muster.worker.instances import PAYLOAD, CannotStart
 from muster.worker.leftovers import LABEL
 from muster_protocol.programs.artifacts import variable_of
 from muster_protocol.programs.exchange import RunInstance
@@ -132,10 +132,11 @@ class Containers:
         return reason or await self._why_no_image(image_of(task.container))
 
     async def _why_no_image(self, image: str) -> Reason:
-        code, output = await self.podman.ask("image", "inspect", "--format", INSPECT, image)
-        if code == NOT_STARTED:
-            return output
-        if not code:
+        try:
+            output = await self.podman.inspect_image(image, INSPECT)
+        except CannotStart as error:
+            return str(error)
+        if output is not None:
             self._images[image] = _image(output)
             return ""
         if image not in self._pulling:

@@ -21,7 +21,7 @@ from muster.base.config.schema import WorkerSection
 from muster.base.world import Clock
 from muster.worker.containers.pinned_tags import PinnedTags
 from muster.worker.containers.podman import Podman
-from muster.worker.instances import NOT_STARTED, CannotStart, not_allowed
+from muster.worker.instances import CannotStart, not_allowed
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.programs.exchange import ImagesKnown
 from muster_protocol.programs.images import HostImage, ImageLookup, is_pullable_tag, reference
@@ -227,11 +227,9 @@ class ImageLookups:
     async def _inspect(self, name: str) -> _Local:
         """Errors: CannotStart."""
         async with self._inspections:
-            code, output = await self._podman.ask("image", "inspect", "--format", INSPECT, name)
-        if code == NOT_STARTED:
-            raise CannotStart(output)
+            output = await self._podman.inspect_image(name, INSPECT) or ""
         facts = re.search(r"^image=(\w+) (-?\d+) (\S*) (\S*);$", output, re.MULTILINE)
-        if code or facts is None:
+        if facts is None:
             return _Local()
         names = re.findall(r"^name=(\S+)@(\S+);$", output, re.MULTILINE)
         return _Local(

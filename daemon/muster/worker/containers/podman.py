@@ -88,6 +88,16 @@ class Podman:
             raise CannotStart(f"cannot {what}: {last_line(code, output)}")
         return output
 
+    async def inspect_image(self, image: str, template: str) -> str | None:
+        """None if this host lacks the image. Errors: CannotStart if Podman fails otherwise, as on a
+        full disk. Only `image exists` has an exit code that says which it is."""
+        code, output = await self.ask("image", "inspect", "--format", template, image)
+        if code == NOT_STARTED:
+            raise CannotStart(output)
+        if code and (await self.ask("image", "exists", image))[0] != 1:
+            raise CannotStart(f"cannot inspect {image}: {last_line(code, output)}")
+        return None if code else output
+
     async def pull(self, image: str) -> None:
         """A second pull of an image waits, and then finds its layers. Errors: CannotStart."""
         async with self._pulls[image]:
