@@ -12,6 +12,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
+import psutil
 import pytest
 
 from muster import Container, Forbidden, Program, Route, Task, UsageError
@@ -185,6 +186,19 @@ def test_a_name_belongs_to_one_program(make_cluster, tmp_path):
         assert [row.program for row in client.admin.routes().routes] == ["green"]
         with pytest.raises(Forbidden):
             client.call("ingress.report", report=IngressReport(root="forged"))
+
+
+@pytest.mark.parametrize("proxy", ["haproxy", "caddy"])
+def test_a_proxy_that_hangs_is_an_error_of_the_status(make_cluster, proxy):
+    sites = Sites(make_cluster(1))
+    sites.enable("--internal", "*")
+    children = psutil.Process(sites.cluster.nodes[0].worker.pid).children(recursive=True)
+    (process,) = (each for each in children if each.name() == proxy)
+    process.suspend()
+    status = sites.ask(lambda client: (x := client.status()).verdict == "DEGRADED" and x)
+    assert status.reason.startswith("ingress: its health check fails")
+    process.resume()
+    sites.ask(lambda client: client.status().verdict == "HEALTHY")
 
 
 def test_a_host_says_that_another_server_has_the_port(make_cluster):

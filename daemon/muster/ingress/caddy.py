@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from muster.ingress.haproxy import REQUEST_ID, TRAFFIC_SOCKET
-from muster_protocol.programs.ingress import Settings
+from muster_protocol.programs.ingress import HEALTH_PATH, Settings
 from muster_protocol.types import Address
 
 Json = dict[str, Any]
@@ -62,7 +62,7 @@ def configuration(
                 "http_port": settings.http_port,
                 "https_port": settings.https_port,
                 "grace_period": GRACE_PERIOD,
-                "servers": {"http": _http(settings), "https": _https(settings)},
+                "servers": {"http": _http(settings, ask_port), "https": _https(settings)},
             },
             "pki": {"certificate_authorities": {"local": {"install_trust": False}}},
             "tls": {
@@ -86,12 +86,16 @@ def _server(settings: Settings, port: int, routes: list[Json]) -> Json:
     }
 
 
-def _http(settings: Settings) -> Json:
+def _http(settings: Settings, ask_port: int) -> Json:
     """Redirects to HTTPS. Caddy answers ACME challenges before it applies any route."""
     port = "" if settings.https_port == 443 else f":{settings.https_port}"
     location = f"https://{{http.request.host}}{port}{{http.request.uri}}"
     redirect = {"handler": "static_response", "status_code": 308}
-    routes = [{"handle": [{**redirect, "headers": {"Location": [location]}}]}]
+    to_haproxy = {"handler": "reverse_proxy", "upstreams": [{"dial": f"127.0.0.1:{ask_port}"}]}
+    routes: list[Json] = [
+        {"match": [{"path": [HEALTH_PATH]}], "handle": [to_haproxy], "terminal": True},
+        {"handle": [{**redirect, "headers": {"Location": [location]}}]},
+    ]
     return _server(settings, settings.http_port, routes)
 
 

@@ -26,6 +26,7 @@ import trio
 
 from muster_protocol.control.routes import BackendRow, BackendsResult
 from muster_protocol.errors import LocalError
+from muster_protocol.programs.ingress import HEALTH_PATH
 from muster_protocol.programs.routes import ROUTES_MAX
 from muster_protocol.types import Address
 
@@ -75,6 +76,7 @@ defaults common
 # Caddy asks here before it orders a certificate.
 frontend names from common
     bind fd@{ask}
+    monitor-uri {health_path}
     http-request return status 200 if {{ url_param(domain),lower,map({map}) -m found }}
     http-request return status 404
 
@@ -125,6 +127,7 @@ def configuration(*, wait_s: float, ask_descriptor: int, closed_port: int, conne
         map=MAP_FILE,
         request_id=REQUEST_ID,
         ask=ask_descriptor,
+        health_path=HEALTH_PATH,
         connect_s=CONNECT_TIMEOUT_S,
         retries=math.ceil(wait_s),
         plain="content-type text/plain string",

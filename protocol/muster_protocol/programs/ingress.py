@@ -36,6 +36,9 @@ VOLUME: Final = "/var/lib/muster-ingress"
 SETTINGS_FILE: Final = "ingress.json"
 ACME_ROOT_FILE: Final = "acme-root.pem"
 
+HEALTH_PATH: Final = "/.well-known/muster-ingress"
+"""On the HTTP port. HAProxy answers it through Caddy, so the check fails if either hangs."""
+
 REPORT: Final = "\0ingress"
 """The key of the newest `IngressReport` in the store."""
 
@@ -160,7 +163,9 @@ def declaration(
         data=volume,
         may=(f"use:{NAME}",),
         files=tuple(ConfigFile(path=path, content=each) for path, each in files.items() if each),
-        health=Health(target=str(Address(settings.local_address, settings.http_port))),
+        health=Health(
+            target=f"http://{Address(settings.local_address, settings.http_port)}{HEALTH_PATH}"
+        ),
     )
     copies = min(REPLICATION.copies, len(set(on)) - 1) if on else REPLICATION.copies
     return Program(
