@@ -219,7 +219,9 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "failures before giving up": [protocol("scheduler.instances:FAILURES_MAX")],
         "uptime that resets the failure count": [protocol("scheduler.instances:STABLE_S")],
         "a service is down until the status is DEGRADED": [
-            protocol("scheduler.downtime:GRACE_S"), protocol("scheduler.downtime:PROBED_GRACE_S")],
+            protocol("scheduler.downtime:GRACE_S"), protocol("scheduler.downtime:PROBED_GRACE_S"),
+            protocol("scheduler.downtime:BLOCKED_GRACE_S"),
+            daemon("health.monitor.component:READ_INTERVAL_S")],
         "rollout without a health check": [protocol("scheduler.rollout:MIN_HEALTHY_S"),
                                            protocol("scheduler.instances:STABLE_S")],
         "trial of a new version": [protocol("programs.rollouts:HEALTHY_TIMEOUT_S")],

@@ -72,6 +72,7 @@ class Code(enum.StrEnum):
     UNHEALTHY = "unhealthy"
     MEMBER_RESTARTS = "member-restarts"
     LOST_CHANGE = "lost-change"
+    BLOCKED = "blocked"
     # Why an instance has ended, or moves.
     HOST_LOST = "host-lost"
     LEASE_EXPIRED = "lease-expired"

@@ -64,6 +64,7 @@ OF_RECEIVER: Final = {
 OF_AGENT: Final = {".*is async, so its change of the state is lost.*": Code.LOST_CHANGE}
 OF_PROBLEM: Final = {
     "loading .*": Code.LOADING,
+    "it does not answer: its .* has run for .*": Code.BLOCKED,
     ".*it restarts, because it.*": Code.MEMBER_RESTARTS,
     **OF_AGENT,
 }

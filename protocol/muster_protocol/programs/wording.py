@@ -55,6 +55,7 @@ SENTENCES: Final = {
     Code.UNHEALTHY: "its health check fails: {detail}",
     Code.MEMBER_RESTARTS: "it restarts, because it {ending}",
     Code.LOST_CHANGE: "{warning}",
+    Code.BLOCKED: "it does not answer: its {what} has run for {seconds} s",
     Code.HOST_LOST: "its host was dead, cut off or too busy",
     Code.LEASE_EXPIRED: "the cluster did not renew this host's lease",
     Code.SESSION_CLOSED: "the session of this host was closed",

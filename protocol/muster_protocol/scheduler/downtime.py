@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from muster_protocol.health.problems import Problem
 from muster_protocol.programs.exchange import MemberPhase, Phase
-from muster_protocol.programs.reasons import Code, code_of
+from muster_protocol.programs.reasons import LOADS, Code, code_of
 from muster_protocol.programs.records import Program
 from muster_protocol.scheduler.overview import InstanceView, Overview
 from muster_protocol.scheduler.progress_notes import health_note, reworded
@@ -33,10 +33,14 @@ GRACE_S: Final = 15.0
 
 PROBED_GRACE_S: Final = 3.0
 
+BLOCKED_GRACE_S: Final = 10.0
+"""The worker reports an agent that has been blocked for 5 s."""
+
 URGENT_S: Final = 600.0
 """After so long, the end of an outage may show up to 10 s late, which saves the leader's time."""
 
 _PENDING: Final = (MemberPhase.WAITING, MemberPhase.STARTING, MemberPhase.STOPPING)
+_INSTALLING: Final = (*LOADS, Code.PULLING, Code.CONVERTING)
 _ABOUT_PROGRAMS: Final = ("program", "data", "route")
 
 
@@ -119,7 +123,12 @@ def _is_being_installed(overview: Overview, name: str, instances: Sequence[Insta
     """A first version may pull, build and load for minutes. Nobody has relied on it yet."""
     rollout = overview.rollouts.get(name)
     is_first = rollout is not None and rollout.state == "trial" and not rollout.good
-    return is_first and not any(each.is_refused or each.allocation.ended for each in instances)
+    steps = (
+        each.state.problem_reason if each.epoch and each.state else each.reason
+        for each in instances
+        if not each.allocation.ended
+    )
+    return is_first and any(code_of(step) in _INSTALLING for step in steps)
 
 
 def _of_instance(program: Program, instance: InstanceView, wall: float) -> _Outage | None:
@@ -137,4 +146,6 @@ def _of_instance(program: Program, instance: InstanceView, wall: float) -> _Outa
     if pending := [each.name for each in state.members if each.phase in _PENDING]:
         return outage(f"its member {pending[0]} is not up")
     note = health_note(program, state)
+    if code_of(note) is Code.BLOCKED:
+        return outage(str(note), BLOCKED_GRACE_S)
     return outage(str(note), PROBED_GRACE_S) if code_of(note) is Code.UNHEALTHY else None

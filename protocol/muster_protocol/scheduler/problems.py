@@ -170,7 +170,8 @@ def _of_rollout(overview: Overview, instance: InstanceView) -> Iterator[Problem]
     )
     text = f"version {rollout.number} of {name} has failed: {failure.why}"
     text += f"; {failure.note}" if failure.note else ""
-    next_step = f"muster logs {name}; muster {'rollback' if rollout.good else 'history'}"
+    has_earlier = rollout.good not in (0, rollout.number)  # after a restart, it is the same one
+    next_step = f"muster logs {name}; muster {'rollback' if has_earlier else 'history'}"
     yield _problem(
         instance, Severity.WARNING if serves else Severity.ERROR, text, next_step, failure.wall
     )

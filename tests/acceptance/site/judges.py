@@ -20,6 +20,8 @@ SINGLE: Final = ("shop", "wiki")
 DOWN_S: Final = 30.0
 NOTICE_S: Final = 3.0
 """A service may be back for so long before its client gets an answer."""
+RETURN_S: Final = 5.0
+"""A host that was off or without a quorum has so long to hear of an outage."""
 POOL_ARGUMENT_BYTES: Final = 1_000_000
 
 
@@ -96,7 +98,7 @@ def _expected(request: Request) -> dict[str, str]:
 
 def status(records: Records) -> Iterator[str]:
     """No host says HEALTHY while a service has been down for 30 s, unless the operator wants it."""
-    healthy = sorted((x.at, x.host) for x in records.statuses if x.verdict == "HEALTHY")
+    healthy = sorted(_informed_and_healthy(records))
     for name in SERVICES:
         requests = [each for each in records.requests if each.service == name]
         excused = [each.ended for each in records.stops if each.program == name]
@@ -109,6 +111,15 @@ def status(records: Records) -> Iterator[str]:
                     period = f"from {clock(since)} to {clock(until)}"
                     yield f"{host} said HEALTHY at {clock(at)}, but {name} was down {period}"
                     break
+
+
+def _informed_and_healthy(records: Records) -> Iterator[tuple[float, str]]:
+    away_at: dict[str, float] = {}
+    for host, at, verdict in records.statuses:
+        if verdict not in ("HEALTHY", "DEGRADED"):
+            away_at[host] = at
+        elif verdict == "HEALTHY" and at > away_at.get(host, 0.0) + RETURN_S:
+            yield at, host
 
 
 JUDGES: Final[dict[str, Callable[[Records], Iterator[str]]]] = {

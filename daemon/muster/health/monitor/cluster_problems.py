@@ -237,18 +237,19 @@ def _of_voters(node: HealthContext, missing: dict[NodeId, str]) -> Iterator[Prob
         text = node.why_read_only()
         fix = "free some space on these hosts"
         yield make_problem(node, "read-only", text, fix, host="")
-    present = {member.id: member for member in node.members() if member.state in PRESENT}
+    # The time of a suspect starts anew, which must not hide that its vote is missing.
+    alive = {member.id: member for member in node.members() if member.state is MemberState.ALIVE}
     now = node.clock.now()
     for voter, name in missing.items():
         text = f"the voter {name} is unreachable"
         fix = _fix_voters(node, {voter: name})
-        if voter in present:
+        if voter in alive:
             text = f"{name} is alive, but does not answer as a voter"
             fix = "muster doctor"
         elif _is_back(node, voter, name):
             text = f"{name} has come back without its data, so its former vote is missing"
             fix = f"muster raft remove {voter}"
-        if voter not in present or now - present[voter].since >= UNRESPONSIVE_S:
+        if voter not in alive or now - alive[voter].since >= UNRESPONSIVE_S:
             yield make_problem(node, "voter", text, fix, host=name)
     yield from _too_few(node)
 

@@ -229,10 +229,8 @@ class AgentProcess:
         ):
             self._unresponsive = self.instances[epoch]
             code = f"action {name}" if name else "code"
-            elapsed_s = now - self._activity_since
-            self._unresponsive.on_problem(
-                f"it does not answer: its {code} has run for {elapsed_s:.0f} s"
-            )
+            seconds = f"{now - self._activity_since:.0f}"
+            self._unresponsive.on_problem(say(Code.BLOCKED, what=code, seconds=seconds))
 
     async def receive(self) -> bytes:
         """The next message, or b"" at the end."""

@@ -17,7 +17,13 @@ from muster_protocol.programs.records import (
     Route,
     Task,
 )
-from muster_protocol.scheduler.downtime import GRACE_S, PROBED_GRACE_S, URGENT_S, Downtime
+from muster_protocol.scheduler.downtime import (
+    BLOCKED_GRACE_S,
+    GRACE_S,
+    PROBED_GRACE_S,
+    URGENT_S,
+    Downtime,
+)
 from muster_protocol.scheduler.overview import InstanceView, Overview, RolloutView, RouteView
 from muster_protocol.types import Severity
 
@@ -50,6 +56,7 @@ def first_error(overview, problems=()):
     return None
 
 
+BLOCKED = "it does not answer: its action add has run for 6 s"
 UNREACHABLE = IngressReport(names={"wiki.test": NameReport(unreachable="no answer")})
 
 
@@ -66,6 +73,7 @@ UNREACHABLE = IngressReport(names={"wiki.test": NameReport(unreachable="no answe
             GRACE_S,
             "its member db is not up",
         ),
+        (view(held(problem=BLOCKED), program=KEYED), BLOCKED_GRACE_S, BLOCKED),
         (view(held(), free(), program=KEYED), GRACE_S, "it waits for a host"),
         (view(held(), routes=(replace(ROUTE, nodes=()),)), GRACE_S, "wiki.test has no backend"),
         (view(held(), routes=(ROUTE,), ingress=UNREACHABLE), PROBED_GRACE_S, "no answer"),
@@ -84,7 +92,7 @@ FIRST = {"wiki": RolloutView(1, "trial")}
         view(held(), free(), held(slot="2", problem="500"), routes=(ROUTE,)),
         view(free(), program=replace(SERVICE, is_wanted=False)),
         view(free(), program=Program(task=Task(command=("wiki",), once=True))),
-        view(held(Phase.STARTING), rollouts=FIRST),
+        view(held(Phase.STARTING, problem="loading (3 s)"), rollouts=FIRST),
     ],
     ids=["another instance serves", "stopped", "a job", "being installed"],
 )
@@ -92,8 +100,9 @@ def test_it_is_no_outage(overview):
     assert first_error(overview) is None
 
 
-def test_a_first_version_that_no_host_can_run_is_down():
-    assert first_error(view(replace(free(), is_refused=True), rollouts=FIRST)) is not None
+@pytest.mark.parametrize("instance", [free(), held(Phase.STARTING, problem="refused")])
+def test_a_first_or_restored_version_that_is_not_being_installed_is_down(instance):
+    assert first_error(view(instance, rollouts=FIRST))[0] == GRACE_S
 
 
 @pytest.mark.parametrize(
