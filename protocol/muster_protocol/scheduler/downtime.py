@@ -36,6 +36,9 @@ PROBED_GRACE_S: Final = 3.0
 BLOCKED_GRACE_S: Final = 10.0
 """The worker reports an agent that has been blocked for 5 s."""
 
+RETURN_GRACE_S: Final = 2.0
+"""When the quorum returns, the workers whose programs have gone on report them by then."""
+
 URGENT_S: Final = 600.0
 """After so long, the end of an outage may show up to 10 s late, which saves the leader's time."""
 
@@ -58,19 +61,27 @@ class _Outage(NamedTuple):
 class Downtime:
     """Remembers since when the leader has seen each outage."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, was_blind: bool = False) -> None:
+        """`was_blind`: this node has had no quorum until now, so the outages that it finds first
+        may have lasted all that time."""
         self._since: dict[tuple[str, str], float] = {}
+        self._was_blind = was_blind
 
     def is_urgent(self, now: float) -> bool:
-        """Whether the leader should read its programs every second."""
-        return any(now - since < URGENT_S for since in self._since.values())
+        """Whether the programs should be read every second."""
+        return self._was_blind or any(now - since < URGENT_S for since in self._since.values())
 
     def escalated(
         self, problems: Sequence[Problem], overview: Overview, *, now: float, wall: float
     ) -> list[Problem]:
         """These problems of programs, with an error about each service that is down."""
         outages = [] if overview.is_held else list(_outages(overview, wall))
-        self._since = {each[:2]: self._since.get(each[:2], now - each.known_s) for each in outages}
+        unseen_s = GRACE_S - RETURN_GRACE_S if self._was_blind else 0.0
+        self._was_blind = False
+        self._since = {
+            each[:2]: self._since.get(each[:2], now - max(each.known_s, unseen_s))
+            for each in outages
+        }
         by_key = {(each.key, each.node): each for each in problems}
         has_ingress_error = _has_error(by_key, "ingress")
         for name, part, reason, grace_s, _ in outages:

@@ -32,6 +32,7 @@ from muster_protocol.scheduler.overview import Overview, OverviewRequest
 from muster_protocol.scheduler.problems import problems_of_programs
 from muster_protocol.scheduler.route_problems import route_problems
 from muster_protocol.scheduler.stored import items
+from muster_protocol.store.quorum import Standing
 from muster_protocol.types import NodeId, Severity
 
 if TYPE_CHECKING:
@@ -69,8 +70,9 @@ class SlowProblems:
         self._programs: tuple[Problem, ...] = ()
         self._others: tuple[Problem, ...] = ()
         self._led_at = -math.inf
-        self._downtime = Downtime()
+        self._downtime = Downtime(was_blind=True)
         self._is_urgent = trio.Event()
+        self._is_urgent.set()
 
     async def read(self) -> tuple[Problem, ...]:
         """The present ones."""
@@ -79,7 +81,7 @@ class SlowProblems:
         return (*self._programs, *self._others)
 
     async def follow_outages(self) -> tuple[Problem, ...]:
-        """While a service is down, read the programs more often. Returns all present problems when
+        """During an outage or without a quorum, read more often. Returns all present problems when
         one has changed, and each time during an error: a host that returns has to hear of it."""
         while True:
             await self._is_urgent.wait()
@@ -95,13 +97,15 @@ class SlowProblems:
         scheduler = self._node.scheduler()
         store = self._node.store()
         now = clock.now()
+        standing = self._node.verdict().standing
         if scheduler is not None and store and store.leads():
             overview = await scheduler.overview(OverviewRequest())
             if overview.is_leader:
                 self._programs = tuple(self._of_overview(overview))
                 self._led_at = now
         else:
-            self._downtime = Downtime()
+            if standing is not Standing.ELECTING:
+                self._downtime = Downtime(was_blind=standing is not Standing.QUORATE)
             is_reported = now - self._led_at > HANDOVER_S  # by the next leader
             self._programs = () if is_reported else self._programs
         if self._downtime.is_urgent(now):

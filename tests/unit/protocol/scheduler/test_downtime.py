@@ -21,6 +21,7 @@ from muster_protocol.scheduler.downtime import (
     BLOCKED_GRACE_S,
     GRACE_S,
     PROBED_GRACE_S,
+    RETURN_GRACE_S,
     URGENT_S,
     Downtime,
 )
@@ -111,6 +112,16 @@ def test_a_first_or_restored_version_that_is_not_being_installed_is_down(instanc
 )
 def test_a_new_leader_does_not_begin_the_grace_period_again(instance):
     assert first_error(view(instance))[0] == 0
+
+
+def test_an_outage_may_have_lasted_while_there_was_no_quorum():
+    downtime = Downtime(was_blind=True)
+    assert downtime.is_urgent(0.0)
+    assert downtime.escalated([], view(free()), now=0.0, wall=NOON) == []
+    assert downtime.escalated([], view(free()), now=RETURN_GRACE_S, wall=NOON)
+    downtime.escalated([], view(held()), now=3.0, wall=NOON)
+    for now in (4.0, 4.0 + RETURN_GRACE_S):  # the next outage has the usual grace
+        assert downtime.escalated([], view(free()), now=now, wall=NOON) == []
 
 
 def test_shards_that_move_one_after_the_other_are_no_outage():
