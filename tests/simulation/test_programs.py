@@ -178,9 +178,12 @@ async def test_a_program_that_no_host_can_run_is_a_problem(autojump_clock: objec
         await ask(node, "hosts.drain", node=last.name)
         program = {**WEB["program"], "on": (last.name,)}  # type: ignore[dict-item]
         await here.ask(node, "programs.put", name="web", program=program)
-        await trio.sleep(WAITING_S - 30.0)
-        assert (await ask(node, "status")).verdict == "HEALTHY", "its host may be starting"
-        await trio.sleep(60.0)
+        await trio.sleep(10.0)
+        assert (await ask(node, "status")).verdict == "HEALTHY", "a start may take so long"
+        await trio.sleep(20.0)
+        for each in here.cluster.nodes:
+            assert (await ask(each, "status")).verdict == "DEGRADED"
+        await trio.sleep(WAITING_S)
         status = await ask(node, "status")
         assert status.verdict == "DEGRADED"
         problem, drained = status.problems

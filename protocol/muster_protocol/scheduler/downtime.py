@@ -21,10 +21,11 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from muster_protocol.health.problems import Problem
+from muster_protocol.programs import ingress
 from muster_protocol.programs.exchange import MemberPhase, Phase
 from muster_protocol.programs.reasons import LOADS, Code, code_of
 from muster_protocol.programs.records import Program
-from muster_protocol.scheduler.overview import InstanceView, Overview
+from muster_protocol.scheduler.overview import InstanceView, Overview, unfenced
 from muster_protocol.scheduler.progress_notes import health_note, reworded
 from muster_protocol.types import Severity
 
@@ -83,12 +84,12 @@ class Downtime:
             for each in outages
         }
         by_key = {(each.key, each.node): each for each in problems}
-        has_ingress_error = _has_error(by_key, "ingress")
+        explained = set(_explained(problems, overview))
         for name, part, reason, grace_s, _ in outages:
             down_s = now - self._since[name, part]
-            is_reported = any(_has_error(by_key, f"{kind}:{name}") for kind in _ABOUT_PROGRAMS)
-            if down_s < grace_s or is_reported or (name == "ingress" and has_ingress_error):
+            if down_s < grace_s or name in explained:
                 continue
+            explained.add(name)
             key = f"program:{name}"
             text, next_step = f"{name} is down: {reason}", f"muster explain {name}"
             mild = Problem(key, "", Severity.INFO, text, next_step, wall - down_s)
@@ -97,9 +98,18 @@ class Downtime:
         return list(by_key.values())
 
 
-def _has_error(problems: dict[tuple[str, str], Problem], key: str) -> bool:
-    problem = problems.get((key, ""))
-    return problem is not None and problem.severity is Severity.ERROR
+def _explained(problems: Sequence[Problem], overview: Overview) -> Iterator[str]:
+    """The programs about which there is an error already."""
+    for problem in problems:
+        kind, _, name = problem.key.partition(":")
+        if problem.severity is not Severity.ERROR:
+            continue
+        if kind in _ABOUT_PROGRAMS:
+            yield name
+        elif kind == "ingress":
+            yield ingress.NAME
+        elif kind == "fence":
+            yield from (each.name for waiting in unfenced(overview).values() for each in waiting)
 
 
 def _outages(overview: Overview, wall: float) -> Iterator[_Outage]:
