@@ -79,10 +79,12 @@ class Downtime:
         outages = [] if overview.is_held else list(_outages(overview, wall))
         unseen_s = GRACE_S - RETURN_GRACE_S if self._was_blind else 0.0
         self._was_blind = False
-        self._since = {
-            each[:2]: self._since.get(each[:2], now - max(each.known_s, unseen_s))
-            for each in outages
-        }
+
+        def began(outage: _Outage) -> float:
+            declared_s = wall - overview.programs[outage.program].declared_wall
+            return now - max(outage.known_s, min(unseen_s, declared_s))
+
+        self._since = {each[:2]: self._since.get(each[:2], began(each)) for each in outages}
         by_key = {(each.key, each.node): each for each in problems}
         explained = set(_explained(problems, overview))
         for name, part, reason, grace_s, _ in outages:
