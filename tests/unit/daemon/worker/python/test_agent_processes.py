@@ -261,7 +261,8 @@ async def test_an_unresponsive_agent_is_reported(
         await is_well.wait()
         instance.kill()
         await instance.wait()
-    assert problems[0].startswith("it does not answer: its action Hang has run for ")
+    assert code_of(problems[0]) is Code.BLOCKED
+    assert str(problems[0]).startswith("it does not answer: its action Hang has run for ")
 
 
 async def test_an_action_that_hangs_at_the_start_is_reported(agents, run, monkeypatch):
@@ -280,7 +281,8 @@ async def test_an_action_that_hangs_at_the_start_is_reported(agents, run, monkey
 
     with trio.fail_after(20):
         await instance.until_up(hear, BootClock())
-    assert problems[0].startswith("it does not answer: its action Hang has run for ")
+    assert code_of(problems[0]) is Code.BLOCKED
+    assert str(problems[0]).startswith("it does not answer: its action Hang has run for ")
 
 
 SLEEPS = "import time; time.sleep(60)"
