@@ -82,6 +82,7 @@ class FlightRecorder:
         self._buffered_records = 0
         self._is_failing = False
         self._failed_at = -math.inf
+        self._logged_at = -math.inf
         self._is_relapse = False
         self._has_begun_anew = False
         """The current file was begun after a failure."""
@@ -207,8 +208,9 @@ class FlightRecorder:
         now = self._clock.now()
         self._is_relapse = now - self._failed_at < RELAPSE_S
         self._failed_at = now
-        if not self._is_failing and not self._is_relapse:
+        if not self._is_failing and now - self._logged_at >= RELAPSE_S:
             self._is_failing = True
+            self._logged_at = now
             fields = {"why": reason, "records_dropped": self.records_dropped}
             self._notify(Notify("recorder.failed", Severity.WARNING, fields))
 
@@ -223,7 +225,7 @@ class FlightRecorder:
         """Append to the current file, and begin the other one if it is full. Blocks."""
         if self._generation == 0:  # the first write of this run, or the last one failed
             generations = [file_generation(self._files.read(name)) for name in FILE_NAMES]
-            # The other file has what led to the incident.
+            # After a relapse, the older file has the records from before the incident.
             older = generations.index(min(generations))
             file_index = self._file_index if self._has_begun_anew and self._is_relapse else older
             self._has_begun_anew = self._failed_at > -math.inf

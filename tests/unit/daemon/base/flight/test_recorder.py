@@ -326,6 +326,22 @@ async def test_a_disk_that_takes_every_other_write_is_one_incident() -> None:
     assert [notice.event for notice in notices] == ["recorder.failed", "recorder.recovered"]
 
 
+async def test_recovered_is_not_the_last_word_about_a_disk_that_keeps_failing(
+    autojump_clock: object,
+) -> None:
+    disk = SimDisk(SeededEntropy("recorder").stream("disk"))
+    notices = list[Notify]()
+    recorder = a_recorder(disk.mount(), notices.append)
+    for number in range(30):
+        if number != 1:
+            disk.fail("write")
+        recorder.record("swim", Ping(number), 0.0)
+        await recorder.flush()
+        await trio.sleep(5.0)
+    events = [notice.event.removeprefix("recorder.") for notice in notices]
+    assert events == ["failed", "recovered", "failed"]
+
+
 async def test_what_led_to_the_failure_of_the_disk_is_kept() -> None:
     disk = SimDisk(SeededEntropy("recorder").stream("disk"))
     files = disk.mount()
