@@ -15,10 +15,8 @@ from __future__ import annotations
 import argparse
 import functools
 import random
-import signal
 import socket
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -30,14 +28,12 @@ from acceptance.stacks_dump import compare_dumps
 from acceptance.stacks_judge import CALLS, Excuse, Request, Visitor, violations
 from systemd import stack_hosts
 from systemd.background import Background
-from systemd.builds import ROOT, build_packages
 from systemd.containers import NETWORK, Container, Failed
 from systemd.debian_images import POSTGRES, REGISTRY, Image, programs_tree
 from systemd.journey import expect
 from systemd.parts import Part
 from systemd.report import Report
-from systemd.runner import passes, run_inside
-from systemd.trees import cache_directory
+from systemd.runner import build_and_run, run_inside
 
 SITES: Final = ("shop", "wiki", "blog", "stock", "front")
 WITH_VOLUME: Final = ("shop", "wiki", "stock")
@@ -350,11 +346,7 @@ def main() -> int:
     if args.inside:
         return run_inside(part, *args.inside)
     require("stacks")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so clean-up runs
-    cache_directory().mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="run-", dir=cache_directory()) as directory:
-        Report().step("make deb", lambda: build_packages(ROOT, Path(directory), "1"))
-        return 0 if passes(part, Path(directory), "acceptance.stacks", *sys.argv[1:]) else 1
+    return build_and_run(part, "acceptance.stacks")
 
 
 if __name__ == "__main__":

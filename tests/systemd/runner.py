@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 from typing import Final
 
+from systemd.builds import ROOT, build_packages
 from systemd.containers import Container, Failed, prepare, remove_groups
 from systemd.parts import Part
 from systemd.report import Report
+from systemd.trees import cache_directory
 
 NAMESPACES: Final = ("--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
 
@@ -37,6 +40,16 @@ def passes(part: Part, debs: Path, *module: str) -> bool:
         inside.wait()
         remove_groups(group)
         shutil.rmtree(work)
+
+
+def build_and_run(part: Part, module: str) -> int:
+    """Build the package, and run an acceptance test with this process's arguments. Returns the
+    exit code."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so clean-up runs
+    cache_directory().mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix="run-", dir=cache_directory()) as directory:
+        Report().step("make deb", lambda: build_packages(ROOT, Path(directory), "1"))
+        return 0 if passes(part, Path(directory), module, *sys.argv[1:]) else 1
 
 
 def run_inside(part: Part, debs: Path, work: Path) -> int:

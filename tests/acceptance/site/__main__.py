@@ -15,7 +15,6 @@ import argparse
 import functools
 import random
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
@@ -28,14 +27,13 @@ from acceptance.site import schedule
 from acceptance.site.defects import DEFECTS
 from acceptance.site.hosts import PACKAGES, Host
 from acceptance.site.trial import Objection, Trial
-from systemd.builds import ROOT, build_packages
 from systemd.cluster import each
 from systemd.containers import Failed, join_bridge
 from systemd.debian_images import programs_tree
 from systemd.journey import expect
 from systemd.parts import Part
 from systemd.report import Report
-from systemd.runner import passes, run_inside
+from systemd.runner import build_and_run, run_inside
 from systemd.trees import cache_directory
 
 
@@ -129,11 +127,7 @@ def main() -> int:
     if args.inside:
         return run_inside(part, *args.inside)
     require("site")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so clean-up runs
-    cache_directory().mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="run-", dir=cache_directory()) as directory:
-        Report().step("make deb", lambda: build_packages(ROOT, Path(directory), "1"))
-        return 0 if passes(part, Path(directory), "acceptance.site", *sys.argv[1:]) else 1
+    return build_and_run(part, "acceptance.site")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What the operator of the site does, with the commands of the manual."""
+"""The operator runs the site with the commands of the manual."""
 
 from __future__ import annotations
 
@@ -59,13 +59,13 @@ class Operator:
                 with (self._work / "retries").open("a") as log:
                     print(time.strftime("%T"), error, file=log)
             candidates.append(candidates.pop(0))
-            time.sleep(RETRY_INTERVAL_S)  # as a person would
+            time.sleep(RETRY_INTERVAL_S)  # the fault ends by a timer, so there is no event
 
     def _others(self, host: Host) -> list[Host]:
         return [each for each in self._hosts if each is not host]
 
-    def _apply(self, name: str, *hosts: Host, code: int = 0) -> str:
-        return self._run(f"muster apply /ops/{name}/muster.toml --yes", *hosts, code=code)
+    def _apply(self, name: str, *hosts: Host) -> str:
+        return self._run(f"muster apply /ops/{name}/muster.toml --yes", *hosts)
 
     def _replace_release(self, name: str, release: str, work: Callable[[], object]) -> None:
         """Record that this release may answer during `work`, and no other one after it."""
@@ -109,7 +109,10 @@ class Operator:
         """The deployment must fail. Then the operator applies the good file again."""
         declarations.write(self._work / "ops", name, SICK)
         hosts = host, *self._others(host)
-        output = self._apply(name, *hosts, code=1)
+        # During a fault, `_run` would repeat a command that has wrongly succeeded.
+        command = f"muster apply /ops/{name}/muster.toml --yes && touch /ops/accepted"
+        output = self._run(command, *hosts, code=1)
+        expect(not (self._work / "ops/accepted").exists(), "the bad version was accepted")
         expect("rolled back" in output or self.is_disturbed, f"no rollback: {output}")
         declarations.write(self._work / "ops", name, self.releases[name])
         self._apply(name, *hosts)

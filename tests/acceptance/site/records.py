@@ -1,4 +1,4 @@
-"""What the clients, the operator and the programs record. All times are those of the wall clock."""
+"""The records of the clients, the operator and the programs. All times are wall-clock times."""
 
 from __future__ import annotations
 

@@ -115,7 +115,7 @@ class Trial:
             return ACTIONS[name](self.operator, host)
         with FAULTS[name](host):
             if self.operator.is_disturbed or name == "disk":
-                time.sleep(chance.uniform(*FAULT_S))  # muster need not overcome these
+                time.sleep(chance.uniform(*FAULT_S))  # services may stay down until it ends
             else:
                 self._until_all_answer(time.time() + POLL_INTERVAL_S)
         return host.name
