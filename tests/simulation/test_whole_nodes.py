@@ -1104,3 +1104,19 @@ async def test_a_restarted_discovery_remembers_who_came_since_the_start(
         (child,) = (c for c in parts.supervisor.statistics() if c.name == "discovery")
         assert (child.restarts, child.state) == (1, HostState.RUNNING)
         assert discovery.known.remembered() == remembered
+
+
+@pytest.mark.parametrize("seed", "123")
+async def test_the_verdict_does_not_flap_when_a_voter_dies(
+    autojump_clock: object, seed: str
+) -> None:
+    async with node_cluster(3, seed=seed) as cluster:
+        await cluster.start()
+        leader = await cluster.founded()
+        await trio.sleep(30.0)
+        await cluster.crash(next(sim for sim in cluster.nodes if sim is not leader))
+        verdicts = []
+        for _ in range(300):
+            await trio.sleep(0.05)
+            verdicts.append((await ask(leader, "status")).verdict)
+        assert "HEALTHY" not in verdicts[verdicts.index("DEGRADED") :]

@@ -1,14 +1,15 @@
 """Makes a service that is down an error, so that no status is HEALTHY after 30 s of an outage.
 
 A service is down if none of its instances serves, if a shard of its keys has no instance, or if one
-of its routes has no backend. The cause does not matter: it may be a deployment that takes long.
+of its routes has no backend. A slow deployment counts, too, but not the installation of a first
+version.
 
 The leader reads its programs every 10 s, and every second while one is down. So it notices an
 outage within 10 s, and reports it `GRACE_S` later. A failed health check or probe gets less grace,
 because the outage may have begun up to 15 s before it.
 
-Alerts keep their own patience (`Problem.alert_severity`). Nobody should be woken because the only
-host of a service reboots.
+The alert policy gets the problem with its earlier severity (`Problem.alert_severity`), so that the
+reboot of a service's only host raises no alert.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ GRACE_S: Final = 15.0
 """Ordinary moves, restarts and deployments take less."""
 
 PROBED_GRACE_S: Final = 3.0
+"""A health check may take 15 s to fail, and the leader 10 s to see that."""
 
 BLOCKED_GRACE_S: Final = 10.0
 """The worker reports an agent that has been blocked for 5 s."""

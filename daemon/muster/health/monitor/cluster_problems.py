@@ -237,7 +237,7 @@ def _of_voters(node: HealthContext, missing: dict[NodeId, str]) -> Iterator[Prob
         text = node.why_read_only()
         fix = "free some space on these hosts"
         yield make_problem(node, "read-only", text, fix, host="")
-    # The time of a suspect starts anew, which must not hide that its vote is missing.
+    # A suspicion resets `since`. That must not give a missing voter another grace period.
     alive = {member.id: member for member in node.members() if member.state is MemberState.ALIVE}
     now = node.clock.now()
     for voter, name in missing.items():

@@ -143,7 +143,7 @@ class Reading(msgspec.Struct, frozen=True):
 
 
 class Outages(msgspec.Struct, frozen=True):
-    """The problems of a `Reading`, when an outage has changed them between two readings."""
+    """The problems of a `Reading`, read again between two readings because a service is down."""
 
     found: tuple[Problem, ...]
     seen: tuple[Problem, ...]

@@ -32,9 +32,16 @@ from muster_protocol.programs.records import (
     Task,
     VolumeVersion,
 )
+from muster_protocol.programs.rollouts import Failure
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.instances import FAILURES_MAX, freed
-from muster_protocol.scheduler.overview import DataView, InstanceView, Overview, instances_of
+from muster_protocol.scheduler.overview import (
+    DataView,
+    InstanceView,
+    Overview,
+    RolloutView,
+    instances_of,
+)
 from muster_protocol.scheduler.placement import copying
 from muster_protocol.scheduler.problems import DOWN_S, REBOOT_S, WAITING_S, problems_of_programs
 from muster_protocol.scheduler.stored import StoredPrograms
@@ -251,6 +258,18 @@ def test_an_instance_that_also_runs_elsewhere_is_an_error(
     note = "its address is also on n2, with db: muster restart db"
     instance = replace(runs(note=note), is_duplicate=is_duplicate)
     assert reported(SERVICE, instance) == [f"{severity}: wiki: {note}"]
+
+
+@pytest.mark.parametrize(("good", "command"), [(0, "history"), (1, "rollback"), (2, "history")])
+def test_a_rollback_is_suggested_only_if_there_is_an_earlier_good_version(
+    good: int, command: str
+) -> None:
+    """After a failed restart, the good version is the failed one."""
+    failure = Failure(number=2, why="it did not load", wall=NOON)
+    rollouts = {"wiki": RolloutView(2, "failed", good, is_new=True, failure=failure)}
+    overview = Overview(True, programs={"wiki": SERVICE}, instances=(runs(),), rollouts=rollouts)
+    (problem,) = problems_of_programs(overview, wall=NOON)
+    assert problem.next == f"muster logs wiki; muster {command} wiki"
 
 
 def test_programs_on_hold_are_one_problem() -> None:
