@@ -7,6 +7,7 @@ survives them.
 from __future__ import annotations
 
 import functools
+import os
 import re
 import shutil
 import subprocess
@@ -135,7 +136,7 @@ def test_every_claim_comes_after_the_sync_that_covers_it(
 # --- segments, images and snapshots -------------------------------------------------------------
 
 PUTS = 180
-"""Of each client. One comes to a snapshot by that."""
+"""The least number of writes of each client. One client alone causes a snapshot with them."""
 
 
 def fill(cluster: LocalCluster, start: Start) -> None:
@@ -167,12 +168,18 @@ def applied(node: LocalNode) -> int:
 
 
 def put_many(nodes: list[LocalNode]) -> None:
+    """Write through each node until it has made two images. The number of writes that this takes
+    depends on how many of them share a sync."""
     errors: list[str] = []
 
     def run(node: LocalNode) -> None:
+        images = set[str]()
         try:
             with node.client(60.0) as client:
-                for number in range(PUTS):
+                for number in range(5 * PUTS):
+                    images.update(filter(is_image, os.listdir(node.directory / "state")))
+                    if number >= PUTS and len(images) > 1:
+                        break
                     value = b"%d" % number * 20
                     client.call(
                         "kv.put", KvPutParams(key=f"{node.name}/{number % 40}", value=value)
