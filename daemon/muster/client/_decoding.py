@@ -1,9 +1,11 @@
 """Lets the threads of an application decode replies at the same time.
 
-msgspec analyses a struct when it first decodes one. It stores the analysis on the class before it
-is complete, so that recursive types work. Another thread that decodes the struct meanwhile reads a
-null pointer, and the process ends with SIGSEGV (seen with msgspec 0.22). So each type is analysed
-under a lock before its first use. The lock is global, because the classes are.
+msgspec analyses a struct when it first decodes one. Version 0.22 stores the analysis on the class
+before it is complete. Another thread that decodes the struct meanwhile reads a null pointer, and
+the process ends with SIGSEGV. So each type is analysed under a lock before its first use. The lock
+is global, because the classes are.
+
+Version 0.23 has no such race, but stored versions of programs may have locked 0.22.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Threads that receive their first replies at once. Each case has a process, since it may crash."""
+"""Threads that receive their first replies at once. Each case has a process, since it may crash.
+
+Only msgspec 0.22 has the race, so `make test-lowest` runs these tests too.
+"""
 
 import subprocess
 import sys
