@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -46,6 +46,8 @@ from muster_protocol.volumes.import_hosts import choose_host
 if TYPE_CHECKING:
     import argparse
 
+KEPT_ASIDE: Final = "any files that hosts still had are kept aside: see muster data {name}"
+
 
 class RestoredResult(msgspec.Struct, frozen=True, kw_only=True):
     """`programs`: the restored one, and its queue if it is a pool. `node`: the host with its
@@ -79,7 +81,7 @@ def restore_one(args: argparse.Namespace, context: Context, backup: Path) -> int
     when = render.local_time(restore.manifest.volumes.get(args.only, restore.manifest.store).wall)
     lines = [
         render.Styled(f"{args.only} is restored as of {when}, and stopped", "good"),
-        *([f"its volume is on {node}"] if node else []),
+        *([f"its volume is on {node}", KEPT_ASIDE.format(name=args.only)] if node else []),
         *repeats,
         *(f"next: muster start {name}" for name in reversed(programs)),
     ]
