@@ -195,7 +195,7 @@ class Operator:
         others = self._others(host)
         secret = host.read(SECRET)
         host.lose_disk()
-        failed = f"muster members | grep '{host.name} .* failed'"
+        failed = f"muster members --state failed | grep ' {host.name} '"
         self._run(f"for _ in $(seq 60); do {failed} && exit; sleep 1; done; exit 1", *others)
         self._run(f"muster raft remove {host.name}", *others)
         self._run(f"muster forget {host.name}", *others)
