@@ -87,7 +87,7 @@ def test_a_cluster_without_a_quorum_still_says_so(daemons, client):
         daemon.answers("kv.get", refusal(Code.NOT_QUORATE))
     assert client.status() == NO_QUORUM
     with pytest.raises(muster.NotQuorate):
-        client.call("kv.get", key="key", timeout_s=0.1)
+        client.call("kv.get", key="key", timeout_s=1.0)  # enough for one answer on a busy machine
 
 
 def test_a_silent_first_host_costs_only_its_head_start(daemons, client, monkeypatch):
