@@ -25,4 +25,6 @@ def test_an_import_and_a_restore_say_that_the_image_has_grown(make_cluster, tmp_
     assert GROWN in muster(n1, "data", "import", "app", str(archive))
     assert GROWN in muster(n1, "data")
     muster(n1, "rm", "app")
-    assert GROWN in muster(n1, "restore", str(tmp_path / "backup"), "--only", "app")
+    output = muster(n1, "restore", str(tmp_path / "backup"), "--only", "app")
+    assert GROWN in output
+    assert "kept aside: see muster data app" in output
