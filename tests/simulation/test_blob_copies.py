@@ -22,6 +22,11 @@ def test_references_stay_readable_under_faults():
     assert BlobsRun(1).run() > 5
 
 
+def test_a_restored_cluster_without_programs_resumes_and_collects_its_blobs():
+    """This seed restores a backup that has only unfinished uploads."""
+    assert BlobsRun(544150).run() > 0
+
+
 async def test_the_last_copy_is_reported_and_protected_until_it_is_repaired(autojump_clock):
     def start_blobs(sim):
         ports = sim.running.ports

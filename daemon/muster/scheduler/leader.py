@@ -391,11 +391,13 @@ class ProgramLeader(Agent):
             await leadership.commit(puts, deadline=now + COMMIT_TIMEOUT_S)
 
     def _is_idle(self, leadership: Leadership) -> bool:
-        """Whether there are no programs, and no worker has reported in this term."""
+        """Whether there are no programs, no worker has reported in this term, and no `muster
+        resume` waits for the director."""
         if self._term is not None and self._term.leadership is leadership:
             return False
         stored = self._stored(leadership)
-        return not (stored.programs or stored.allocations or stored.sessions)
+        is_resuming = stored.is_held and stored.may_resume
+        return not (stored.programs or stored.allocations or stored.sessions or is_resuming)
 
     async def _lead(self) -> _Term | None:
         """The present term, which begins here if it is new. None if another node leads, or if this
