@@ -54,8 +54,15 @@ import importlib.util, threading
 from concurrent.futures import ThreadPoolExecutor
 import msgspec, muster
 
-# Up to 0.4.0, the library can crash if two threads get their first replies at once.
+cluster = muster.Client()
+clients = dict.fromkeys(("store", "agent", "queue"), cluster)
+
+# Up to 0.4.0, the library has two faults if it is used by several threads.
 if not importlib.util.find_spec("muster.client._decoding"):
+    # Only one thread of a client waits for a daemon that restarts.
+    clients = {{kind: muster.Client() for kind in clients}}
+
+    # It can crash if two threads get their first replies at once.
     def convert(*args, lock=threading.RLock(), unlocked=msgspec.convert, **options):
         with lock:
             return unlocked(*args, **options)
@@ -63,9 +70,9 @@ if not importlib.util.find_spec("muster.client._decoding"):
 
 CONSUMERS = 16
 PORT = {GATEWAY_PORT}
-cluster = muster.Client()
 
 def add(kind, number):
+    cluster = clients[kind]
     if kind == "store":
         cluster.kv.put(f"numbers/{{number}}", b"%d" % number, expected=0)
     elif kind == "agent":

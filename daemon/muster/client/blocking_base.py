@@ -76,7 +76,7 @@ class BaseClient:
         """The connections that no call uses now."""
         self._lanes = Lanes()
         self.was_reached = False
-        """A daemon has answered. Then calls wait for it while it restarts."""
+        """A daemon has answered. Then the calls of all threads wait for it while it restarts."""
 
     def __enter__(self) -> Self:
         return self
@@ -166,8 +166,7 @@ class BaseClient:
             channel = _Channel(self._target, self._name)
         try:
             params = channel.identity.numbered(params)
-            was_reached = self.was_reached or channel.connection is not None
-            call = Call(method, params, was_reached=was_reached, seen=self._seen)
+            call = Call(method, params, was_reached=self.was_reached, seen=self._seen)
             call.awaits_failover = self._target.has_failover
             return self._call(channel, call, timeout_s)
         finally:
@@ -182,6 +181,7 @@ class BaseClient:
                 channel.close()
                 raise call.out_of_time(timeout_s) from None
             except Lost:
+                self.was_reached = True
                 channel.close()
                 error = call.lost()
             except Unreachable as unreachable:
@@ -192,6 +192,7 @@ class BaseClient:
                 channel.close()
                 raise
             else:
+                self.was_reached = True
                 if isinstance(reply, Reply):
                     return call.replied(reply)
                 error = call.failed(reply)

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -348,6 +349,29 @@ def test_a_daemon_that_restarts_meanwhile_is_waited_for(tmp_path: Path) -> None:
             second.answers("status", a_status(name="again"))
             asking.join(20)
     assert [result.name for result in results] == ["again"]
+
+
+def test_each_thread_waits_for_a_daemon_that_restarts(tmp_path, monkeypatch):
+    """Only one of them has a connection from before the restart."""
+    path = tmp_path / "muster.sock"
+    threads = 3
+    waiting = set()
+
+    def pause(seconds):
+        waiting.add(threading.get_ident())
+        time.sleep(seconds)
+
+    with Client(str(path), timeout_s=20.0) as client, ThreadPoolExecutor(threads) as pool:
+        monkeypatch.setattr(client, "_pause", pause)
+        with FakeDaemon(path) as first:
+            first.answers("status", a_status())
+            client.call("status")
+        calls = [pool.submit(client.call, "status") for _ in range(threads)]
+        wait_for(lambda: len(waiting) == threads or any(call.done() for call in calls), 20, "waits")
+        second = FakeDaemon(path)
+        second.answers("status", a_status(name="again"))
+        with second:
+            assert [call.result().name for call in calls] == ["again"] * threads
 
 
 def test_a_stream_gives_items_until_its_end(daemon: FakeDaemon) -> None:
