@@ -47,6 +47,9 @@ VARYING: Final = re.compile(
 PROGRESS: Final = re.compile(r"^muster: shop: .*\n|(?:\n\x1b\[2K.*)*\n\x1b\[2K", re.MULTILINE)
 """Lines that depend on how long a step takes, and the line that a terminal overwrites."""
 
+UNPINNED: Final = re.compile(r"^\S+ is not pinned to a digest: .*\n", re.MULTILINE)
+"""Unlike a reader's hosts, these have no registry."""
+
 QUESTION: Final = "[y/N] "
 
 
@@ -135,7 +138,8 @@ class Reader:
         code, output = self._run(step)
         expect(code == step.exit_code, f"{step.command} ended with {code}: {output}")
         shown = PROGRESS.sub("", "".join(f"{line}\n" for line in step.shown))
-        if not matches(VARYING.sub("…", shown).splitlines(), PROGRESS.sub("", output)):
+        printed = UNPINNED.sub("", PROGRESS.sub("", output))
+        if not matches(VARYING.sub("…", shown).splitlines(), printed):
             self.differences.append(f"{step.host}# {step.command}\n{output}")
         if step.command.endswith("> root.crt"):
             self.client = Client(self._directory / "root.crt")

@@ -140,6 +140,11 @@ def resolved_from(
     )
 
 
+def without_lookups(program: Program) -> Program:
+    """For comparing versions: a tag that is to be resolved again is no change of the user's."""
+    return _changed(program, lambda each: replace(each, resolve=""))
+
+
 def pinned(program: Program, digests: Mapping[str, str]) -> Program:
     """With these digests, by image. An image with an empty one runs by its tag."""
 

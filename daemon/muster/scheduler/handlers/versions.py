@@ -20,7 +20,7 @@ from muster.scheduler.handlers.unfinished_restores import refuse_unfinished_rest
 from muster.store.handlers.stored_records import NEW, StoredRecords, as_error
 from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE
 from muster_protocol.errors import LocalError, UsageError
-from muster_protocol.programs import history, rollouts
+from muster_protocol.programs import history, images, rollouts
 from muster_protocol.programs.dependencies import stored_files
 from muster_protocol.programs.history import DECLARATIONS, Declaration, History, history_key
 from muster_protocol.programs.records import (
@@ -33,7 +33,6 @@ from muster_protocol.programs.records import (
     UPDATES,
     Allocation,
     Program,
-    Task,
     allocation_key,
     record_bytes,
     secret_key,
@@ -214,7 +213,7 @@ class Versions:
         replaces = self.program.number if self.program is not None else 0
         if self.program is not None and "members" in changes:
             others = [each for each in changes if each != "members"]
-            changes = [*others, *(_changed_members(self.program.task, program.task) or ["members"])]
+            changes = [*others, *(_changed_members(self.program, program) or ["members"])]
         return Declaration(
             program=replace(program, is_wanted=True),  # a rollback to it starts it
             wall=wall,
@@ -300,10 +299,10 @@ class Versions:
         }
 
 
-def _changed_members(before: Task, after: Task) -> list[str]:
+def _changed_members(before: Program, after: Program) -> list[str]:
     """Such as "member db". Empty if only their order has changed."""
-    old = dict(zip(before.member_names, before.members, strict=True))
-    new = dict(zip(after.member_names, after.members, strict=True))
+    tasks = (images.without_lookups(each).task for each in (before, after))
+    old, new = (dict(zip(task.member_names, task.members, strict=True)) for task in tasks)
     return [f"member {name}" for name in old | new if old.get(name) != new.get(name)]
 
 

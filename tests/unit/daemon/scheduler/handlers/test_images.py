@@ -69,6 +69,16 @@ async def test_a_client_that_edits_the_tag_of_a_stored_record_gets_the_new_image
     assert await digests(daemon) == (["sha256:1", "sha256:2"], 2)
 
 
+async def test_the_history_does_not_take_a_member_without_a_digest_for_changed(daemon):
+    daemon.found = HostImage("1")
+    db = Task(name="db", container=Container(image="postgres:17"))
+    for tag in ("shop:1", "shop:2"):
+        app = Task(name="app", container=Container(image=tag))
+        await deploy(daemon, Program(task=Task(members=(db, app))))
+    _, second = (await daemon.ask("programs.history", name="shop")).declarations
+    assert second.changes == ["member app"]
+
+
 async def test_a_preferred_host_gets_the_time_to_check_the_digest(daemon):
     cluster = daemon.cluster
     perform = cluster._do
