@@ -11,8 +11,9 @@
   The other two properties follow from this rule. So this check finds a voter that breaks it
   before any harm is done, which would take two more failures.
 * **The commit index** never falls within one run of a voter's process. The next run may begin
-lower, because
-  the index is not stored.
+  lower, because the index is not stored.
+* **Electorate**: the electorate in force is in the voter's log. One that has outlived its entry
+  would rarely lead to two leaders, so this check does not wait for that.
 
 **Durability.** Check that a voter's messages only claim what is on its disk, and that this stays
 there.
@@ -44,6 +45,7 @@ from collections.abc import Hashable, Iterable
 from typing import Final
 
 from muster_protocol.store.raft.events import Claim, ClaimKind, LogView
+from muster_protocol.store.raft.translation import configuration_of
 from muster_simulator.checkers.violated import Violated
 
 DIGEST_BYTES = 8
@@ -137,6 +139,13 @@ class CommittedOnMajority:
 
 def _is_majority(names: list[str], voters: list[str]) -> bool:
     return 2 * sum(voter in names for voter in voters) > len(voters)
+
+
+def electorate_is_in_log(node: str, index: int, command: bytes | None) -> None:
+    """`node` uses the electorate of the entry at `index`. `command`: what its log has there, or
+    None if the log is shorter. Errors: Violated."""
+    if command is None or configuration_of(command) is None:
+        raise Violated("electorate", f"{node} uses the electorate of entry {index}, which is gone")
 
 
 class Claims:

@@ -31,6 +31,7 @@ from muster_simulator.checkers.raft_rules import (
     CommittedPrefixes,
     ElectionSafety,
     FreshReads,
+    electorate_is_in_log,
 )
 from muster_simulator.checkers.store_rules import EqualReplicas
 from muster_simulator.checkers.violated import Violated, within_bounds
@@ -134,6 +135,7 @@ class RaftVoters(voter.EventHeap):
         for effect in node.core.handle(event, now=self.now):
             self._perform(node, effect)
         self.claims.holds(node.name, node.journal)
+        self._check_electorate(node)
         if node.journal.is_dirty and not node.committing:
             node.committing = True
             work = node.commit_in_flight = node.journal.begin_commit()
@@ -310,6 +312,14 @@ class RaftVoters(voter.EventHeap):
         voters = ([_name(v) for v in made.voters] for made in known.all[since:])
         if node.core.role is events.Role.LEADER:  # followers may not know the newest voters
             self.majorities.committed(node.name, index, holders, voters)
+
+    def _check_electorate(self, node: voter.SimVoter) -> None:
+        journal = node.journal
+        index = journal.configuration.index
+        # The first electorate comes from a snapshot or from other nodes, not from an entry.
+        if len(journal.electorates.all) > 1 and index >= journal.first_index:
+            command = journal.entry_at(index).command if index <= journal.last_index else None
+            electorate_is_in_log(node.name, index, command)
 
     def _replaced(self, node: voter.SimVoter) -> None:
         if node.history.items:
