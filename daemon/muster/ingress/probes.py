@@ -35,6 +35,9 @@ HANDSHAKE_INTERVAL_S_MAX: Final = 3_600.0
 ORDER_BACKOFF: Final = ExponentialBackoff(15.0, 1_800.0)
 """Without a certificate, each handshake may cause an order, and CAs limit failed ones."""
 
+ORDER_INTERVAL_S: Final = 0.02
+"""Caddy 2.6 refuses orders that begin at the same moment, even without a configured rate limit."""
+
 CONNECT_INTERVAL_S: Final = 10.0
 CONNECT_TIMEOUT_S: Final = 3.5
 """Time for three SYN packets. `scheduler.downtime` counts on the sum of both."""
@@ -71,6 +74,7 @@ class Probes:
         self._clock = clock
         self._names: dict[str, _Name] = {}
         self._handshakes = trio.CapacityLimiter(HANDSHAKES_MAX)
+        self._next_order = trio.Lock()
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._context.check_hostname = False
         self._context.verify_mode = ssl.CERT_NONE  # an expired one has to be read, too
@@ -139,6 +143,9 @@ class Probes:
         async with self._handshakes:
             if state.failures:
                 await trio.to_thread.run_sync(self._repair, name, state)
+            if state.failures or not state.stored_ns:
+                async with self._next_order:
+                    await self._clock.sleep(ORDER_INTERVAL_S)
             certificate = await self._handshake(name)
         state.is_probed = True
         if certificate is None:
