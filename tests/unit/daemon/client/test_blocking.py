@@ -359,7 +359,7 @@ def test_each_thread_waits_for_a_daemon_that_restarts(tmp_path, monkeypatch):
 
     def pause(seconds):
         waiting.add(threading.get_ident())
-        time.sleep(seconds)
+        time.sleep(seconds)  # the client's own wait between attempts
 
     with Client(str(path), timeout_s=20.0) as client, ThreadPoolExecutor(threads) as pool:
         monkeypatch.setattr(client, "_pause", pause)
