@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import shutil
 import subprocess
@@ -33,7 +34,9 @@ def hosts(tmp_path):
 
 
 @pytest.fixture
-def tend(hosts):
+def tend(hosts, monkeypatch):
+    # Each round measures again, however long the last measurement took on a busy machine.
+    monkeypatch.setattr("muster.volumes.btrfs.upkeep.MEASURING_TIME_FRACTION", math.inf)
     a = hosts[0]
     with a.stored() as engine, contextlib.closing(Upkeep(engine.store, a.begin())) as upkeep:
 
