@@ -288,7 +288,7 @@ def stop(host: Container) -> str:
 def remove(host: Container) -> None:
     host.run("apt-get remove -y muster")
     host.run("systemctl start stub")
-    expect(len(pids(host)) == 4, "it does not start")
+    host.until(lambda: len(pids(host)) == 4, READY_S, "it does not start")
     expect(not host.has("/etc/systemd/system/stub.service.d"), "the condition is left")
     host.run("systemctl stop --no-block stub && systemctl kill --signal=SIGKILL stub")
 
