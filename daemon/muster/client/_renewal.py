@@ -40,9 +40,8 @@ class Renewal:
         """Whether the lease lasts, by this host's clock."""
         return now() < self.holding.stop_at
 
-    def start(self, sent_at: float) -> None:
-        """`sent_at`: `now()` before the request that has opened the lease."""
-        self.holding.renewed(sent_at)
+    def start(self) -> None:
+        """Begin the renewals of a lease that is open."""
         threading.Thread(target=self._run, daemon=True).start()
 
     def stop(self) -> None:

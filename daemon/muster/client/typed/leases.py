@@ -134,6 +134,8 @@ class AsyncLease:
                 if now() >= until:
                     raise
             else:
+                if not self._renewal.is_held:  # nobody renews it, so the lock would soon pass on
+                    raise LeaseLost
                 held = Condition(claim_key(name, self.id), "created", "=", taken.token)
                 return Lock(name, taken.token, held, self._renewal.holding)
             await self._client._pause(RETRY_INTERVAL_S)

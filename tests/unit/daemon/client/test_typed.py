@@ -14,6 +14,7 @@ from muster.client.typed.leases import AsyncLease
 from muster_protocol.control.connection import Code
 from muster_protocol.control.methods import METHODS, DoneResult
 from muster_protocol.control.store import KeyChange, KvWatchItem, LockResult
+from muster_protocol.store.leases import ASK_TO_STOP_S
 from testkit.fake_daemon import HANG_UP, FakeDaemon, Stream, refusal
 
 ROOT = Path(__file__).parents[4]
@@ -21,6 +22,8 @@ CLIENT = ROOT / "daemon/muster/client"
 sys.path.append(str(ROOT / "scripts"))
 
 BACKENDS = ("asyncio", "trio")
+DONE = DoneResult(message="")
+ENDED = refusal(Code.NOT_FOUND, "this lease has ended")
 
 
 def test_the_generated_methods_are_what_the_script_writes() -> None:
@@ -44,7 +47,6 @@ def test_each_request_has_a_typed_method() -> None:
         "exec.start",
         "ingress.backends",
         "ingress.report",
-        "leases.renew",
         "queues.vouch",
     ]
 
@@ -87,8 +89,8 @@ def test_a_block_is_cancelled_when_its_lease_is_lost(
     daemon: FakeDaemon, backend: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_lease_clock, "RENEW_S", 0.0)
-    daemon.answers("leases.open", DoneResult(message=""))
-    daemon.answers("leases.renew", refusal(Code.NOT_FOUND, "this lease has ended"))
+    daemon.answers("leases.open", DONE)
+    daemon.answers("leases.renew", DONE)
     daemon.answers("locks.take", LockResult(name="it", token=7))
 
     async def work() -> None:
@@ -97,6 +99,7 @@ def test_a_block_is_cancelled_when_its_lease_is_lost(
             cluster.lease() as lease,
             lease.lock("it"),
         ):
+            daemon.answers("leases.renew", ENDED)
             await anyio.sleep(60)
 
     with pytest.raises(muster.LeaseLost):
@@ -138,14 +141,54 @@ def test_tasks_that_share_a_lease_have_a_lock_one_after_the_other(
     assert methods == 2 * ["locks.take", "locks.give"]
 
 
-def test_a_block_that_cannot_be_cancelled_hears_at_its_end_that_the_lease_was_lost(
-    daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(_lease_clock, "ASK_TO_STOP_S", 0.0)
-    daemon.answers("leases.open", DoneResult(message=""))
-    daemon.answers("leases.end", DoneResult(message=""))
+@pytest.fixture
+def late(monkeypatch):
+    """`late(answer)` returns the answer after the client's clock has passed the end of a lease."""
+    now = [0.0]
+    for module in ("_renewal", "typed.blocking.cluster", "typed.blocking.leases"):
+        monkeypatch.setattr(f"muster.client.{module}.now", lambda: now[0])
+
+    def late(answer=None):
+        now[0] += ASK_TO_STOP_S
+        return answer
+
+    return late
+
+
+def test_a_block_that_cannot_be_cancelled_hears_at_its_end_that_the_lease_was_lost(daemon, late):
+    daemon.answers("leases.open", DONE)
+
+    def fail_late():
+        late()
+        raise ValueError("mine")
+
     with muster.Client(str(daemon.path)) as cluster:
         with pytest.raises(muster.LeaseLost), cluster.lease():
-            pass
+            late()
         with pytest.raises(ValueError, match="mine"), cluster.lease():
-            raise ValueError("mine")
+            fail_late()
+
+
+@pytest.mark.parametrize(
+    ("slow", "renewed", "leases"),
+    [("leases.open", DONE, 1), ("leases.open", ENDED, 2), ("locks.take", DONE, 2)],
+)
+def test_a_lock_that_has_waited_for_the_daemon_begins_with_a_live_lease(
+    daemon, late, slow, renewed, leases
+):
+    answers = {"leases.open": DONE, "locks.take": LockResult(name="it", token=7)}
+    for method, answer in answers.items():
+        daemon.answers(method, answer)
+    daemon.answers(slow, lambda _: late(answers[slow]), answers[slow])
+    daemon.answers("leases.renew", renewed, DONE)
+    with muster.Client(str(daemon.path)) as cluster, cluster.lock("it") as lock:
+        assert lock.holding.stop_at == 2 * ASK_TO_STOP_S
+    assert len(daemon.params("leases.open")) == leases
+
+
+def test_no_block_begins_if_its_lease_is_over_on_arrival(daemon, late):
+    for method in ("leases.open", "leases.renew"):
+        daemon.answers(method, lambda _: late(DONE))
+    cluster = muster.Client(str(daemon.path))
+    with cluster, pytest.raises(muster.LeaseLost), cluster.lease():
+        pytest.fail("the block has begun")

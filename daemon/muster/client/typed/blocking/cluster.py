@@ -8,8 +8,8 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from muster.client._lease_clock import now, who
-from muster.client.errors import LeaseLost
+from muster.client._lease_clock import Holding, now, who
+from muster.client.errors import LeaseLost, NotFound
 from muster.client.typed.blocking.leases import Lease, Lock, deadline
 from muster.client.typed.blocking.requests import Requests
 from muster_protocol.control import methods as m
@@ -98,15 +98,29 @@ class Cluster:
         blocking one gets the error at its end.
         """
         with self._until_lost() as renewal:
-            sent_at = now()
-            self.call("leases.open", lease=renewal.holding.lease, who=who())
-            renewal.start(sent_at)
+            self._open_lease(renewal.holding)
+            renewal.start()
             try:
                 yield Lease(self, renewal)
             finally:
                 renewal.stop()
                 if not renewal.is_lost:
                     self._tidy("leases.end", lease=renewal.holding.lease)
+
+    def _open_lease(self, holding: Holding) -> None:
+        """Open a lease that has time left. Errors: LeaseLost; those of any request."""
+        sent_at = now()
+        self.call("leases.open", lease=holding.lease, who=who())
+        holding.renewed(sent_at)
+        if now() >= holding.renew_at:  # the request has waited for the daemon, or for a leader
+            sent_at = now()
+            try:
+                self.call("leases.renew", lease=holding.lease)
+            except NotFound as error:
+                raise LeaseLost from error
+            holding.renewed(sent_at)
+        if now() >= holding.stop_at:
+            raise LeaseLost
 
     def locks(self, name: str = "") -> list[LockRow]:
         """List all locks that are in use, or only the lock `name`.
