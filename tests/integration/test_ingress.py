@@ -274,3 +274,31 @@ def test_a_certificate_is_renewed_without_visitors_and_a_failure_is_shown(make_c
         sites.until_route("shop.test", lambda row: (row.expires or 0) > first)
     problem = sites.until_route("shop.test", lambda row: ":14000" in row.problem).problem
     assert problem.startswith("the certificate of shop.test")
+
+
+@pytest.mark.parametrize("email", [(), ("--email", "Ops+a.b@example.org")])
+def test_simultaneous_orders_share_one_account_also_after_its_repair(make_cluster, tmp_path, email):
+    sites = Sites(make_cluster(1))
+    volume = sites.cluster.nodes[0].data_below
+
+    def order_together(prefix):
+        names = [f"{prefix}{number}.test" for number in range(4)]
+        routes = [word for name in names for word in ("--route", f"{name}:18000")]
+        sites.run("shop", 18000, *routes)
+        for name in names:
+            sites.until_route(name, lambda row: row.expires)
+
+    with pebble(sites, tmp_path, 86_400) as (acme, log):
+        sites.enable(*acme, *email)
+        (key,) = volume.rglob("users/*/*.key")
+        prepared = key.read_bytes()
+        order_together("first")
+        assert {path: path.read_bytes() for path in volume.rglob("users/*/*.key")} == {
+            key: prepared
+        }
+        assert log.read_text().count("accounts in memory") == 1
+
+        key.with_suffix(".json").write_text("")
+        sites.muster("restart", "ingress")
+        order_together("second")
+        assert log.read_text().count("accounts in memory") == 2

@@ -28,7 +28,7 @@ import trio
 
 from muster.base.world import BootClock
 from muster.client.aio import AsyncClient, connect
-from muster.ingress import caddy, haproxy, storage
+from muster.ingress import accounts, caddy, haproxy, storage
 from muster.ingress.probes import Probes
 from muster_protocol.control.routes import BackendsResult
 from muster_protocol.errors import LocalError, MusterError, first_of
@@ -114,6 +114,7 @@ class Controller:
 
     def _prepare_caddy(self, ask_port: int, modules: list[str]) -> None:
         storage.repair_all(self._storage)
+        accounts.prepare_accounts(self._storage, self._settings)
         secrets = os.environ.get("MUSTER_SECRETS")
         acme_root = self._files / ACME_ROOT_FILE
         config = caddy.configuration(

@@ -21,6 +21,7 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from muster.base.world import Clock
+from muster.ingress.accounts import prepare_accounts
 from muster.ingress.storage import AUTHORITY, repair_name
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.control.routes import BackendRow, RouteRow
@@ -70,6 +71,7 @@ class Probes:
 
     def __init__(self, settings: Settings, storage: Path, clock: Clock) -> None:
         self._address = settings.local_address, settings.https_port
+        self._settings = settings
         self._storage = storage
         self._clock = clock
         self._names: dict[str, _Name] = {}
@@ -167,6 +169,8 @@ class Probes:
             repair_name(self._storage, name)
             if not shutil.disk_usage(self._storage).free:  # Caddy logs no error for this
                 state.report = replace(state.report, error="the disk of the ingress is full")
+            else:
+                prepare_accounts(self._storage, self._settings)
         except OSError as error:
             state.report = replace(state.report, error=f"cannot check its files: {error.strerror}")
 
