@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from muster.scheduler.commands.program_views import UNFINISHED
+from muster.scheduler.commands.program_views import UNFINISHED, way_back
 from muster.store.commands.contents import unfinished_rollouts
 from muster_protocol.programs import rollouts
 from muster_protocol.scheduler.stored import StoredReader
@@ -86,7 +86,7 @@ def _why_it_stays(
         p.version in rollout.good_versions for p in allocations
     ):
         return ""
-    return f"it had replaced all instances: muster rollback {name} returns to version {good.number}"
+    return f"it had replaced all instances: {way_back(name, program.number, good.number)}"
 
 
 def _has_good_data(name: str, rollout: Rollout, allocation: Allocation, manifest: Manifest) -> bool:

@@ -152,6 +152,8 @@ def _secrets(
 
     if (file := settings.cluster.secret_file) and not Path(file).exists():
         fix = f"copy the old secret there, or create a new one: muster keys generate {file}"
+        if args.secret_file:
+            fix = f"copy {args.secret_file} there"
         raise UsageError(f"the settings of this host name {file}, which is missing: {fix}")
 
     def read(path: str | None) -> Sequence[bytes]:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Literal
 
 from muster.control.cli import render
 from muster.control.cli.context import Command, Exit
+from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import UsageError
 
 if TYPE_CHECKING:
@@ -155,6 +156,7 @@ muster resume backup       # let a held schedule go on
 muster resume              # once the hosts of the old cluster run none of them any more
 """
 
+NOT_HELD = "the cluster is not on hold; muster resume NAME lets a held schedule go on"
 VOLUMES_WAIT = (
     "a program whose volume is on none of these hosts waits: muster restore DIR brings back all "
     "volumes of a backup, and muster data import NAME FILE one"
@@ -202,7 +204,8 @@ def _resume(args: argparse.Namespace, context: Context) -> int:
         context.terminal.note(f"{MAY_REPEAT} {', '.join(repeatable)}")
     if rows and not args.yes and not context.is_confirmed("Start all programs?"):
         return Exit.FAILED
-    context.show(context.client.programs.resume(), render.done)
+    result = context.client.programs.resume()
+    context.show(result if listed.is_held else DoneResult(message=NOT_HELD), render.done)
     return Exit.OK
 
 

@@ -60,7 +60,10 @@ def programs(result: ProgramsResult) -> list[Block]:
     held: list[Block] = []
     if result.is_held:
         reason = "these programs come from a backup or a recovered cluster"
-        held = [Styled(f"ON HOLD: {reason}; start them with: muster resume", "warn")]
+        how = "start them with: muster resume"
+        if any(row.program is not None and row.program.data for row in result.programs):
+            how += "; or on new hosts, which need the volumes: muster restore DIR"
+        held = [Styled(f"ON HOLD: {reason}; {how}", "warn")]
     if result.is_store_full:
         held.append(Styled("the store is full, so agents may stand still: muster status", "warn"))
     if not result.programs:
@@ -252,9 +255,19 @@ def _rollout_note(row: ProgramRow) -> str:
         parts.insert(1, f"it was rolled back to version {rollout.good}")
     elif rollout.state != "failed":
         return ""
-    elif rollout.good:
-        parts.append(f"muster rollback {row.name} returns to version {rollout.good}")
+    elif rollout.good not in (0, rollout.number):
+        parts.append(way_back(row.name, rollout.number, rollout.good))
     return "; ".join(filter(None, parts))
+
+
+def rollback_command(name: str, number: int, good: int) -> str:
+    """The command that leaves a failed version. Without `--to`, it only goes to lower numbers."""
+    return f"muster rollback {name}" + (f" --to {good}" if good > number else "")
+
+
+def way_back(name: str, number: int, good: int) -> str:
+    """The hint for a failed version."""
+    return f"{rollback_command(name, number, good)} returns to version {good}"
 
 
 def end(ended: EndedRow) -> str:

@@ -312,7 +312,9 @@ def _has_ended(context: Context, row: ProgramRow, instance: InstanceRow) -> NotD
         *_last_lines(context, name, instance.copy, ended.epoch),
     ]
     if count := _earlier_count(row):
-        back = f"muster rollback {name}" if row.rollout is not None else "declare that again"
+        back = "declare that again"
+        if row.rollout is not None:
+            back = views.rollback_command(name, row.rollout.number, row.rollout.good)
         lines.append(f"{count} of its instances keep the earlier version: to go back, {back}")
     return NotDone("\n".join(lines), _after_failure(row))
 
@@ -360,7 +362,7 @@ def _failed_rollout(context: Context, row: ProgramRow, rollout: RolloutRow) -> N
     if rollout.note:
         lines.append(rollout.note)
     if not is_rolled_back and rollout.good not in (0, rollout.number):
-        hint = f"muster rollback {name} returns to version {rollout.good}; {hint}"
+        hint = f"{views.way_back(name, rollout.number, rollout.good)}; {hint}"
     return NotDone("\n".join(lines), hint, is_about_hosts=not rollout.epoch)
 
 

@@ -407,6 +407,7 @@ def test_apply_sees_a_failure_while_it_waits_for_another_program(
     [
         (TRIAL, "version 2 is on trial"),
         (FAILED, "within 30 s; muster rollback web returns to version 1"),
+        (replace(FAILED, good=3), "within 30 s; muster rollback web --to 3 returns to version 3"),
         (replace(FAILED, state="rolled-back"), "within 30 s; it was rolled back to version 1"),
         (HEALTHY, ""),
     ],

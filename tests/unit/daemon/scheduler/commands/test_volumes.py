@@ -308,6 +308,13 @@ def test_resume_shows_with_which_data_programs_start_and_asks(
     assert at("resume", "--yes").out == "they start\n"
 
 
+def test_resume_says_if_the_cluster_is_not_on_hold(at: Muster, daemon: FakeDaemon) -> None:
+    answer_run(daemon, UP)
+    daemon.answers("programs.resume", DoneResult(message="they start"))
+    outcome = at("resume")
+    assert (outcome.code, "the cluster is not on hold" in outcome.out) == (0, True)
+
+
 def test_rm_says_where_the_data_stay(at: Muster, daemon: FakeDaemon) -> None:
     answer_run(daemon, replace(UP, node=""))
     daemon.answers("programs.data", wiki(host("n1", 7, LIVE), host("n2", 7, 900)))
