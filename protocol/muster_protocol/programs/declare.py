@@ -226,11 +226,19 @@ def _times(program: Program) -> tuple[object, ...]:
     return program.cron, program.zone, program.delay_s, program.at_boot, program.everywhere
 
 
+def renamed(program: Program, new_names: Mapping[str, str]) -> Program:
+    """The program with the new names of its hosts."""
+    on = tuple(new_names.get(host, host) for host in program.on)
+    prefer = tuple(new_names.get(host, host) for host in program.prefer)
+    return replace(program, on=on, prefer=prefer)
+
+
 def held(program: Program, *, is_held: bool, wall: float) -> Program:
     """The record after `muster hold` and `muster resume`. No run was missed meanwhile. Errors:
     UsageError if it has no schedule."""
     if not program.has_schedule:
-        raise UsageError("it has no schedule to hold: muster stop ends it")
+        why = "hold: muster stop ends it" if is_held else "resume: muster start starts it"
+        raise UsageError(f"it has no schedule to {why}")
     if program.is_paused is is_held:
         return program
     return replace(program, is_paused=is_held, declared_wall=wall)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from muster.backups.commands import manifest as m
 from muster.backups.commands.blobs import upload_of
 from muster.backups.commands.open_rollouts import open_rollouts
-from muster.backups.commands.restore_programs import check_options, renamed
+from muster.backups.commands.restore_programs import check_options
 from muster.backups.commands.saving import read_store
 from muster.base.config.secret_file import read_secret_file
 from muster.client.errors import NotFound, RequestError
@@ -29,6 +29,7 @@ from muster_protocol.errors import LocalError, StorageCorrupt, UsageError
 from muster_protocol.limits import TRANSACTION_BYTES_MAX, TRANSACTION_MAX
 from muster_protocol.programs import pools
 from muster_protocol.programs.agent_names import program_of_key
+from muster_protocol.programs.declare import renamed
 from muster_protocol.programs.dependencies import stored_files
 from muster_protocol.programs.records import (
     CODE,

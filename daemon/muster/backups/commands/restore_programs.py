@@ -26,6 +26,7 @@ from muster.scheduler.commands import program_views, waiting
 from muster.scheduler.commands.data_transfer import REPLY_TIMEOUT_S, send_archive
 from muster.store.commands.contents import listed, programs_of
 from muster_protocol.errors import LocalError, UsageError
+from muster_protocol.programs.declare import renamed
 from muster_protocol.programs.images import is_pinned
 from muster_protocol.programs.rollouts import UP_S, deadline_s
 from muster_protocol.scheduler.instances import FAILURES_PER_HOST, STABLE_S
@@ -154,13 +155,6 @@ def _plan(
     homes = {name: new_names.get(part.home, part.home) for name, part in manifest.volumes.items()}
     _place(context, plan, due, manifest, homes)
     return plan
-
-
-def renamed(program: Program, new_names: dict[str, str]) -> Program:
-    """The program with the new names of its hosts."""
-    on = tuple(new_names.get(host, host) for host in program.on)
-    prefer = tuple(new_names.get(host, host) for host in program.prefer)
-    return replace(program, on=on, prefer=prefer)
 
 
 def check_options(

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 import trio
 from msgspec.structs import replace
 
+from muster.backups.handlers.renamed_hosts import new_host_names, rename_in_earlier_versions
 from muster.backups.link import ARCHIVES, transfer
 from muster.base.net.peers import serving
 from muster.control.requests import Caller, Handlers
@@ -90,6 +91,8 @@ class BackupHandlers(Handlers[BackupHandlerContext]):
                 # The clock of the old cluster may have been ahead of this one.
                 wall = max(self._clock.wall(), before.data.use_wall + 1)
                 after = replace(after, data=replace(before.data, use=params.use, use_wall=wall))
+            if new_names := new_host_names(before, after):
+                await rename_in_earlier_versions(records, params.name, new_names)
             if await records.write(key, record_bytes(after), expected=entry.revision):
                 return DoneResult(message=f"{params.name} has its hosts")
         raise no_program(params.name)

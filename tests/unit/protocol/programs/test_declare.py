@@ -257,6 +257,8 @@ def test_a_held_schedule_stays_held_and_counts_from_its_return() -> None:
     assert held(paused, is_held=False, wall=9.0) == replace(nightly, declared_wall=9.0)
     with pytest.raises(UsageError, match="no schedule to hold"):
         held(Program(task=SERVE), is_held=True, wall=5.0)
+    with pytest.raises(UsageError, match="no schedule to resume"):
+        held(Program(task=SERVE), is_held=False, wall=5.0)
 
 
 def test_only_a_new_schedule_counts_from_now() -> None:

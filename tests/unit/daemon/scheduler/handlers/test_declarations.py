@@ -209,6 +209,26 @@ async def test_an_automatic_rollback_uses_the_hosts_that_a_restore_has_renamed(d
     assert (program.number, program.on) == (1, ("h1",))
 
 
+async def test_a_manual_rollback_uses_the_hosts_that_a_restore_has_renamed(daemon):
+    for command in ("one", "two"):
+        await deploy(daemon, command, on=("h0",), prefer=("h0",))
+    await daemon.ask("programs.rehome", name="web", on=["h1"], prefer=["h1"], is_wanted=True)
+    history = await daemon.ask("programs.history", name="web")
+    assert [each.program.on for each in history.declarations] == [("h1",), ("h1",)]
+    await daemon.ask("programs.rollback", name="web")
+    program = (await row(daemon)).program
+    assert (program.number, program.on, program.prefer) == (1, ("h1",), ("h1",))
+
+
+async def test_a_restore_renames_the_hosts_of_the_good_version_behind_a_failed_one(daemon):
+    await deploy(daemon, "one", on=("h0",))
+    await deploy(daemon, *CRASHES, on=("h0",))
+    await daemon.ask("programs.rehome", name="web", on=["h1"], prefer=[], is_wanted=True)
+    await deploy(daemon, *CRASHES, on=("h1",), on_failure="rollback")
+    program = (await row(daemon)).program
+    assert (program.number, program.on) == (1, ("h1",))
+
+
 async def test_an_instance_leaves_dns_before_it_is_stopped(daemon):
     await deploy(daemon, "one", replicas=2, task=CHECKED)
     await deploy(daemon, "two", replicas=2, task=CHECKED, for_s=0.0)
