@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import stat
 import sys
+import time
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -22,6 +23,7 @@ from muster_protocol.errors import ConfigError, IdentityError, UsageError
 
 if TYPE_CHECKING:
     import argparse
+    from collections.abc import Callable
 
     from muster_protocol.base.crypto.keyring import Keyring
     from muster_protocol.control.methods import KeyStatusResult
@@ -39,6 +41,10 @@ muster keys status                          # which members hold and use which
 
 EARLY: Final = "first finish the previous step (see muster keys status), or use --force"
 
+GOSSIP_WAIT_S: Final = 5.0
+"""The daemon hears of another member's reload by gossip, so a difference must last so long."""
+
+POLL_INTERVAL_S: Final = 0.2
 
 OTHER: Final = "other"
 """The word for "the secret that is not in use", in place of an id. Ids are hexadecimal, so none can
@@ -157,7 +163,7 @@ def _change(args: argparse.Namespace, context: Context) -> None:
     else:
         changed = ring.remove(_named(args, ring))
     if args.verb != "add" and args.file is None and not args.force:
-        _check_not_early(args.verb, _named(args, ring), ring.ids, context.client.admin.keys())
+        _check_not_early(args.verb, _named(args, ring), ring.ids, context)
     secrets = [key.secret for key in changed.keys]
     comment = "muster cluster secrets, the one in use first: the same file on every host"
     with lock_secret_file(file):
@@ -190,12 +196,18 @@ def _named(args: argparse.Namespace, ring: Keyring) -> str:
     return ring.ids[1]
 
 
-def _check_not_early(
-    verb: str, key: str, local_ids: tuple[str, ...], members: KeyStatusResult
-) -> None:
+def _settled(context: Context, is_ready: Callable[[KeyStatusResult], bool]) -> KeyStatusResult:
+    """The members' secrets, as soon as they are ready, or after `GOSSIP_WAIT_S`."""
+    deadline = time.monotonic() + GOSSIP_WAIT_S
+    while not is_ready(members := context.client.admin.keys()) and time.monotonic() < deadline:
+        time.sleep(POLL_INTERVAL_S)
+    return members
+
+
+def _check_not_early(verb: str, key: str, local_ids: tuple[str, ...], context: Context) -> None:
     """Errors: Conflict if the change would do harm."""
-    reason = why_early(verb, key, local_ids, members)
-    if reason:
+    members = _settled(context, lambda members: not why_early(verb, key, local_ids, members))
+    if reason := why_early(verb, key, local_ids, members):
         from muster.client.errors import Conflict
 
         raise Conflict(reason, hint=EARLY)
@@ -230,7 +242,7 @@ def _show(file: str, ring: Keyring, context: Context) -> None:
 def _status(args: argparse.Namespace, context: Context) -> int:
     """Show the members' secrets. Returns 1 if a step is not complete everywhere: the members
     differ, or this node does not use its current file."""
-    result = context.client.admin.keys()
+    result = _settled(context, lambda members: members.alike)
     context.show(result, _status_view)
     behind = _behind_its_file(args, context, result)
     if behind:

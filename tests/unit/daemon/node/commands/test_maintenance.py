@@ -211,8 +211,9 @@ def test_waiting_for_a_safe_moment_ends_with_the_answer_or_the_time(daemon: Fake
 
 
 def test_which_members_hold_which_secret_is_shown_and_a_difference_is_an_exit_code(
-    daemon: FakeDaemon,
+    daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("muster.node.commands.keys.GOSSIP_WAIT_S", 0.0)
     rings = [
         KeyRing(node="1" * 32, name="web1", state="alive", ids=["aaaaaa", "bbbbbb"]),
         KeyRing(node="2" * 32, name="web2", state="failed", ids=None),
@@ -265,16 +266,29 @@ def test_a_secret_that_seals_files_of_programs_is_not_removed() -> None:
     assert "still sealed with old" in why_early("remove", "old", tuple(NEW_FIRST), members)
 
 
-def test_a_step_that_is_early_changes_nothing_unless_forced(
-    daemon: FakeDaemon, tmp_path: Path
-) -> None:
+@pytest.fixture
+def two_secrets(tmp_path):
+    """The secret file, the settings that name it, and the ids of its secrets."""
     secret = tmp_path / "secret"
     config = tmp_path / "config.toml"
     config.write_text(f'[cluster]\nlabel = "lan"\nsecret_file = "{secret}"\n')
     muster("keys", "generate", str(secret))
     muster("keys", "add", "--config", str(config))
     listed = muster("keys", "list", "--config", str(config), "--json").json
-    held = [key["id"] for key in listed["keys"]]
+    return secret, config, [key["id"] for key in listed["keys"]]
+
+
+@pytest.mark.parametrize("verb", [["status"], ["use", "other"]])
+def test_the_news_of_a_reload_may_come_late(daemon, two_secrets, verb):
+    _, config, held = two_secrets
+    complete = replace(members_hold(held, held), alike=True)
+    daemon.answers("keys", members_hold(held, held[:1]), complete)
+    assert at(daemon, "keys", *verb, "--config", str(config)).code == 0
+
+
+def test_a_step_that_is_early_changes_nothing_unless_forced(daemon, two_secrets, monkeypatch):
+    monkeypatch.setattr("muster.node.commands.keys.GOSSIP_WAIT_S", 0.0)
+    secret, config, held = two_secrets
     before = secret.read_text()
     daemon.answers("keys", members_hold(held, held[:1]))
 
