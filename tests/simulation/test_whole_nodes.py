@@ -1120,3 +1120,18 @@ async def test_the_verdict_does_not_flap_when_a_voter_dies(
             await trio.sleep(0.05)
             verdicts.append((await ask(leader, "status")).verdict)
         assert "HEALTHY" not in verdicts[verdicts.index("DEGRADED") :]
+
+
+@pytest.mark.parametrize("off_s", [20.0, 23.0, 26.0])
+async def test_a_host_that_returns_soon_hears_of_the_error_of_another(autojump_clock, off_s):
+    async with node_cluster(3) as cluster:
+        await cluster.start()
+        leader = await cluster.founded()
+        sick, returning = (sim for sim in cluster.nodes if sim is not leader)
+        sick.host.signs.set("raid.missing:md0", 1.0)
+        await cluster.crash(returning)
+        await trio.sleep(off_s)
+        await cluster.start(returning)
+        await trio.sleep(3.0)
+        status = await ask(returning, "status")
+        assert "raid.missing:md0" in [problem.key for problem in status.problems]

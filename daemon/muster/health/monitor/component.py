@@ -37,11 +37,15 @@ from muster_protocol.types import NodeId, Priority, Scope, Severity
 
 if TYPE_CHECKING:
     from muster.base.vitals.kernel import Counter
+    from muster.base.world import Clock
     from muster.health.ports import HealthContext
     from muster_protocol.membership.member import MemberView
 
 READ_INTERVAL_S: Final = 10.0
 """Time between two readings: the step of the finest plots (`muster_protocol.health.day`)."""
+
+REPEAT_INTERVAL_S: Final = 1.5
+"""A report with an error is repeated so often, so that a host that returns soon hears of it."""
 
 BUSY_UTILISATION: Final = 0.5
 """From this fraction of its time on, a busy agent has a vital sign of its own."""
@@ -161,6 +165,21 @@ class OutageSensor(Sensor):
         return Sensed(self.name, await self._follow())
 
 
+class ErrorSensor(Sensor):
+    """Says when to repeat this host's report. It sleeps while that has no error."""
+
+    name = "ErrorSensor"
+
+    def __init__(self, until_error: Callable[[], Awaitable[None]], clock: Clock) -> None:
+        self._until_error = until_error
+        self._clock = clock
+
+    async def next(self) -> Sensed:
+        await self._until_error()
+        await self._clock.sleep(REPEAT_INTERVAL_S)
+        return Sensed(self.name, {})
+
+
 class HealthMonitor(Agent):
     """Evaluates this host, and knows the health of the others."""
 
@@ -185,10 +204,12 @@ class HealthMonitor(Agent):
         self.readings = {
             "NodeVitalsSensor": action(name="MonitorClusterHealth", params=Reading)(self._evaluate),
             OutageSensor.name: action(name="ReportOutages", params=Outages)(self._report_outages),
+            ErrorSensor.name: action(name="RepeatErrors")(self._repeat_errors),
         }
         self.sensors = (
             at_polls(READ_INTERVAL_S, "NodeVitalsSensor", read),
             lambda _surroundings: OutageSensor(follow_outages),
+            lambda surroundings: ErrorSensor(lambda: self._has_error.wait(), surroundings.clock),
         )
         super().__init__()
         self.cluster = cluster
@@ -198,6 +219,9 @@ class HealthMonitor(Agent):
         self._members = members
         self._note_delay = note_delay
         self._beside = background
+        self._report: HealthReport | None = None
+        self._has_error = trio.Event()
+        """It is set while `_report`, the last one that was sent, has an error."""
 
     async def serve(self) -> None:
         """Run the functions of `background` until cancelled."""
@@ -226,7 +250,7 @@ class HealthMonitor(Agent):
         present = [member.id for member in members if member.state in PRESENT]
         self.cluster.forget_absent(known, present, now=now)
         self._publish()
-        return state, (*_announced(before, self.cluster.own_problems()), _sent(report))
+        return state, (*_announced(before, self.cluster.own_problems()), self._send(report))
 
     def _report_outages(self, state: Any, outages: Outages, _context: ActionContext) -> Result:
         """Send the last report again, with the present problems."""
@@ -235,7 +259,12 @@ class HealthMonitor(Agent):
         seen = tuple(began_before(outages.seen, self.published))
         report = self.cluster.replace_problems(found, seen)
         self._publish()
-        return state, (*_announced(before, self.cluster.own_problems()), _sent(report))
+        return state, (*_announced(before, self.cluster.own_problems()), self._send(report))
+
+    def _repeat_errors(self, state: Any, _params: object, _context: ActionContext) -> Result:
+        """Send the last report again, if it has an error."""
+        report = self._report if self._has_error.is_set() else None
+        return state, (self._send(report),) if report is not None else ()
 
     def _add_report(self, state: Any, report: HealthReport, context: ActionContext) -> Result:
         """Handle the report of another member."""
@@ -250,10 +279,14 @@ class HealthMonitor(Agent):
     def _publish(self) -> None:
         self.published = {(problem.key, problem.node): problem for problem in self._problems()}
 
-
-def _sent(report: HealthReport) -> Emit:
-    data = msgspec.to_builtins(report)
-    return Emit(VITALS_REPORTED, data, report.node, Scope.CLUSTER, Priority.LOW)
+    def _send(self, report: HealthReport) -> Emit:
+        self._report = report
+        if any(problem.severity is Severity.ERROR for problem in report.problems):
+            self._has_error.set()
+        elif self._has_error.is_set():
+            self._has_error = trio.Event()
+        data = msgspec.to_builtins(report)
+        return Emit(VITALS_REPORTED, data, report.node, Scope.CLUSTER, Priority.LOW)
 
 
 def _announced(before: Problems, after: Problems) -> Iterator[Effect]:

@@ -82,14 +82,13 @@ class SlowProblems:
 
     async def follow_outages(self) -> tuple[Problem, ...]:
         """During an outage or without a quorum, read more often. Returns all present problems when
-        one has changed, and each time during an error: a host that returns has to hear of it."""
+        one has begun, ended or changed its severity."""
         while True:
             await self._is_urgent.wait()
             await self._node.clock.sleep(OUTAGE_INTERVAL_S)
             before = {(each.key, each.severity) for each in self._programs}
             await self._read_programs()
-            after = {(each.key, each.severity) for each in self._programs}
-            if after != before or any(severity is Severity.ERROR for _, severity in after):
+            if before != {(each.key, each.severity) for each in self._programs}:
                 return (*self._programs, *self._others)
 
     async def _read_programs(self) -> None:

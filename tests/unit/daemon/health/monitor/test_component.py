@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from muster.health.monitor.component import HealthMonitor, Reading
+from muster.health.monitor.component import REPEAT_INTERVAL_S, HealthMonitor, Reading
 from muster.testing import AgentHarness
 from muster_protocol.effects import Emit, Notify
 from muster_protocol.health.cluster_health import ClusterHealth, HealthReport
@@ -35,7 +35,7 @@ async def test_a_node_reports_its_own_problems_and_publishes_all(
     async with AgentHarness(monitor, with_shell=True) as harness:
         await harness.advance(10.0)
         (began,) = monitor.published.values()
-        alert, vitals = harness.emitted
+        alert, vitals, *_ = harness.emitted
         assert (alert.type, alert.data["alert_type"]) == (HEALTH_ALERTED, "alarm_began")
         assert vitals.type == VITALS_REPORTED
         assert msgspec.convert(vitals.data, HealthReport).problems == (began,)
@@ -48,3 +48,32 @@ async def test_a_node_reports_its_own_problems_and_publishes_all(
         assert monitor.published == {}
         notices = [each.event for each in harness.effects if isinstance(each, Notify)]
         assert notices == ["health.alarm.began", "health.alarm.ended"]
+
+
+async def test_only_a_report_with_an_error_is_repeated_between_the_readings(autojump_clock):
+    """A host that had just booted said HEALTHY until the next reading of one with a full disk."""
+    found = []
+
+    async def read():
+        return Reading({}, tuple(found))
+
+    async def reports_in_a_minute():
+        await harness.advance(10.0)
+        before = len(harness.emitted)
+        await harness.advance(60.0)
+        return [each.data["alarms"] for each in harness.emitted[before:]]
+
+    monitor = HealthMonitor(
+        cluster=ClusterHealth(NodeId("node-1"), "web1"),
+        read=read,
+        problems=tuple,
+        members=tuple,
+        note_delay=print,
+    )
+    async with AgentHarness(monitor, with_shell=True) as harness:
+        for severity in (Severity.ERROR, Severity.WARNING, Severity.ERROR):
+            found[:] = [msgspec.structs.replace(WIKI, severity=severity)]
+            reports = await reports_in_a_minute()
+            repeats = 60 / REPEAT_INTERVAL_S if severity is Severity.ERROR else 0
+            assert len(reports) == 6 + repeats
+            assert {problem["severity"] for (problem,) in reports} == {severity.value}
