@@ -37,9 +37,11 @@ async def test_a_name_without_an_address_says_why() -> None:
 
 async def test_a_resolver_that_hangs_is_abandoned_and_keeps_no_other_name_waiting() -> None:
     answered = threading.Event()
+    hanging = []
 
     def resolve(host: HostName) -> list[Address]:
         if host == WEB2:
+            hanging.append(host)
             answered.wait()
         return [THERE]
 
@@ -47,12 +49,11 @@ async def test_a_resolver_that_hangs_is_abandoned_and_keeps_no_other_name_waitin
     good = NameSource(WEB3, resolve=resolve)
     try:
         for _ in range(3):  # the next searches wait for the abandoned thread, and start no other
-            threads = threading.active_count()
             with trio.move_on_after(0.05) as looking:
                 await hangs.find(ME)
             assert looking.cancelled_caught
             assert await good.find(ME) == [THERE]
-        assert threading.active_count() == threads
+        assert len(hanging) <= 1
     finally:
         answered.set()
     assert await hangs.find(ME) == [THERE]
