@@ -18,7 +18,8 @@ from acceptance.site.records import Period, Records, Release
 from systemd.containers import Failed
 from systemd.journey import SECRET, expect
 
-COMMAND_TIMEOUT_S: Final = 420.0
+COMMAND_TIMEOUT_S: Final = 900.0
+"""On saturated cores, a backup of 150,000 files takes up to ten minutes."""
 RETRY_INTERVAL_S: Final = 3.0
 ENABLE_INGRESS: Final = f"muster ingress enable --address {INGRESS}/24 --internal '*'"
 
