@@ -200,7 +200,7 @@ def _settled(context: Context, is_ready: Callable[[KeyStatusResult], bool]) -> K
     """The members' secrets, as soon as they are ready, or after `GOSSIP_WAIT_S`."""
     deadline = time.monotonic() + GOSSIP_WAIT_S
     while not is_ready(members := context.client.admin.keys()) and time.monotonic() < deadline:
-        time.sleep(POLL_INTERVAL_S)
+        time.sleep(POLL_INTERVAL_S)  # the daemon has no request that waits for such a change
     return members
 
 
