@@ -1,0 +1,28 @@
+"""Clusters are shared only if xdist keeps the tests of a group together."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.integration
+
+GROUP = """
+import pathlib, pytest
+
+@pytest.mark.xdist_group("one")
+@pytest.mark.parametrize("number", range(4))
+def test_it(number, worker_id):
+    pathlib.Path(__file__).with_name(f"{worker_id}.ran").touch()
+"""
+
+
+def test_the_tests_of_a_group_run_on_one_worker(tmp_path):
+    file = tmp_path / "test_group.py"
+    file.write_text(GROUP)
+    options = "--disable-plugin-autoload -p xdist -p testkit.xdist_groups -n 2 --dist loadgroup"
+    (tmp_path / "pytest.ini").touch()
+    argv = [sys.executable, "-m", "pytest", *options.split(), f"--basetemp={tmp_path}/tmp", file]
+    subprocess.run(argv, cwd=Path(__file__).parents[1], check=True)
+    assert len(list(tmp_path.glob("*.ran"))) == 1
