@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -13,7 +12,8 @@ import pytest
 
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
 from muster_protocol.control.programs import InstanceRow, StateResult
-from testkit.daemons import IN_TIME_S, muster, with_workers
+from muster_protocol.programs.failover import FAILOVER_SINCE
+from testkit.daemons import IN_TIME_S, answer_of, muster, with_workers
 from testkit.rolling import all_healthy, restart_one_by_one
 from testkit.smtp_stub import SmtpStub
 
@@ -47,19 +47,14 @@ def test_a_program_runs_on_while_every_daemon_restarts(hosts: LocalCluster) -> N
     before = in_state(first, "running")
     host = next(node for node in hosts.nodes if node.name == before.node)
     assert "1 program runs here" in muster(host, "safe-to-stop")
-    times: dict[str, float] = {}
-
-    def starts(node: LocalNode) -> dict[str, str]:
-        times[node.name] = time.monotonic()
-        return {}
-
-    def is_back(node: LocalNode) -> None:
-        times[node.name] = time.monotonic() - times[node.name]
-
-    restart_one_by_one(hosts, environ=starts, after_each=is_back)
+    # The extended lease outlasts the start of a daemon on a busy machine, too.
+    wait_for(
+        lambda: answer_of(host, "upgrade").version >= FAILOVER_SINCE,
+        IN_TIME_S,
+        "the cluster cannot extend leases",
+    )
+    restart_one_by_one(hosts)
     after = in_state(first, "running")
-    if after.epoch != before.epoch and times[host.name] > QUICK_S:
-        pytest.skip(f"the machine is busy: a daemon started in {times[host.name]:.1f} s")
     assert (after.node, after.epoch) == (before.node, before.epoch)
 
 
