@@ -17,7 +17,7 @@ from integration.conftest import fresh_network
 from muster.node.commands.local_cluster import LocalCluster, ask, wait_for
 from testkit import daemons
 
-pytestmark = [pytest.mark.integration, pytest.mark.thorough]
+pytestmark = [pytest.mark.integration, pytest.mark.thorough, pytest.mark.xdist_group("access")]
 
 IS_ROOT = os.geteuid() == 0
 USER = ("--user", "nobody") if IS_ROOT else ()

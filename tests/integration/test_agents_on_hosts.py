@@ -115,11 +115,11 @@ class Counter(muster.Agent):
 
 
 def test_an_agent_on_any_host_hears_that_its_caller_has_left(
-    make_cluster: Callable[..., LocalCluster], tmp_path: Path
+    shared_hosts: LocalCluster, tmp_path: Path
 ) -> None:
     file = tmp_path / "counter.py"
     file.write_text(COUNTER)
-    first = with_workers(make_cluster())
+    first = shared_hosts.nodes[0]
     muster(first, "run", str(file), "--everywhere")
     wait_for(lambda: len(hosts_of(first, "counter")) == 3, IN_TIME_S, "a copy does not run")
     with first.client(IN_TIME_S) as client:

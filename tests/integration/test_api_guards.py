@@ -26,7 +26,7 @@ from testkit import commandline, daemons
 from testkit.api_shop import new_token, start_shop
 from testkit.daemons import IN_TIME_S
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("api_guards")]
 
 ROOT = Path(__file__).parents[2]
 MANUAL = (ROOT / "docs/operating/api-service.md").read_text()

@@ -21,7 +21,7 @@ from muster.node.commands.local_cluster import LocalCluster, wait_for
 from testkit.daemons import IN_TIME_S, answer_of, muster, with_workers
 from testkit.wheels import only_wheels, write_runtime, write_wheel
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("artifacts")]
 
 PAGE = Path(__file__).parents[2] / "docs/programs/artifacts.md"
 

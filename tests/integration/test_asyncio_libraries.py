@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from muster.node.commands.local_cluster import LocalCluster, die_with_parent, wait_for
-from testkit.daemons import IN_TIME_S, muster, with_workers
+from testkit.daemons import IN_TIME_S, muster
 
 pytestmark = pytest.mark.integration
 for program in ("redis-server", "initdb"):
@@ -81,7 +81,7 @@ class Shop(muster.Agent):
 
     @muster.action
     async def all(self) -> list:
-        neighbour = self.cluster.agent("shop", "neighbour")
+        neighbour = self.cluster.agent("travel", "neighbour")
         return [await neighbour.call(Shop.visit), await neighbour.call(Shop.total)]
 """
 
@@ -140,17 +140,17 @@ def servers(network: str) -> Iterator[Callable[[], contextlib.AbstractContextMan
 
 
 def test_agents_use_asyncio_libraries_whose_servers_come_back(
-    make_cluster: Callable[..., LocalCluster],
+    shared_hosts: LocalCluster,
     servers: Callable[[], contextlib.AbstractContextManager[None]],
     tmp_path: Path,
     network: str,
 ) -> None:
     file = tmp_path / "shop.py"
     file.write_text(AGENT.replace("HOST", f"{network}.9"))
-    first = with_workers(make_cluster())
-    muster(first, "run", str(file))
+    first = shared_hosts.nodes[0]
+    muster(first, "run", "--name", "travel", str(file))
     with first.client(IN_TIME_S) as client, ThreadPoolExecutor() as threads:
-        anna = client.agent("shop", "anna")
+        anna = client.agent("travel", "anna")
         with servers():
             assert anna.call("weather", city="rome") == {"rome": 21.5}
             assert anna.call("rows") == [{"id": 7}]
@@ -159,8 +159,8 @@ def test_agents_use_asyncio_libraries_whose_servers_come_back(
             threads.submit(anna.call, action, timeout_s=2 * IN_TIME_S, **params)
             for action, params in {"weather": {"city": "oslo"}, "visit": {}, "total": {}}.items()
         ]
-        wait_for(lambda: muster(first, "logs", "shop").count("oslo") > 1, IN_TIME_S, "no try")
+        wait_for(lambda: muster(first, "logs", "travel").count("oslo") > 1, IN_TIME_S, "no try")
         assert not any(call.done() for call in calls)
         with servers():
             assert [call.result(IN_TIME_S) for call in calls] == [{"oslo": 21.5}, 1, 10]
-    assert "asks for rome" in muster(first, "logs", "shop")
+    assert "asks for rome" in muster(first, "logs", "travel")

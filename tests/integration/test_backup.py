@@ -82,22 +82,22 @@ def test_a_backup_founds_a_new_cluster_which_the_others_join(
 
 
 def test_a_backup_taken_while_it_is_written_to_holds_what_was_acknowledged_before(
-    cluster: LocalCluster, tmp_path: Path
+    shared_cluster: LocalCluster, tmp_path: Path
 ) -> None:
     revision = 0
     for number in range(5):
-        with cluster.nodes[0].client() as client:
+        with shared_cluster.nodes[0].client() as client:
             value = bytes(200_000)
             revision = client.call("kv.put", KvPutParams(key=f"big/{number}", value=value)).revision
         file = tmp_path / f"{number}.backup"
-        for node in cluster.nodes:
+        for node in shared_cluster.nodes:
             code, out, _ = store(node, "backup", str(file), "--force", "--json")
             assert code == 0
             assert json.loads(out)["revision"] >= revision
 
 
-def test_what_cannot_be_done_is_said_in_a_line(cluster: LocalCluster, tmp_path: Path) -> None:
-    node = cluster.nodes[0]
+def test_what_cannot_be_done_is_said_in_a_line(lone_node: LocalNode, tmp_path: Path) -> None:
+    node = lone_node
     put(node, "k")
     file = tmp_path / "store.backup"
     assert store(node, "backup", str(file))[0] == 0

@@ -91,9 +91,9 @@ def test_calls_on_a_dead_instance_go_to_another_one_or_end_with_its_host(make_cl
     assert time.monotonic() - killed_at < 100.0, "it has waited for its timeout"
 
 
-def test_a_dropped_change_and_a_signal_without_a_key_are_reported(make_cluster, tmp_path):
+def test_a_dropped_change_and_a_signal_without_a_key_are_reported(shared_host, tmp_path):
     (tmp_path / "chat.py").write_text(CHAT)
-    first = with_workers(make_cluster(1))
+    first = shared_host
     muster(first, "run", str(tmp_path / "chat.py"))
     assert muster(first, "call", "chat/42", "count").strip() == "100"
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from integration.conftest import fresh_network
+from integration.conftest import lasting_cluster
 from muster.base.config.secret_file import write_secret_file
 from muster.health.doctor.findings import CHECKS
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
@@ -25,7 +25,7 @@ from testkit.daemons import IN_TIME_S, answer_of, put, recover
 from testkit.rolling import all_healthy
 from testkit.wall_clock import PACKAGE, WallClock, clean_up, library
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("doctor")]
 
 MakeCluster = Callable[..., LocalCluster]
 Check = Callable[["Diagnosis"], None]
@@ -123,9 +123,7 @@ def all_well(found: Diagnosis) -> None:
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster(tmp_path_factory.mktemp("well"), 3, network=fresh_network()) as made:
-        made.start()
-        made.wait_for_leader()
+    with lasting_cluster(tmp_path_factory.mktemp("well")) as made:
         yield made
 
 
@@ -140,6 +138,23 @@ def files(running: LocalCluster) -> Iterator[LocalCluster]:
     node.config_path.write_text(text)
     state.chmod(0o700)
     os.chown(state / "superblock", os.geteuid(), -1)
+
+
+@pytest.fixture(scope="module")
+def without_last(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with lasting_cluster(tmp_path_factory.mktemp("two")) as made:
+        healthy(made)
+        made.nodes[2].stop()
+        yield made
+
+
+@pytest.fixture
+def last(without_last: LocalCluster) -> Iterator[LocalNode]:
+    """The stopped one of three voters, for tests that change only its configuration."""
+    node = without_last.nodes[2]
+    text = node.config_path.read_text()
+    yield node
+    node.config_path.write_text(text)
 
 
 def test_a_healthy_cluster_is_well_by_every_check(files: LocalCluster) -> None:
@@ -177,13 +192,10 @@ def test_a_node_that_is_not_started_sees_the_way_there_and_back(cluster: LocalCl
     healthy(cluster)
 
 
-def test_another_secret_is_named_with_its_key(cluster: LocalCluster) -> None:
-    healthy(cluster)
-    last = cluster.nodes[2]
-    last.stop()
+def test_another_secret_is_named_with_its_key(last: LocalNode) -> None:
     other = last.directory / "other-secret"
     write_secret_file(str(other), format_secrets([bytes(range(32))]))
-    change(last, str(cluster.secret_file), str(other))
+    change(last, str(last.secret_file), str(other))
 
     def both_refuse(found: Diagnosis) -> None:
         assert (found.code, found.ill("FAIL")) == (1, [("secret", "FAIL")] * 2), found.report
@@ -196,7 +208,7 @@ def test_another_secret_is_named_with_its_key(cluster: LocalCluster) -> None:
              "--label", "dev", "--json"],
             capture_output=True, text=True, check=True,
         ).stdout
-        for path in (other, cluster.secret_file)
+        for path in (other, last.secret_file)
     )  # fmt: skip
     for listed in (ours, theirs):
         key = json.loads(listed)["keys"][0]["id"]
@@ -204,9 +216,7 @@ def test_another_secret_is_named_with_its_key(cluster: LocalCluster) -> None:
     assert all("copy the secret file" in failure["fix"] for failure in failures)
 
 
-def test_another_label_is_distinguished_from_another_secret(cluster: LocalCluster) -> None:
-    last = cluster.nodes[2]
-    last.stop()
+def test_another_label_is_distinguished_from_another_secret(last: LocalNode) -> None:
     change(last, 'label = "dev"', 'label = "prod"')
 
     def other_cluster(found: Diagnosis) -> None:
@@ -311,12 +321,12 @@ def test_a_name_twice_is_reported_before_and_after_the_start(make_cluster: MakeC
     doctor_until(one, after)
 
 
-def test_a_copied_state_directory_is_noticed_before_it_starts(cluster: LocalCluster) -> None:
-    healthy(cluster)
-    one, _, three = cluster.nodes
-    three.stop()
-    shutil.rmtree(three.directory / "state")
-    shutil.copytree(one.directory / "state", three.directory / "state")
+def test_a_copied_state_directory_is_noticed_before_it_starts(
+    last: LocalNode, tmp_path: Path
+) -> None:
+    one = last.cluster.nodes[0]
+    copy = shutil.copytree(one.directory / "state", tmp_path / "state")
+    change(last, str(last.directory / "state"), str(copy))
 
     def noticed(found: Diagnosis) -> None:
         failures = [f["what"] for f in found.of("cluster") if f["verdict"] == "FAIL"]
@@ -324,13 +334,12 @@ def test_a_copied_state_directory_is_noticed_before_it_starts(cluster: LocalClus
         assert any("in use at its own address" in what for what in failures)
         assert any(f"in use at {one.host}:7411" in what for what in failures)
 
-    doctor_until(three, noticed)
+    doctor_until(last, noticed)
 
 
-def test_a_voter_that_cannot_be_asked_is_not_taken_for_its_own_copy(cluster: LocalCluster) -> None:
+def test_a_voter_that_cannot_be_asked_is_not_taken_for_its_own_copy(files: LocalCluster) -> None:
     """The others say that its id is alive, and the fix was to move its state directory away."""
-    healthy(cluster)
-    node = cluster.nodes[0]
+    node = files.nodes[0]
     change(node, str(node.socket), str(node.directory / "none.sock"))
 
     def still_a_voter(found: Diagnosis) -> None:

@@ -20,7 +20,7 @@ from muster.node.commands.local_cluster import wait_for
 from muster_protocol.worker.exec import CHUNK_BYTES, WINDOW
 from testkit.daemons import IN_TIME_S, muster
 
-pytestmark = [pytest.mark.integration, pytest.mark.thorough]
+pytestmark = [pytest.mark.integration, pytest.mark.thorough, pytest.mark.xdist_group("exec")]
 
 PIPES = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
 

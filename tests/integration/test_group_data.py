@@ -7,7 +7,7 @@ import os
 import sys
 import tarfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
@@ -19,7 +19,7 @@ from muster.volumes.freeze import frozen
 from muster_protocol.programs.exchange import Phase, RunInstance, StopInstance
 from muster_protocol.programs.records import ConfigFile, Health, Task
 from testkit.control_groups import delegated
-from testkit.daemons import IN_TIME_S, muster, with_workers
+from testkit.daemons import IN_TIME_S, muster
 from testkit.engines import needs_btrfs
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough]
@@ -39,18 +39,18 @@ with open(mine, "ab", buffering=0) as file:
 more."""
 
 TOML = f"""
-[game]
-data = "/srv/game"
+[{{name}}]
+data = "/srv/{{name}}"
 data-every = "1s"
 prefer = "n1"
 {{engine}}
 
-[[game.members]]
+[[{{name}}.members]]
 name = "ping"
 command = ["sh", "-c", "exec {sys.executable} $MUSTER_FILES/player.py a z 1"]
 file = ["./player.py"]
 
-[[game.members]]
+[[{{name}}.members]]
 name = "pong"
 command = ["sh", "-c", "exec {sys.executable} $MUSTER_FILES/player.py z a 0"]
 file = ["./player.py"]
@@ -63,20 +63,20 @@ BTRFS = 'data-engine = "btrfs"\ndata-size = "512M"'
     "engine", ["", pytest.param(BTRFS, marks=needs_btrfs)], ids=["files", "btrfs"]
 )
 def test_snapshots_show_all_members_at_one_moment_also_after_a_move(
-    make_cluster: Callable[..., LocalCluster], tmp_path: Path, engine: str
+    shared_hosts: LocalCluster, tmp_path: Path, engine: str
 ) -> None:
-    cluster = make_cluster()
-    first = with_workers(cluster)
+    name = "game-btrfs" if engine else "game"
+    first = shared_hosts.nodes[0]
     (tmp_path / "player.py").write_text(PLAYER)
-    (tmp_path / "game.toml").write_text(TOML.format(engine=engine))
+    (tmp_path / "game.toml").write_text(TOML.format(name=name, engine=engine))
     muster(first, "apply", "--yes", str(tmp_path / "game.toml"))
-    wait_for((first.directory / "data/srv/game/z").exists, IN_TIME_S, "it does not start")
+    wait_for((first.directory / f"data/srv/{name}/z").exists, IN_TIME_S, "it does not start")
     seen = []
     for number in range(4):
         if number == 2:
-            muster(first, "move", "game")
+            muster(first, "move", name)
         archive = tmp_path / f"{number}.tar"
-        muster(first, "data", "export", "game", str(archive))
+        muster(first, "data", "export", name, str(archive))
         with tarfile.open(archive) as tar:
             sizes = {Path(each.name).name: each.size for each in tar}
         assert sizes["a"] - sizes["z"] in (0, 1)

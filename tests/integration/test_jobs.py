@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import pytest
 
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask
 from muster_protocol.control.programs import InstanceRow
-from testkit.daemons import muster, with_workers
+from testkit.daemons import muster
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough]
 
 
 @pytest.fixture
-def first(make_cluster: Callable[..., LocalCluster]) -> LocalNode:
+def first(shared_hosts: LocalCluster) -> LocalNode:
     """The first of three nodes with workers."""
-    return with_workers(make_cluster())
+    return shared_hosts.nodes[0]
 
 
 def copies(node: LocalNode, name: str) -> list[InstanceRow]:
@@ -30,12 +28,12 @@ def test_a_job_ends_at_its_limit_and_a_held_schedule_says_so(first: LocalNode) -
     muster(first, *job, code=128 + 15)
     (instance,) = copies(first, "dump")
     assert instance.ended.why == "it ran for longer than its time limit of 1 s"
-    nightly = ("run", "--name", "backup", "--cron", "@daily", "--random-delay", "1h")
+    nightly = ("run", "--name", "nightly", "--cron", "@daily", "--random-delay", "1h")
     assert "next run" in muster(first, *nightly, "--", "true")
-    muster(first, "hold", "backup")
-    assert "its schedule is held: muster resume backup" in muster(first, "ps")
-    muster(first, "start", "backup")
-    muster(first, "resume", "backup")
+    muster(first, "hold", "nightly")
+    assert "its schedule is held: muster resume nightly" in muster(first, "ps")
+    muster(first, "start", "nightly")
+    muster(first, "resume", "nightly")
     assert "next run" in muster(first, "ps")
 
 
@@ -60,14 +58,14 @@ def test_a_version_that_crashes_replaces_one_instance_and_the_earlier_one_comes_
     first: LocalNode,
 ) -> None:
     def declare(*command: str, code: int = 0) -> str:
-        argv = ("run", "--name", "web", "--replicas", "3", "--replace", "--", *command)
+        argv = ("run", "--name", "site", "--replicas", "3", "--replace", "--", *command)
         return muster(first, *argv, code=code)
 
     declare("sleep", "1000")
-    before = {instance.epoch for instance in copies(first, "web")}
+    before = {instance.epoch for instance in copies(first, "site")}
     declare("sh", "-c", "sleep 2; exit 3", code=1)
-    kept = [instance for instance in copies(first, "web") if instance.epoch in before]
+    kept = [instance for instance in copies(first, "site") if instance.epoch in before]
     assert len(kept) == 2
     assert all("keeps the earlier version" in instance.note for instance in kept)
     declare("sleep", "1000")
-    assert [instance.state for instance in copies(first, "web")] == ["running"] * 3
+    assert [instance.state for instance in copies(first, "site")] == ["running"] * 3

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import signal
 import subprocess
 import sys
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -18,16 +20,22 @@ pytestmark = pytest.mark.integration
 WORK = 'echo "$MUSTER_TOKEN begins" >>"$0"; sleep "$1"; echo "$MUSTER_TOKEN ends" >>"$0"'
 
 
-def begin(node: LocalNode, *argv: str) -> subprocess.Popen[bytes]:
-    command = [
-        sys.executable,
-        "-m",
-        "muster.control.cli.main",
-        argv[0],
-        "--socket",
-        str(node.socket),
-    ]
-    return subprocess.Popen([*command, *argv[1:]])
+Begin = Callable[..., subprocess.Popen[bytes]]
+
+
+@pytest.fixture
+def begin() -> Iterator[Begin]:
+    """Starts commands that end with the test, so that its failure does not reach the next one."""
+    with contextlib.ExitStack() as stack:
+
+        def start(node: LocalNode, verb: str, *argv: str) -> subprocess.Popen[bytes]:
+            command = [sys.executable, "-m", "muster.control.cli.main", verb]
+            process = subprocess.Popen([*command, "--socket", str(node.socket), *argv])
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            return process
+
+        yield start
 
 
 def claims(node: LocalNode, name: str, count: int) -> list[ClaimRow]:
@@ -42,7 +50,7 @@ def claims(node: LocalNode, name: str, count: int) -> list[ClaimRow]:
 
 
 def test_one_candidate_leads_at_a_time_and_others_see_it(
-    shared_cluster: LocalCluster, tmp_path: Path
+    shared_cluster: LocalCluster, tmp_path: Path, begin: Begin
 ) -> None:
     diary = tmp_path / "diary"
     begun = []
@@ -62,7 +70,7 @@ def test_one_candidate_leads_at_a_time_and_others_see_it(
 
 
 def test_a_lock_outlives_a_killed_holder_only_until_its_command_is_gone(
-    shared_cluster: LocalCluster, tmp_path: Path
+    shared_cluster: LocalCluster, tmp_path: Path, begin: Begin
 ) -> None:
     """The other clients keep theirs, and their places, while their daemon restarts."""
     diary = tmp_path / "diary"

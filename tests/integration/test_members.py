@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from muster.control.cli.context import Exit
 from muster.node.commands.local_cluster import LocalCluster, wait_for
-from testkit.daemons import IN_TIME_S, muster, with_workers
+from testkit.daemons import IN_TIME_S, muster
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough]
 
@@ -36,9 +35,9 @@ command = ["sh", "-c", "echo {tag} db: $(cat $MUSTER_SECRETS/*); exec sleep 1000
 
 
 def test_members_are_deployed_and_restarted_one_by_one(
-    make_cluster: Callable[..., LocalCluster], tmp_path: Path
+    shared_hosts: LocalCluster, tmp_path: Path
 ) -> None:
-    node = with_workers(make_cluster())
+    node = shared_hosts.nodes[0]
     file = tmp_path / "shop.toml"
 
     def apply(tag: str, *options: str) -> str:

@@ -265,9 +265,9 @@ def test_what_real_daemons_decided_is_decided_again_from_their_flight_records(
             assert verdicts[machine].endswith("all decisions are the same as then"), verdicts
 
 
-def test_a_reload_takes_over_what_may_change_and_names_the_rest(cluster: LocalCluster) -> None:
+def test_a_reload_takes_over_what_may_change_and_names_the_rest(lone_node: LocalNode) -> None:
     """What only the worker uses needs no restart of the daemon."""
-    node = cluster.nodes[0]
+    node = lone_node
     before = node.config_path.read_text().replace("[worker]", '[worker]\nlabels = ["disk=ssd"]')
     node.config_path.write_text(
         before.replace("[node]", '[log]\nlevel = "debug"\nformat = "json"\n[node]')

@@ -7,7 +7,7 @@ import pytest
 
 from muster.client.errors import Failed
 from muster.node.commands.local_cluster import wait_for
-from testkit.daemons import IN_TIME_S, muster, with_workers
+from testkit.daemons import IN_TIME_S, muster
 
 pytestmark = pytest.mark.integration
 
@@ -49,7 +49,8 @@ class Model(muster.Agent):
 
 
 class Model:
-    def __init__(self, node, directory, *, keyed=False):
+    def __init__(self, node, directory, *, name="model", keyed=False):
+        self._name = name
         self._node = node
         self._directory = directory
         self._keyed = keyed
@@ -58,7 +59,8 @@ class Model:
         file = self._directory / "model.py"
         file.write_text(MODEL.format(version=version, keyed=self._keyed))
         here = f"HERE={self._directory}"
-        return muster(self._node, "run", str(file), "--replace", "--env", here, *options, code=code)
+        run = ("run", str(file), "--name", self._name, "--replace")
+        return muster(self._node, *run, "--env", here, *options, code=code)
 
     def noted(self, what, version):
         """The node and the process of each such line."""
@@ -66,9 +68,8 @@ class Model:
         return sorted((row[2], int(row[3])) for row in rows if row[:2] == [what, version])
 
 
-def test_calls_pass_over_an_instance_that_loads(make_cluster, tmp_path):
-    cluster = make_cluster()
-    first = with_workers(cluster)
+def test_calls_pass_over_an_instance_that_loads(shared_hosts, tmp_path):
+    first = shared_hosts.nodes[0]
     model = Model(first, tmp_path)
     model.run("one", "--replicas", "2")
     assert len(model.noted("load", "one")) == 2, "three hosts check it, and two run it"
@@ -77,7 +78,7 @@ def test_calls_pass_over_an_instance_that_loads(make_cluster, tmp_path):
     model.run("two", "--replicas", "2", "--detach")
     wait_for(lambda: model.noted("load", "two"), IN_TIME_S, "it does not load")
     wait_for(lambda: "loading" in muster(first, "ps"), IN_TIME_S, "ps does not say so")
-    for node in cluster.nodes:
+    for node in shared_hosts.nodes:
         with node.client(IN_TIME_S) as client:
             assert [client.agent("model").call("version") for _ in range(5)] == ["one"] * 5
     (tmp_path / "slow").unlink()
@@ -87,8 +88,8 @@ def test_calls_pass_over_an_instance_that_loads(make_cluster, tmp_path):
     assert "--replace has reset --replicas" in model.run("two", "--detach")
 
 
-def test_a_version_that_does_not_load_is_rolled_back(make_cluster, tmp_path):
-    first = with_workers(make_cluster(1))
+def test_a_version_that_does_not_load_is_rolled_back(shared_host, tmp_path):
+    first = shared_host
     model = Model(first, tmp_path)
     assert 'open("model.onnx")' in model.run("missing", code=1)
     wait_for(lambda: "model.onnx" in muster(first, "status"), IN_TIME_S, "the status is silent")
@@ -109,13 +110,13 @@ def test_a_version_that_does_not_load_is_rolled_back(make_cluster, tmp_path):
     model.run("blocks")
 
 
-def test_one_shard_tries_a_new_version_first(make_cluster, tmp_path):
-    first = with_workers(make_cluster(1))
-    model = Model(first, tmp_path, keyed=True)
+def test_one_shard_tries_a_new_version_first(shared_host, tmp_path):
+    first = shared_host
+    model = Model(first, tmp_path, name="models", keyed=True)
     model.run("one")
     assert len(model.noted("load", "one")) == 1
     assert "was rolled back" in model.run("missing", code=1)
     assert not model.noted("close", "one"), "the other shards run on"
     model.run("two")
     assert len(model.noted("load", "two")) == 1
-    assert muster(first, "call", "model/anna", "version").strip() == "two"
+    assert muster(first, "call", "models/anna", "version").strip() == "two"

@@ -32,9 +32,8 @@ MAILS = "import muster\n\nclass Mails(muster.Queue):\n    tries = 3\n"
 SHOW = "cat $MUSTER_SECRETS/pw $MUSTER_FILES/ini >$MUSTER_DATA/seen"
 
 
-def test_a_removed_program_comes_back_although_the_first_attempt_fails(make_cluster, tmp_path):
-    cluster = make_cluster()
-    n1, n2, _ = with_workers(cluster), *cluster.nodes[1:]
+def test_a_removed_program_comes_back_although_the_first_attempt_fails(shared_hosts, tmp_path):
+    n1, n2, _ = shared_hosts.nodes
     backups = str(tmp_path / "backups")
     (tmp_path / "pw").write_text("sesame ")
     (tmp_path / "ini").write_text("blue")

@@ -166,8 +166,8 @@ def test_a_restore_is_refused_during_a_trial(make_cluster):
     assert "is on trial" in muster(node, *restore, code=8)
 
 
-def test_a_new_verb_alone_shows_the_program_with_that_name(make_cluster):
-    node = with_workers(make_cluster(1))
+def test_a_new_verb_alone_shows_the_program_with_that_name(shared_host):
+    node = shared_host
     for verb in ("snapshots", "restore"):
         assert f"muster data {verb} NAME" in muster(node, "data", verb, code=5)
         muster(node, "run", "--name", verb, "--data", f"/srv/{verb}", *SLEEP)

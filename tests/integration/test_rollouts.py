@@ -18,18 +18,18 @@ CRASHING = "echo no such table; exit 3"
 
 
 @pytest.fixture
-def host(make_cluster: Callable[..., LocalCluster]) -> LocalNode:
-    return with_workers(make_cluster(1))
+def host(shared_host: LocalNode) -> LocalNode:
+    return shared_host
 
 
-def declare(host: LocalNode, script: str, *options: str, code: int = 0) -> str:
-    argv = ("run", "--name", "web", "--replace", *options, "--", "sh", "-c", script)
+def declare(host: LocalNode, script: str, *options: str, name: str = "web", code: int = 0) -> str:
+    argv = ("run", "--name", name, "--replace", *options, "--", "sh", "-c", script)
     return muster(host, *argv, code=code)
 
 
-def results(host: LocalNode) -> tuple[int, list[str]]:
+def results(host: LocalNode, name: str = "web") -> tuple[int, list[str]]:
     """The present version, and how each one has ended."""
-    history = json.loads(muster(host, "history", "web", "--json"))
+    history = json.loads(muster(host, "history", name, "--json"))
     return history["current"], [each["state"] for each in history["declarations"]]
 
 
@@ -48,26 +48,26 @@ def test_a_version_that_crashes_stays_until_somebody_rolls_it_back(host: LocalNo
 def test_the_leader_rolls_back_a_version_that_crashes_or_never_gets_healthy(
     host: LocalNode,
 ) -> None:
-    declare(host, GOOD)
-    crashed = declare(host, CRASHING, "--on-failure", "rollback", code=1)
+    declare(host, GOOD, name="shop")
+    crashed = declare(host, CRASHING, "--on-failure", "rollback", name="shop", code=1)
     options = ("--on-failure", "rollback", "--health", "false", "--healthy-within", "2s")
-    late = declare(host, f"echo still migrating; {GOOD}", *options, code=1)
+    late = declare(host, f"echo still migrating; {GOOD}", *options, name="shop", code=1)
     assert "no such table" in crashed
     assert "not healthy within 2 s" in late
     assert "still migrating" in late
     for said in (crashed, late):
-        assert f"web runs version 1 again on {host.name}" in said
-    assert results(host) == (1, ["healthy", "rolled-back", "rolled-back"])
+        assert f"shop runs version 1 again on {host.name}" in said
+    assert results(host, "shop") == (1, ["healthy", "rolled-back", "rolled-back"])
     assert "agent.failed" not in muster(host, "events"), "the alert must not crash the scheduler"
 
 
 def test_a_schedule_runs_its_earlier_command_after_a_rollback(host: LocalNode) -> None:
     for word in ("first", "second"):
         # With --like-cron, the daemon waits for the cluster version that has a history.
-        declare(host, f"echo {word}", "--cron", "@daily", "--like-cron")
-    muster(host, "rollback", "web")
-    muster(host, "start", "web")
-    logged = wait_for(lambda: muster(host, "logs", "-q", "web"), 20.0, "no run")
+        declare(host, f"echo {word}", "--cron", "@daily", "--like-cron", name="report")
+    muster(host, "rollback", "report")
+    muster(host, "start", "report")
+    logged = wait_for(lambda: muster(host, "logs", "-q", "report"), 20.0, "no run")
     assert logged == "first\n"
 
 

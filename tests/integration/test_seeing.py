@@ -98,8 +98,8 @@ def test_a_monitor_sees_debug_lines_of_a_daemon_that_logs_info(
     assert log.with_suffix(".err").read_text() == ""
 
 
-def test_looking_ends_with_the_daemon_in_one_line(cluster: LocalCluster, tmp_path: Path) -> None:
-    node = cluster.nodes[0]
+def test_looking_ends_with_the_daemon_in_one_line(lone_node: LocalNode, tmp_path: Path) -> None:
+    node = lone_node
     with (
         looking(node, tmp_path / "m", "monitor", "--last", "1") as monitor,
         looking(node, tmp_path / "e", "events", "-f") as follower,
@@ -289,9 +289,9 @@ def test_a_bundle_with_the_flight_record_can_be_replayed(
 
 
 def test_a_bundle_of_a_daemon_that_is_gone_has_its_events(
-    cluster: LocalCluster, tmp_path: Path
+    lone_node: LocalNode, tmp_path: Path
 ) -> None:
-    node = cluster.nodes[0]
+    node = lone_node
     path = tmp_path / "b.tar.gz"
     kept = node.directory / "state" / "events.0"
     wait_for(

@@ -7,7 +7,7 @@ import pytest
 
 from muster import MusterError, Refused
 from muster.node.commands.local_cluster import wait_for
-from testkit.daemons import IN_TIME_S, muster, with_workers
+from testkit.daemons import IN_TIME_S, muster
 
 pytestmark = pytest.mark.integration
 
@@ -29,11 +29,11 @@ class Model(muster.Agent):
 """
 
 
-def test_a_thread_that_never_ends_is_a_problem_until_a_restart(make_cluster, tmp_path):
-    node = with_workers(make_cluster(1))
+def test_a_thread_that_never_ends_is_a_problem_until_a_restart(shared_host, tmp_path):
+    node = shared_host
     file = tmp_path / "model.py"
     file.write_text(MODEL)
-    muster(node, "run", str(file))
+    muster(node, "run", "--name", "stuck", str(file))
 
     def is_reported():
         cli = [sys.executable, "-m", "muster.control.cli.main", "--socket", str(node.socket)]
@@ -41,13 +41,13 @@ def test_a_thread_that_never_ends_is_a_problem_until_a_restart(make_cluster, tmp
         return "anna: a thread of the cancelled action hang" in status.stdout
 
     with node.client(IN_TIME_S) as client:
-        anna = client.agent("model", "anna")
+        anna = client.agent("stuck", "anna")
         with pytest.raises(Refused, match="took longer"):
             anna.call("hang")
-        assert client.agent("model", "bob").call("greet") == "hello"
+        assert client.agent("stuck", "bob").call("greet") == "hello"
         wait_for(is_reported, IN_TIME_S + 20, "the thread is not reported")
         with pytest.raises(MusterError):
             anna.call("greet", timeout_s=2.0)
-        muster(node, "restart", "model")
+        muster(node, "restart", "stuck")
         assert anna.call("greet") == "hello"
         wait_for(lambda: not is_reported(), IN_TIME_S, "the problem stays")

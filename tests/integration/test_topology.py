@@ -12,9 +12,9 @@ from testkit.daemons import IN_TIME_S, answer_of
 pytestmark = pytest.mark.integration
 
 
-def test_a_cluster_shows_its_round_trips_and_its_traffic(cluster: LocalCluster) -> None:
-    first = cluster.nodes[0]
-    names = [node.name for node in cluster.nodes]
+def test_a_cluster_shows_its_round_trips_and_its_traffic(shared_cluster: LocalCluster) -> None:
+    first = shared_cluster.nodes[0]
+    names = [node.name for node in shared_cluster.nodes]
 
     def complete() -> TopologyResult | None:
         result: TopologyResult = answer_of(first, "topology")

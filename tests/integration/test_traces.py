@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 
 import pytest
 
@@ -12,13 +11,13 @@ from muster.api.http.errors import describe
 from muster.node.commands.local_cluster import LocalCluster, wait_for
 from testkit import traced_agents
 from testkit.api_shop import new_token
-from testkit.daemons import IN_TIME_S, muster, with_workers
+from testkit.daemons import IN_TIME_S, muster
 
 pytestmark = pytest.mark.integration
 
 
-def test_a_failure_is_followed_by_its_id(make_cluster: Callable[..., LocalCluster]) -> None:
-    node = with_workers(make_cluster())
+def test_a_failure_is_followed_by_its_id(shared_hosts: LocalCluster) -> None:
+    node = shared_hosts.nodes[0]
     tokens = {role: new_token(node, role, role, "chat") for role in ("use", "deploy")}
     for kind, host in (("Chat", "n1"), ("Tools", "n2"), ("Mails", "n3")):
         options = ("--name", kind.lower(), "--on", host, "--module", f"traced_agents:{kind}")

@@ -8,7 +8,7 @@ import shutil
 import pytest
 
 from muster.node.commands.local_cluster import wait_for
-from testkit.daemons import IN_TIME_S, muster, with_workers
+from testkit.daemons import IN_TIME_S, muster
 
 pytestmark = [
     pytest.mark.integration,
@@ -21,9 +21,8 @@ RUN = ("run", "--name", "app", "--replace", "--data", "/srv/app", "--prefer", "n
 WRITER = 'while n=$$-$(date +%s.%N); echo $n >> "$0/log"; do echo $n >> "$1"; sleep 0.1; done'
 
 
-def test_a_volume_is_converted_there_and_back_without_a_lost_write(make_cluster, tmp_path):
-    cluster = make_cluster()
-    n1, n2 = with_workers(cluster), cluster.nodes[1]
+def test_a_volume_is_converted_there_and_back_without_a_lost_write(shared_hosts, tmp_path):
+    n1, n2 = shared_hosts.nodes[:2]
     data = n2.directory / "data/srv/app"
     ledger = tmp_path / "ledger"
 

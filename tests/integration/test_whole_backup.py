@@ -181,9 +181,7 @@ def test_a_running_program_without_a_replica_is_exported_at_one_moment(
 
 
 @pytest.mark.skipif(shutil.which("restic") is None, reason="needs restic")
-def test_the_nightly_job_of_the_manual_works(
-    make_cluster: Callable[..., LocalCluster], tmp_path: Path
-) -> None:
+def test_the_nightly_job_of_the_manual_works(shared_hosts: LocalCluster, tmp_path: Path) -> None:
     (job,) = re.findall(r"```toml\n(.*?)```", PAGE.read_text(), flags=re.DOTALL)
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     ours = {
@@ -197,7 +195,7 @@ def test_the_nightly_job_of_the_manual_works(
     (tmp_path / "restic.password").write_text("sesame")
     restic = ["restic", "--no-cache", "-r", "vault", "--password-file", "restic.password"]
     subprocess.run([*restic, "init"], cwd=tmp_path, check=True)
-    n1 = with_workers(make_cluster())
+    n1 = shared_hosts.nodes[0]
     muster(n1, "apply", str(tmp_path / "backup.toml"), "--yes")
     muster(n1, "start", "backup")
 
@@ -213,8 +211,8 @@ def test_the_nightly_job_of_the_manual_works(
     assert "1 program" in muster(n1, "backup", "check", f"{tmp_path}/back{tmp_path}/backups")
 
 
-def test_a_backup_names_links_that_lead_out_of_a_volume(make_cluster, tmp_path) -> None:
-    node = with_workers(make_cluster(1))
+def test_a_backup_names_links_that_lead_out_of_a_volume(shared_host, tmp_path) -> None:
+    node = shared_host
     muster(node, "run", "--name", "app", *TWO, "--", "sleep", "600")
     harmless = {"app/a": "../conf/x", "app/b": "/srv/app/x", "app/python": "/usr/bin/python3"}
     for link, target in {"app/pg_wal": "/mnt/wal", "conf/up": "../other", **harmless}.items():
