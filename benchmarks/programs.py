@@ -32,6 +32,7 @@ import psutil
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
 from muster_protocol.control.programs import Declared, DeclaredTask, InstanceRow, ProgramsResult
 from muster_protocol.errors import MusterError
+from testkit.hosts import LanHost
 from testkit.namespaces import Lan, can_make_namespaces, cluster_on, lan
 from testkit.recording import Record, add_record_option, recording
 from testkit.settled import SETTLE_S, is_whole
@@ -55,10 +56,7 @@ class Bench:
 
     def __init__(self, cluster: LocalCluster, network: Lan) -> None:
         self.cluster = cluster
-        self.network = network
-
-    def number(self, node: LocalNode) -> int:
-        return self.cluster.nodes.index(node) + 1
+        self._hosts = {node: LanHost(network, node) for node in cluster.nodes}
 
     def other(self, node: LocalNode) -> LocalNode:
         """A node that the fault of `node` does not hit."""
@@ -67,20 +65,16 @@ class Bench:
     # --- faults ---------------------------------------------------------------------------------
 
     def cut(self, node: LocalNode) -> None:
-        self.network.cut(self.number(node))
+        self._hosts[node].isolate()
 
     def reconnect(self, node: LocalNode) -> None:
-        self.network.heal(self.number(node))
+        self._hosts[node].reconnect()
 
     def kill_host(self, node: LocalNode) -> None:
-        """The others do not see the connections close, as after a power cut."""
-        self.cut(node)
-        node.kill_host()
+        self._hosts[node].cut_power()
 
     def boot(self, node: LocalNode) -> None:
-        self.reconnect(node)
-        node.start()
-        node.start_worker()
+        self._hosts[node].boot()
 
     def restart_daemon(self, node: LocalNode) -> None:
         node.stop()

@@ -128,10 +128,9 @@ def power_cut(ours: Site, theirs: Keepalived, record: Record, *, is_leader: bool
         theirs.network.cut(master)
         their_address = pool.submit(when, functools.partial(answers, theirs.network))
         cut = time.monotonic()
-        ours.network.cut(ours.number(victim))
+        ours.of[victim].cut_power()
         address = pool.submit(when, functools.partial(answers, ours.network))
         agent = pool.submit(when, functools.partial(call_agent, survivor))
-        victim.kill_host()
         theirs.kill(master)
     when(lambda: len(ledger.runs()) > starts)
     figures = {
@@ -145,8 +144,7 @@ def power_cut(ours: Site, theirs: Keepalived, record: Record, *, is_leader: bool
     shown = ", ".join(f"{name[:-2]} {value:.2f} s" for name, value in figures.items())
     print(f"{ours.setting}, {case}: {shown}; keepalived {their_address.result() - their_cut:.2f} s")
     theirs.start(master)
-    ours.network.heal(ours.number(victim))
-    victim.start_host()
+    ours.of[victim].boot()
     wait_for(lambda: None not in ours.timeouts_s(), TIMEOUT_S, "the host is not back")
 
 

@@ -29,7 +29,8 @@ from muster.node.commands.local_cluster import (
 from muster_protocol.control.programs import DataRow, HostDataRow
 from muster_protocol.errors import LocalError
 from testkit.control_groups import delegated
-from testkit.namespaces import lan, nodes_on
+from testkit.hosts import LanHost
+from testkit.namespaces import Lan, lan, nodes_on
 
 NAME: Final = "large"
 STEP_TIMEOUT_S: Final = 600.0
@@ -132,14 +133,16 @@ def plain_database(directory: Path) -> Iterator[Database]:
 class Hosts:
     """`active` runs the program, and `standby` has the replica."""
 
-    def __init__(self, cluster: LocalCluster, stack: contextlib.ExitStack) -> None:
+    def __init__(self, cluster: LocalCluster, network: Lan, stack: contextlib.ExitStack) -> None:
         self.active, self.standby, self._voter = cluster.nodes
         self.database = Database(cluster.directory / "socket")
+        self._hosts = {node: LanHost(network, node) for node in cluster.nodes}
         self._stack = stack
 
     def boot(self, node: LocalNode) -> None:
         group = self._stack.enter_context(delegated())
         self._stack.callback(node.kill_host)  # its mounts end with its last process
+        self._hosts[node].reconnect()
         node.start()
         if node is not self._voter:
             prefix = *node.prefix, "sh", "-ec", IN_GROUP, group.name
@@ -195,7 +198,7 @@ class Hosts:
 
     def fail_over(self) -> None:
         with self._changing_hosts():
-            self.active.kill_host()
+            self._hosts[self.active].cut_power()
             (self.database.directory / ".s.PGSQL.5432.lock").unlink()  # a reboot would clear it
 
     @contextlib.contextmanager
@@ -220,7 +223,7 @@ def received_bytes(node: LocalNode) -> int:
 def volume_hosts(directory: Path) -> Iterator[Hosts]:
     with lan(f"large-{os.getpid()}", 3) as network, contextlib.ExitStack() as stack:
         cluster = nodes_on(network, directory, {"worker": {"users": ["postgres", "root"]}})
-        hosts = Hosts(cluster, stack)
+        hosts = Hosts(cluster, network, stack)
         for node in cluster.nodes:
             hosts.boot(node)
         cluster.wait_for_leader()

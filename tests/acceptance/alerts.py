@@ -37,8 +37,9 @@ from typing import Any, Final, NamedTuple
 
 from acceptance.catalog import require
 from acceptance.fast_clock import fast_clock
-from muster.node.commands.local_cluster import HTTP_PORT, LocalNode, ask, wait_for
-from nemesis.hosts import BALLAST, Hosts, Shape, hosts
+from muster.node.commands.local_cluster import HTTP_PORT, LocalNode, ask
+from nemesis.hosts import Hosts, Shape, hosts
+from testkit.hosts import LanHost
 from testkit.smtp_stub import SmtpStub
 
 MUSTER: Final = str(Path(sys.executable).with_name("muster"))
@@ -106,6 +107,9 @@ class Site:
     def node(self, number: int) -> LocalNode:
         return self.made.nodes[number - 1]
 
+    def host(self, number: int) -> LanHost:
+        return self.made.of[self.node(number)]
+
     def file(self, number: int, name: str) -> Path:
         return self.node(number).directory / name
 
@@ -139,43 +143,23 @@ class Site:
     def kill(self, *numbers: int) -> None:
         """The hosts lose their power."""
         for number in numbers:
-            self.network.cut(number)
-            self.node(number).kill_host()
+            self.host(number).cut_power()
 
     def boot(self, *numbers: int) -> None:
         for number in numbers:
-            self.network.heal(number)
+            self.host(number).reconnect()
             self.made.start(self.node(number))
 
     def fill(self, number: int, fraction: float) -> None:
         """Fill a disk of 1200 MiB: on a small one, the last 64 MiB are more than a few percent."""
         state = self.file(number, "state")
         subprocess.run(["mount", "-o", "remount,size=1200M", state], check=True)
-        missing = int(fraction * 1200 * 2**20) - shutil.disk_usage(state).used
-        with (state / BALLAST).open("wb") as ballast:
-            os.posix_fallocate(ballast.fileno(), 0, missing)
+        self.host(number).fill_disk(leave_bytes=int((1 - fraction) * 1200 * 2**20))
 
-    def freeze(self, number: int) -> None:
-        """Move the state to a file system that can hang, and let it."""
-        state = self.file(number, "state")
-        image = self.file(number, "image")
-        node = self.node(number)
-        node.stop()
-        saved = shutil.copytree(state, self.file(number, "saved"))
-        self.made.unmount(node)
-        with image.open("wb") as file:
-            file.truncate(400 * 2**20)
-        subprocess.run(["mkfs.ext4", "-q", image], check=True)
-        subprocess.run(["mount", "-o", "loop", image, state], check=True)
-        shutil.copytree(saved, state, dirs_exist_ok=True)
-        self.made.start(node)
-        wait_for(self.is_whole, START_S, "it is not back")
+    def stall(self, number: int) -> None:
         time.sleep(30)  # the others must know its disk as it was
-        subprocess.run(["fsfreeze", "-f", state], check=True)
+        self.host(number).stall_disk()
         self.run("kv", "put", "colour", "blue")  # nobody notices a disk that nobody uses
-
-    def thaw(self, number: int) -> None:
-        subprocess.run(["fsfreeze", "-u", self.file(number, "state")], check=True)
 
     def replace_state(self, number: int, by: Path | None = None) -> None:
         """The node starts again with a copy of this state, or with none."""
@@ -282,7 +266,7 @@ USES_MEMORY: Final = "import time; kept = b'x' * 400 * 2**20; time.sleep(86400)"
 FAULTS: Final[dict[str, Fault]] = {
     "dead": Fault("away", "a host dies", r"\bn6\b", lambda s: s.kill(6), lambda s: s.boot(6)),
     "cut": Fault("away", "a host is cut off", r"\bn5\b",
-                 lambda s: s.network.cut(5), lambda s: s.network.heal(5)),
+                 lambda s: s.host(5).isolate(), lambda s: s.host(5).reconnect()),
     "killed": Fault("away", "`musterd` is killed", r"\bn4\b",
                     lambda s: s.node(4).kill(), lambda s: s.boot(4)),
     "worker": Fault("away", "a worker is killed", "its worker|runs programs again",
@@ -292,10 +276,11 @@ FAULTS: Final[dict[str, Fault]] = {
     "quorum": Fault("quorum", "two of three hosts die", "quorum|in reach|n2|n3",
                     lambda s: s.kill(2, 3), lambda s: s.boot(2, 3)),
     "disk-full": Fault("hosts", "a disk is full", r"disk.*\bn2\b",
-                       lambda s: s.fill(2, 0.999), lambda s: s.made.make_room(s.node(2))),
+                       lambda s: s.fill(2, 0.999), lambda s: s.host(2).free_disk()),
     "disk": Fault("hosts", "a disk is nearly full", r"disk.*\bn3\b",
-                  lambda s: s.fill(3, 0.94), lambda s: s.made.make_room(s.node(3))),
-    "hang": Fault("hang", "a disk hangs", r"\bn3\b", lambda s: s.freeze(3), lambda s: s.thaw(3)),
+                  lambda s: s.fill(3, 0.94), lambda s: s.host(3).free_disk()),
+    "hang": Fault("hang", "a disk hangs", r"\bn3\b",
+                  lambda s: s.stall(3), lambda s: s.host(3).release_disk()),
     "clock": Fault("hosts", "a clock is 0.7 s off", r"clock.*\bn5\b",
                    lambda s: s.made.clocks["n5"].set(0.7), lambda s: s.made.clocks["n5"].set(0)),
     "clock-minute": Fault("hosts", "a clock is a minute off", r"clock.*\bn4\b",
@@ -523,11 +508,12 @@ class Bench:
         directory = self.directory / name
         directory.mkdir()
         more = {"worker": {"addresses": ["10.77.0.100/24"]}}
+        stalls = ["n3"] if "hang" in faults else []
         fast = fast_clock(directory)
         with contextlib.ExitStack() as stack:
             shape = Shape(size, voters, 3_600.0)
             made = stack.enter_context(
-                hosts(directory / "nodes", shape, name=f"told-{name}", more=more)
+                hosts(directory / "nodes", shape, name=f"told-{name}", more=more, with_image=stalls)
             )
             made.network.add_other(SWITCH)
             with made.network.at(0):

@@ -92,13 +92,13 @@ def image_of(host: Host) -> Path:
 
 def recorded(host: Host) -> list[str]:
     """The names of the snapshots that count, the newest last."""
-    catalog = json.loads((host.disk / METADATA / "btrfs.json").read_text())
+    catalog = json.loads((host.disk.path / METADATA / "btrfs.json").read_text())
     return [each["name"] for each in catalog["snapshots"]]
 
 
 def hold(host: Host, name: str, stack: contextlib.ExitStack) -> Path | None:
     """Keep a snapshot from being deleted, as an export does. Returns None if it is gone."""
-    with (host.disk / METADATA / "btrfs.lock").open() as lock:
+    with (host.disk.path / METADATA / "btrfs.lock").open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if name not in recorded(host):
             return None

@@ -203,7 +203,7 @@ def killed(bench: Bench) -> list[float]:
 
 def cut(bench: Bench) -> list[float]:
     host = bench.gather()
-    host.cut_off()
+    host.isolate()
     took = elsewhere(bench, host)
     host.reconnect()
     return took

@@ -150,7 +150,7 @@ def lapse(hosts: Site, *, hangs: bool) -> tuple[float, float]:
     others = [hosts.number(node) for node in hosts.nodes if node is not holder]
     ledger = hosts.ledgers["web"]
     starts = len(ledger.runs())
-    hosts.network.cut(number)
+    hosts.of[holder].isolate()
     if hangs:
         holder.worker.send_signal(signal.SIGSTOP)
     deadline = time.monotonic() + TIMEOUT_S
@@ -162,7 +162,7 @@ def lapse(hosts: Site, *, hangs: bool) -> tuple[float, float]:
             seen["old"] = time.monotonic()
         time.sleep(0.005)  # the resolution of the measured margins
     wait_for(lambda: len(ledger.runs()) > starts, TIMEOUT_S, "web runs nowhere")
-    hosts.network.heal(number)
+    hosts.of[holder].reconnect()
     holder.restart_ended_worker()
     old, new = ledger.runs()[starts - 1 : starts + 1]
     return new.first - old.last, seen["new"] - seen["old"]

@@ -173,8 +173,8 @@ def power(host: Container) -> Callable[[], object]:
 
 
 def cut(host: Container) -> Callable[[], object]:
-    host.plug(is_in=False)
-    return lambda: host.plug(is_in=True)
+    host.isolate()
+    return host.reconnect
 
 
 def drain(host: Container) -> Callable[[], object]:

@@ -34,8 +34,9 @@ from muster.node.commands.local_cluster import LocalNode, ask, die_with_parent, 
 from muster_protocol.control.alerts import AlertsResult, ProblemRow
 from muster_protocol.errors import MusterError
 from muster_protocol.units import format_duration
-from nemesis.hosts import BALLAST, Hosts, Shape, hosts
+from nemesis.hosts import Hosts, Shape, hosts
 from testkit.control_groups import delegated
+from testkit.disks import BALLAST
 from testkit.settled import is_whole
 
 MINUTE: Final = 60.0
@@ -97,7 +98,7 @@ class Disk(Fault):
             ballast.write(b"\0" * max(0, int(fraction * self._free) - ballast.tell()))
 
     def end(self) -> None:
-        self.hosts.make_room(self.node)
+        self.hosts.of[self.node].free_disk()
 
 
 class Descriptors(Fault):

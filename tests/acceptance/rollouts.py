@@ -282,13 +282,13 @@ def judge_end(bench: Bench) -> Iterator[str]:
 def judge_volume(bench: Bench, deployment: Deployment) -> Iterator[str]:
     """What a failed version has written is where the command says, and not in the volume."""
     home = bench.hosts[bench.recorded("started", bench.good)[-1]]
-    if has_started_in(home.disk / NAME, deployment.version):
+    if has_started_in(home.disk.path / NAME, deployment.version):
         yield "the volume has what the failed version wrote"
     said = re.search(rf"set aside on (\w+), in {DISK}/(\S+)", deployment.output)
     if said is None:
         yield "the command does not say what is set aside"
         return
-    above = bench.hosts[said[1]].disk / said[2]
+    above = bench.hosts[said[1]].disk.path / said[2]
 
     def is_there() -> bool:
         return any(has_started_in(each, deployment.version) for each in above.glob("aside-*"))

@@ -126,9 +126,9 @@ class Ledger:
         SQLite can tell, because it needs no server."""
         found = set[int]()
         for host in self._hosts.values():
-            files = list(host.disk.glob(f".{self.name}.muster/aside-*/database"))
+            files = list(host.disk.path.glob(f".{self.name}.muster/aside-*/database"))
             if host.name != self.host():
-                files += host.disk.glob(f"{self.name}/database")
+                files += host.disk.path.glob(f"{self.name}/database")
             for file in files:
                 with (
                     contextlib.suppress(OSError, sqlite3.Error),  # a snapshot changes it just now

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 import shutil
 import signal
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -22,66 +20,33 @@ from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wai
 from muster_protocol.control.store import KvPutParams
 from muster_protocol.errors import MusterError
 from testkit.daemons import IN_TIME_S, get, put, verdict
+from testkit.disks import Disk
 
 NOBODY = 65534
 TMPFS_BYTES = ENOUGH_BYTES + 32 * 2**20
 
+Disks = dict[LocalNode, Disk]
+
 pytestmark = [
     pytest.mark.integration,
     pytest.mark.root,
+    pytest.mark.xdist_group("accidents"),
     pytest.mark.skipif(os.geteuid() != 0, reason="mounts, and daemons of another user"),
 ]
 
 
-@contextmanager
-def mounted(directory: Path) -> Iterator[Path]:
-    """A small file system of its own."""
-    directory.mkdir(parents=True)
-    options = f"size={TMPFS_BYTES},mode=0700"
-    subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", str(directory)], check=True)
-    try:
-        yield directory
-    finally:
-        subprocess.run(["umount", "--lazy", str(directory)], check=True)
-
-
 @pytest.fixture(scope="module")
-def disks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+def disks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Disks]:
     """Three nodes whose state directories are small file systems. Each test leaves them well."""
     cluster = LocalCluster(tmp_path_factory.mktemp("disks"), 3, network=fresh_network())
-    with (
-        cluster,
-        mounted(cluster.nodes[0].directory / "state"),
-        mounted(cluster.nodes[1].directory / "state"),
-        mounted(cluster.nodes[2].directory / "state"),
-    ):
+    with contextlib.ExitStack() as stack, cluster:
+        made = {}
+        for node in cluster.nodes:
+            made[node] = Disk(node.directory / "state", TMPFS_BYTES)
+            stack.callback(made[node].close)
         cluster.start()
         cluster.wait_for_leader()
-        yield cluster
-        cluster.close()  # before the file systems go
-
-
-def fill(node: LocalNode, leave_bytes: int = 0) -> None:
-    """Somebody else's file takes all free space."""
-    state = node.directory / "state"
-    with (state / "somebody-elses").open("wb") as file:
-
-        def take() -> bool:
-            status = os.statvfs(state)
-            free_bytes = status.f_bavail * status.f_frsize - leave_bytes
-            try:
-                os.posix_fallocate(file.fileno(), 0, free_bytes)
-            except OSError as error:
-                if error.errno != errno.ENOSPC:
-                    raise
-                return False  # the daemon was quicker
-            return True
-
-        wait_for(take, IN_TIME_S, "its room is never taken")
-
-
-def make_room(node: LocalNode) -> None:
-    (node.directory / "state" / "somebody-elses").unlink()
+        yield made
 
 
 def problems(node: LocalNode) -> str:
@@ -104,52 +69,52 @@ def all_healthy(cluster: LocalCluster) -> bool:
     return all(verdict(node) == "HEALTHY" for node in cluster.nodes)
 
 
-def test_a_disk_that_fills_while_its_node_is_written_to(disks: LocalCluster) -> None:
+def test_a_disk_that_fills_while_its_node_is_written_to(disks: Disks) -> None:
     """One: nobody notices. Two: read-only, and reported. Free space: all as before, by itself."""
-    one, two, three = disks.nodes
+    one, two, three = disks
     put(one, "before")
-    fill(two)
+    disks[two].fill()
     for number in range(50):
         put(one, f"while/{number}")
     wait_for(lambda: "the disk of n2 is full" in problems(two), IN_TIME_S, "not reported")
-    fill(three)
-    wait_for(lambda: all(is_refused(node) for node in disks.nodes), IN_TIME_S, "not read-only")
+    disks[three].fill()
+    wait_for(lambda: all(is_refused(node) for node in disks), IN_TIME_S, "not read-only")
     assert get(one, "before") == b"before"
     wait_for(lambda: "the disks of n2, n3 are full" in problems(one), IN_TIME_S, "not reported")
-    make_room(two)
-    make_room(three)
-    wait_for(lambda: all_healthy(disks), 60.0, "not as before")
+    disks[two].free()
+    disks[three].free()
+    wait_for(lambda: all_healthy(two.cluster), 60.0, "not as before")
     put(three, "after")
-    for node in disks.nodes:
+    for node in disks:
         assert get(node, "while/49") == b"while/49"
         assert node.is_running
         assert "Traceback" not in node.log()
 
 
-def test_a_daemon_that_is_killed_on_a_full_disk_starts_there(disks: LocalCluster) -> None:
-    _, two, _ = disks.nodes
-    fill(two)
-    put(disks.nodes[0], "k")
+def test_a_daemon_that_is_killed_on_a_full_disk_starts_there(disks: Disks) -> None:
+    one, two, _ = disks
+    disks[two].fill()
+    put(one, "k")
     two.kill()
     two.start()
     wait_for(lambda: "the disk of n2 is full" in problems(two), IN_TIME_S, "it does not start")
-    make_room(two)
-    wait_for(lambda: all_healthy(disks), 60.0, "not as before")
+    disks[two].free()
+    wait_for(lambda: all_healthy(two.cluster), 60.0, "not as before")
     assert get(two, "k") == b"k"
 
 
-def test_little_space_is_reported_before_there_is_none(disks: LocalCluster) -> None:
-    two = disks.nodes[1]
-    fill(two, leave_bytes=LOW_BYTES - 2**20)
+def test_little_space_is_reported_before_there_is_none(disks: Disks) -> None:
+    _, two, _ = disks
+    disks[two].fill(leave_bytes=LOW_BYTES - 2**20)
     wait_for(lambda: "the disk of n2 is full" in problems(two), IN_TIME_S, "not reported")
-    make_room(two)
-    wait_for(lambda: all_healthy(disks), IN_TIME_S, "not as before")
+    disks[two].free()
+    wait_for(lambda: all_healthy(two.cluster), IN_TIME_S, "not as before")
 
 
 def test_a_state_directory_that_is_mounted_read_only_is_reported_at_the_start(
-    disks: LocalCluster,
+    disks: Disks,
 ) -> None:
-    two = disks.nodes[1]
+    _, two, _ = disks
     state = two.directory / "state"
     two.stop()
     subprocess.run(["mount", "-o", "remount,ro", str(state)], check=True)
@@ -158,7 +123,7 @@ def test_a_state_directory_that_is_mounted_read_only_is_reported_at_the_start(
     assert "Read-only file system" in two.log().splitlines()[-1]
     subprocess.run(["mount", "-o", "remount,rw", str(state)], check=True)
     two.start()
-    wait_for(lambda: all_healthy(disks), 60.0, "not as before")
+    wait_for(lambda: all_healthy(two.cluster), 60.0, "not as before")
 
 
 # --- a file fails under a running daemon --------------------------------------------------------
@@ -302,16 +267,16 @@ def test_a_secret_that_others_may_read_is_refused_by_a_reload_and_keeps_the_old_
 
 
 def test_another_machine_id_is_reported_and_nothing_else(
-    cluster: LocalCluster, tmp_path: Path
+    lone_node: LocalNode, tmp_path: Path
 ) -> None:
-    node = cluster.nodes[1]
+    node = lone_node
     node.stop()
     other = tmp_path / "machine-id"
     other.write_text("f" * 32 + "\n")
     script = f'mount --bind {other} /etc/machine-id && exec "$@"'
     node.prefix = ("unshare", "--mount", "sh", "-c", script, "sh")
     node.start()
-    wait_for(lambda: all_healthy(cluster), 60.0, "not healthy")
+    wait_for(lambda: all_healthy(node.cluster), 60.0, "not healthy")
     assert "identity.machine.changed" in node.log()
     assert "move the directory away" in node.log()
     put(node, "k")

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import os
 import runpy
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -20,6 +19,7 @@ from muster_protocol.limits import BLOB_RESERVE_BYTES
 from testkit.api_shop import new_token
 from testkit.blobs import server_of, transient_bytes
 from testkit.daemons import IN_TIME_S, muster, with_workers
+from testkit.disks import Disk
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough]
 
@@ -133,23 +133,12 @@ def check_rights(client, model, host):
         agent.kv.get("colour")
 
 
-@contextlib.contextmanager
-def small_disk(node, size):
-    state = node.directory / "state"
-    state.mkdir()
-    options = f"size={size},mode=0700"
-    subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", state], check=True)
-    try:
-        yield
-    finally:
-        subprocess.run(["umount", "--lazy", state], check=True)
-
-
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small disk")
 def test_a_full_disk_refuses_with_both_sizes_and_loses_no_reply(make_cluster, tmp_path, array):
     cluster = make_cluster()
-    with small_disk(cluster.nodes[1], BLOB_RESERVE_BYTES + SIZE // 2):
+    state = cluster.nodes[1].directory / "state"
+    with contextlib.closing(Disk(state, BLOB_RESERVE_BYTES + SIZE // 2)):
         kind = deploy(with_workers(cluster), tmp_path, "--on", "n2")
         sizes = r"does not fit: it needs 80 MiB, and n2 has [\d.]+ \w+ left"
         for node in cluster.nodes[:2]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import random
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -27,6 +26,7 @@ from muster_protocol.limits import BLOB_RESERVE_BYTES
 from testkit.api_shop import new_token
 from testkit.blobs import server_of, transient_bytes
 from testkit.daemons import muster
+from testkit.disks import Disk
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("durable-blobs")]
 
@@ -219,22 +219,19 @@ def test_transfers_outlast_a_host_that_is_killed_halfway(cluster):
 def test_an_upload_is_refused_at_once_if_too_few_disks_have_space(make_cluster):
     cluster = make_cluster()
     with contextlib.ExitStack() as stack:
+        disks = []
         for node in cluster.nodes[1:]:
-            state = node.directory / "state"
-            state.mkdir(parents=True)
-            options = f"size={BLOB_RESERVE_BYTES + 2**27},mode=0700"
-            subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", state], check=True)
-            stack.callback(subprocess.run, ["umount", "--lazy", state], check=True)
+            disks.append(Disk(node.directory / "state", BLOB_RESERVE_BYTES + 2**27))
+            stack.callback(disks[-1].close)
         stack.callback(cluster.close)
         cluster.start()
         cluster.wait_for_leader()
         blobs = stack.enter_context(blobs_at(cluster.nodes[0]))
-        for node in cluster.nodes[1:]:
-            free = shutil.disk_usage(node.directory / "state").free - BLOB_RESERVE_BYTES
-            (node.directory / "state/filler").write_bytes(bytes(free - len(DATA) // 2))
+        for disk in disks:
+            disk.fill(leave_bytes=BLOB_RESERVE_BYTES + len(DATA) // 2)
         with pytest.raises(NoSpace, match=r"needs 20 MiB on 2 hosts, but n2 has [\d.]+ MiB"):
             blobs.upload("model", content_of([DATA]), lambda: pytest.fail("it was sent"))
-        (cluster.nodes[2].directory / "state/filler").unlink()
+        disks[1].free()
         with blobs_at(cluster.nodes[1]) as full:  # it passes the bytes on
             assert upload(full, "model")
         assert download(blobs, "model") == DATA

@@ -103,7 +103,7 @@ class Nemesis:
     def heal(self) -> None:
         """End all faults, and start all daemons that do not run."""
         for node in self._hosts.nodes:
-            self._hosts.make_room(node)
+            self._hosts.of[node].free_disk()
             node.signal(signal.SIGCONT)
             self._heal_network(node)
             self._set_clock(node, 0)
@@ -143,8 +143,7 @@ class Nemesis:
         return lambda: node.signal(signal.SIGCONT)
 
     def _power_cut(self, node: LocalNode) -> Undo:
-        self._hosts.network.cut(self._hosts.number(node))
-        node.kill_host()
+        self._hosts.of[node].cut_power()
 
         def undo() -> None:
             self._heal_network(node)
@@ -167,7 +166,7 @@ class Nemesis:
     # --- the network ----------------------------------------------------------------------------
 
     def _isolate(self, node: LocalNode) -> Undo:
-        self._hosts.network.cut(self._hosts.number(node))
+        self._hosts.of[node].isolate()
         return lambda: self._heal_network(node)
 
     def _deaf(self, node: LocalNode) -> Undo:
@@ -199,9 +198,8 @@ class Nemesis:
         return undo
 
     def _heal_network(self, node: LocalNode) -> None:
-        number = self._hosts.number(node)
-        self._hosts.network.heal(number)
-        self._hosts.network.hear(number)
+        self._hosts.of[node].reconnect()
+        self._hosts.network.hear(self._hosts.number(node))
 
     def _others(self, node: LocalNode) -> list[LocalNode]:
         return [other for other in self._hosts.nodes if other is not node]
@@ -270,10 +268,10 @@ class Nemesis:
     # --- disks ----------------------------------------------------------------------------------
 
     def _full_disk(self, node: LocalNode) -> Undo:
-        self._hosts.fill(node)
+        self._hosts.of[node].fill_disk()
 
         def undo() -> None:
-            self._hosts.make_room(node)
+            self._hosts.of[node].free_disk()
             self._hosts.start(node)
 
         return undo

@@ -5,14 +5,15 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-import subprocess
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, Settings
 from muster_protocol.store.raft.seat_policy import REPLACE_TIMEOUT_S
+from testkit.disks import Disk
+from testkit.hosts import LanHost
 from testkit.namespaces import Lan, lan
 from testkit.wall_clock import WallClock, clean_up
 
@@ -21,7 +22,8 @@ DISK_BYTES: Final = 160 * 1024 * 1024
 large that a daemon considers a full disk usable again as soon as the ballast is removed
 (`muster.base.disk_space`)."""
 
-BALLAST: Final = "ballast"
+IMAGE_BYTES: Final = 400 * 1024 * 1024
+"""The size of a disk with ext4, which needs some space itself."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +65,7 @@ class Hosts:
         self.network = network
         self.shape = shape
         self.clocks = {node.name: WallClock(node.directory / "clock") for node in cluster.nodes}
+        self.of: dict[LocalNode, LanHost] = {}
         self._pids: list[int] = []
 
     @property
@@ -90,42 +93,19 @@ class Hosts:
             shutil.copyfile(node.log_path, copy)
         return " ".join(str(copy) for copy in copies)
 
-    # --- disks ----------------------------------------------------------------------------------
-
-    def fill(self, node: LocalNode) -> None:
-        """Fill the node's disk to the last byte."""
-        with (self._disk(node) / BALLAST).open("wb", buffering=0) as ballast:
-            with contextlib.suppress(OSError):
-                while True:
-                    ballast.write(b"\0" * 65_536)
-            with contextlib.suppress(OSError):
-                while True:
-                    ballast.write(b"\0")
-
-    def make_room(self, node: LocalNode) -> None:
-        (self._disk(node) / BALLAST).unlink(missing_ok=True)
-
-    def mount(self, node: LocalNode) -> None:
-        """Mount a file system in memory as the node's disk. Its data survives the process, but not
-        a power failure."""
-        disk = self._disk(node)
-        disk.mkdir()
-        size = f"size={DISK_BYTES},mode=700"
-        subprocess.run(["mount", "-t", "tmpfs", "-o", size, "tmpfs", str(disk)], check=True)
-
-    def unmount(self, node: LocalNode) -> None:
-        subprocess.run(["umount", "--lazy", str(self._disk(node))], check=True)
-
-    def _disk(self, node: LocalNode) -> Path:
-        return node.directory / "state"
-
 
 @contextlib.contextmanager
 def hosts(
-    directory: Path, shape: Shape, *, name: str = "nemesis", more: Settings | None = None
+    directory: Path,
+    shape: Shape,
+    *,
+    name: str = "nemesis",
+    more: Settings | None = None,
+    with_image: Collection[str] = (),
 ) -> Iterator[Hosts]:
     """Create the hosts with their network and disks, and remove everything at the end. `name`: for
-    the network; no two have the same. `more`: settings of all nodes."""
+    the network; no two have the same. `more`: settings of all nodes. `with_image`: the nodes whose
+    disks can stall. The others are in memory."""
     settings: dict[str, Mapping[str, object]] = {
         "cluster": {"voters": shape.voters, "replace_voter_after_s": shape.replace_after_s},
         "log": {"format": "json"},
@@ -146,7 +126,13 @@ def hosts(
             stack.callback(made.forget_clocks)
             for node in cluster.nodes:
                 node.prefix = network.prefix(made.number(node)) + made.clocks[node.name].prefix()
-                made.mount(node)
-                stack.callback(made.unmount, node)
+                image = directory / f"{node.name}.disk" if node.name in with_image else None
+                size_bytes = IMAGE_BYTES if image else DISK_BYTES
+                disk = Disk(node.directory / "state", size_bytes, image=image)
+                stack.callback(disk.close)
+                disk.path.chmod(0o700)
+                made.of[node] = LanHost(network, node, disk)
             stack.enter_context(cluster)
+            for host in made.of.values():
+                stack.callback(host.release_disk)  # or its daemon could not end
             yield made

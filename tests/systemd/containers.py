@@ -16,9 +16,13 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, TypeVar
+
+from testkit.control_groups import frozen
+from testkit.disks import Disk
+from testkit.hosts import Host
 
 T = TypeVar("T")
 
@@ -56,7 +60,7 @@ def join_bridge() -> None:
     subprocess.run(["ip", "addr", "add", f"{NETWORK}.1/24", "dev", BRIDGE], check=True)
 
 
-class Container:
+class Container(Host):
     """One Debian host. Its number is the last part of its address."""
 
     def __init__(
@@ -70,6 +74,7 @@ class Container:
         self.upper = work / self.name / "upper"
         self._root = work / self.name / "root"
         self._log = work / self.name / "console"
+        self._image = work / f"{self.name}.disk"
         self._tree = tree
         self._nspawn: subprocess.Popen[bytes] | None = None
         self._init = 0
@@ -121,33 +126,22 @@ class Container:
             raise Failed(f"{self.name} does not power off") from error
         self._nspawn = None
 
-    def cut_power(self) -> None:
-        """End the host at once. First unplug its network cable, because a host without power does
-        not reset its streams."""
-        assert self._nspawn is not None
-        cable = f"vb-{self.name}"
-        unplug = ["ip", "link", "set", cable, "nomaster"]
-        subprocess.run(unplug, check=False, capture_output=True)
-        os.kill(self._init, signal.SIGKILL)
+    def _kill(self) -> None:
+        if self._nspawn is None:
+            return
+        if self._init:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self._init, signal.SIGKILL)
         self._nspawn.kill()
         self._nspawn.wait()
         self._nspawn = None
-        subprocess.run(["ip", "link", "del", cable], check=False, capture_output=True)
+        subprocess.run(["ip", "link", "del", f"vb-{self.name}"], check=False, capture_output=True)
 
-    @contextlib.contextmanager
-    def frozen(self) -> Iterator[None]:
-        """Pause all processes of the host. They can still be killed."""
-        group = _hierarchies()[-1] / self._group
-        (group / "cgroup.freeze").write_text("1")
-        try:
-            yield
-        finally:
-            (group / "cgroup.freeze").write_text("0")
+    def frozen(self) -> contextlib.AbstractContextManager[None]:
+        return frozen(_hierarchies()[-1] / self._group)
 
     def close(self) -> None:
-        """End the host if it runs, and unmount its files."""
-        if self._nspawn is not None:
-            self.cut_power()
+        super().close()
         subprocess.run(["umount", "--lazy", self._root], check=False, capture_output=True)
 
     @property
@@ -215,6 +209,12 @@ class Container:
         place.mkdir(parents=True, exist_ok=True)
         subprocess.run(["mount", "--bind", directory, place], check=True, capture_output=True)
 
+    def add_disk(self, path: str, size_bytes: int) -> None:
+        """Give it the disk that its faults hit, as for /var/lib/muster. Call this once, before the
+        host boots."""
+        assert self._disk is None
+        self._disk = Disk(self._root / path.lstrip("/"), size_bytes, image=self._image)
+
     def proc(self, file: str) -> str:
         """A file of its process 1 in /proc; "" if the host is off. Reading it disturbs nobody."""
         try:
@@ -222,10 +222,11 @@ class Container:
         except OSError:
             return ""
 
-    def plug(self, *, is_in: bool) -> None:
-        """Plug its network cable in, or out."""
-        where = ["master", BRIDGE] if is_in else ["nomaster"]
-        subprocess.run(["ip", "link", "set", f"vb-{self.name}", *where], check=True)
+    def isolate(self) -> None:
+        subprocess.run(["ip", "link", "set", f"vb-{self.name}", "nomaster"], check=True)
+
+    def reconnect(self) -> None:
+        subprocess.run(["ip", "link", "set", f"vb-{self.name}", "master", BRIDGE], check=True)
 
     # --- its files, from outside --------------------------------------------------------------
 

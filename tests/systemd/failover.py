@@ -117,7 +117,7 @@ def _fail_over(
     last heartbeat has left up to one interval before the silence."""
     moved(hosts, holder, lambda: None)
     ended_s = float(holder.run(f"tail -n 1 {BEATS}")) - silent_since
-    holder.plug(is_in=True)
+    holder.reconnect()
     summary = f"it ended after {ended_s:.2f} s, of {timeout_s:g} s"
     expect(ended_s < timeout_s - HEARTBEAT_INTERVAL_S, summary)
     return summary
@@ -125,7 +125,7 @@ def _fail_over(
 
 def _unplug(hosts: Sequence[Container], timeout_s: float) -> str:
     holder = _settled_holder(hosts, timeout_s)
-    holder.plug(is_in=False)
+    holder.isolate()
     return _fail_over(hosts, holder, timeout_s, silent_since=_now())
 
 
@@ -134,7 +134,7 @@ def _hang(hosts: Sequence[Container], timeout_s: float) -> str:
     holder = _settled_holder(hosts, timeout_s)
     pid = shown(holder, "muster-worker", "MainPID")
     silent_since = float(holder.run(f"kill -STOP {pid}; read now rest </proc/uptime; echo $now"))
-    holder.plug(is_in=False)
+    holder.isolate()
     summary = _fail_over(hosts, holder, timeout_s, silent_since=silent_since)
     holder.run("systemctl reset-failed muster-worker; systemctl start muster-worker")
     return summary

@@ -11,11 +11,13 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from muster_protocol.errors import LocalError
 from systemd.builds import ROOT, build_packages
 from systemd.containers import Container, Failed, prepare, remove_groups
 from systemd.parts import Part
 from systemd.report import Report
 from systemd.trees import cache_directory
+from testkit.disks import releasing
 
 NAMESPACES: Final = ("--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
 
@@ -34,7 +36,8 @@ def passes(part: Part, debs: Path, *module: str) -> bool:
     environ = {**os.environ, "MUSTER_TEST_GROUP": group}
     inside = subprocess.Popen(["unshare", *NAMESPACES, *again], env=environ)
     try:
-        return inside.wait() == 0
+        with releasing(Path(work)):  # if the namespaces end, nothing inside is left to do that
+            return inside.wait() == 0
     finally:
         inside.kill()
         inside.wait()
@@ -59,9 +62,10 @@ def run_inside(part: Part, debs: Path, work: Path) -> int:
         prepare()
         hosts = part.hosts(work)
         part.run(report, hosts, *sorted(debs.glob("*.deb"))[: part.revisions])
-    except (Failed, OSError, subprocess.SubprocessError) as error:
+    except (Failed, LocalError, OSError, subprocess.SubprocessError) as error:
         print(f"FAILED: {report.last}: {_describe(error)}", file=sys.stderr)
         for host in hosts:
+            host.release_disk()
             print(f"--- {host.name}: its last lines\n{_last_lines(host)}", file=sys.stderr)
         return 1
     finally:

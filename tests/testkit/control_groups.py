@@ -27,6 +27,16 @@ def delegated() -> Iterator[Path]:
         remove(group)
 
 
+@contextlib.contextmanager
+def frozen(group: Path) -> Iterator[None]:
+    """Pause all processes of a group. They can still be killed."""
+    (group / "cgroup.freeze").write_text("1")
+    try:
+        yield
+    finally:
+        (group / "cgroup.freeze").write_text("0")
+
+
 def remove(group: Path) -> None:
     """Kill all processes of a group, and delete it."""
     (group / "cgroup.kill").write_text("1")

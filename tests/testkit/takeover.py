@@ -16,6 +16,7 @@ from typing import Final
 from muster.client.settings import environment_for
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
 from muster_protocol.errors import LocalError
+from testkit.hosts import LanHost
 from testkit.ledger import Ledger
 from testkit.namespaces import Lan, lan, nodes_on
 from testkit.rolling import all_healthy
@@ -58,11 +59,12 @@ class Site:
         self.cluster = cluster
         self.nodes = cluster.nodes
         self.network = network
+        self.of = {node: LanHost(network, node) for node in cluster.nodes}
         self.setting = setting
         self.ledgers: dict[str, Ledger] = {}
 
     def number(self, node: LocalNode) -> int:
-        return self.nodes.index(node) + 1
+        return self.of[node].number
 
     def muster(self, *arguments: str, at: LocalNode | None = None) -> str:
         """Run a command. Errors: LocalError."""

@@ -27,6 +27,7 @@ from acceptance.site import schedule
 from acceptance.site.defects import DEFECTS
 from acceptance.site.hosts import PACKAGES, Host
 from acceptance.site.trial import Objection, Trial
+from muster_protocol.errors import LocalError
 from systemd.cluster import each
 from systemd.containers import Failed, join_bridge
 from systemd.debian_images import programs_tree
@@ -72,7 +73,7 @@ def site(report: Report, hosts: Sequence[Host], package: Path, args: argparse.Na
         for event in events(args):
             step("+".join(event), functools.partial(trial.happen, event))
         step(f"the verdict on seed {args.seed}", trial.finish)
-    except (Failed, OSError, subprocess.SubprocessError):
+    except (Failed, LocalError, OSError, subprocess.SubprocessError):
         print(f"the records are in {keep_records(trial, hosts)}", flush=True)
         raise
     finally:

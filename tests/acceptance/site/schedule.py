@@ -17,16 +17,16 @@ Event = tuple[str, ...]
 
 @contextlib.contextmanager
 def power_cut(host: Host) -> Iterator[None]:
-    host.lose_power()
+    host.cut_power()
     yield
     host.start()
 
 
 @contextlib.contextmanager
 def partition(host: Host) -> Iterator[None]:
-    host.plug(is_in=False)
+    host.isolate()
     yield
-    host.plug(is_in=True)
+    host.reconnect()
 
 
 @contextlib.contextmanager
