@@ -67,6 +67,9 @@ they all load their code on the cores of one machine."""
 LOG_NAME: Final = "dev.log"
 """The output of a cluster that runs with `--detach`."""
 
+TMPDIR_BYTES_MAX: Final = 107 - len("/muster-dev-12345678/n100/muster.sock")
+"""Linux allows 107 bytes for the path of a socket. With a longer TMPDIR, the cluster is in /tmp."""
+
 
 def run(args: argparse.Namespace) -> int:
     """Run the command. Returns the exit code: 1 if a step of the tour failed."""
@@ -312,5 +315,7 @@ def _directory(given: str | None) -> Iterator[Path]:
         Path(given).mkdir(parents=True, exist_ok=True)
         yield Path(given).absolute()
         return
-    with tempfile.TemporaryDirectory(prefix="muster-dev-") as directory:
+    fits = len(os.fsencode(tempfile.gettempdir())) <= TMPDIR_BYTES_MAX
+    parent = None if fits else "/tmp"  # noqa: S108 (for `tempfile`)
+    with tempfile.TemporaryDirectory(prefix="muster-dev-", dir=parent) as directory:
         yield Path(directory)

@@ -165,12 +165,8 @@ def test_completion_knows_the_words(shell: str, tmp_path: Path) -> None:
 
 
 def test_dev_is_handed_to_its_own_module(monkeypatch: pytest.MonkeyPatch) -> None:
-    import types
-
     seen: list[Any] = []
-    module: Any = types.ModuleType("muster.node.commands.dev_cluster")
-    module.run = lambda args: seen.append(args) or 3
-    monkeypatch.setitem(sys.modules, "muster.node.commands.dev_cluster", module)
+    monkeypatch.setattr("muster.node.commands.dev_cluster.run", lambda args: seen.append(args) or 3)
     assert muster("dev", "-n", "5", "--dir", "/tmp/x", "--tour", "--sabotage", "heal").code == 3
     (args,) = seen
     assert (args.n, args.dir, args.tour, args.sabotage) == (5, "/tmp/x", True, "heal")
