@@ -273,7 +273,9 @@ def listen(path: Path) -> socket.socket:
     socket that is already there. Errors: LocalError."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+        if not path.parent.is_dir():
+            path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+            path.parent.chmod(0o755)  # whatever the umask is
         if path.is_socket():
             path.unlink()
         previous = os.umask(0o177)  # nobody else can connect before the group is set

@@ -31,7 +31,8 @@ class ConfigFiles:
         self._directory = directory
         self._numbers = itertools.count()
         self.close()
-        directory.mkdir(mode=0o711)  # the programs' users pass through
+        directory.mkdir(mode=0o700)
+        directory.chmod(0o711)  # The programs' users pass through, whatever the umask is.
 
     def close(self) -> None:
         """Delete all files."""

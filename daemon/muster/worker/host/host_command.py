@@ -178,7 +178,8 @@ class Commands:
         self._numbers = itertools.count()
         if secrets.exists():
             shutil.rmtree(secrets)
-        secrets.mkdir(mode=0o711)  # the programs' users pass through
+        secrets.mkdir(mode=0o700)
+        secrets.chmod(0o711)  # The programs' users pass through, whatever the umask is.
 
     async def find_missing_users(self, clock: Clock) -> None:
         """Retry the lookup of what `Accounts` lack, until cancelled."""

@@ -90,7 +90,8 @@ class AgentProcesses:
         """Ends the wait of the newest connection."""
         self._nursery: trio.Nursery | None = None
         shutil.rmtree(directory, ignore_errors=True)
-        directory.mkdir(mode=0o711)
+        directory.mkdir(mode=0o700)
+        directory.chmod(0o711)  # The programs' users pass through, whatever the umask is.
 
     async def run(self) -> None:
         """Supervise all processes, until cancelled."""
