@@ -234,8 +234,8 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
             return str(error)
         if not code:
             return ""
-        # Such as "env: cannot change directory to '/srv/web'".
-        output = output.partition("\n")[0].removeprefix(f"{ENV}: ")
+        # Such as "env: cannot change directory to '/srv/web'". An older `env` prints its path.
+        output = output.partition("\n")[0].removeprefix(f"{ENV}: ").removeprefix("env: ")
         return output or f"{argv[0]} ended with exit code {code}"
 
     async def _run_command(

@@ -96,7 +96,10 @@ async def test_a_host_can_run_what_it_has(why_not: WhyNot, tmp_path: Path) -> No
         ({"command": ("no-such-thing",)}, f"user {ME} finds no command no-such-thing"),
         ({"command": ("/etc/passwd",)}, f"user {ME} finds no command /etc/passwd"),
         ({"command": ("true",), "user": "daemon"}, "daemon is not in [worker] users"),
-        ({"command": ("true",), "mounts": ("/mnt/nas",)}, "/mnt/nas is not mounted"),
+        (
+            {"command": ("true",), "mounts": ("/mnt/no-such-disk",)},
+            "/mnt/no-such-disk is not mounted",
+        ),
         ({"command": ("true",), "directory": "/nowhere"}, "cannot change directory to "),
         ({"command": ("true",), "memory_bytes_max": 10**8}, "it cannot limit memory: "),
         (
