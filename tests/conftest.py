@@ -1,4 +1,4 @@
-"""Choose tests, and set up Hypothesis.
+"""Choose tests, keep the user's settings away from them, and set up Hypothesis.
 
 `make test` leaves out the tests that are marked `slow` or `thorough`. `make test-rest` runs those.
 """
@@ -7,8 +7,12 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import getpass
 import os
+import re
+import shutil
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -28,6 +32,74 @@ VIRTUAL_TIME = ("tests/simulation/", "tests/unit/protocol/", "tests/unit/simulat
 
 YOUNG_OBJECTS = 20_000
 """The number of new objects that starts a garbage collection. Python's default is 700."""
+
+USER_SETTINGS = re.compile(
+    r"MUSTER_(?!(CACHE|HISTORIES|SYNC)$).*|OTEL_.*|KUBERNETES_.*|CUDA_VISIBLE_DEVICES"
+    r"|(NO|FORCE)_COLOR|CLICOLOR.*|PY(THON)?_COLORS|TTY_(COMPATIBLE|INTERACTIVE)|COLUMNS|LINES"
+    r"|NOTIFY_SOCKET|WATCHDOG_.*|JOURNAL_STREAM|INVOCATION_ID"
+    r"|(RUNTIME|STATE|CONFIGURATION|CREDENTIALS)_DIRECTORY|GIT_(DIR|WORK_TREE|INDEX_FILE)"
+)
+"""No test inherits these variables of a shell, a systemd unit or a Git hook. The three exceptions
+are options of the tests themselves."""
+
+DOWNLOAD_SETTINGS = re.compile(r"(?i:(https?|all|no)_proxy)|UV_.*|PIP_.*|XDG_.*")
+"""The tests of `make test` download nothing, so they do not inherit these either."""
+
+PLAIN_DIRECTORY = re.compile(r"[\w/.-]{1,20}", flags=re.ASCII)
+"""The path of a Unix socket has at most 107 bytes. pytest's numbered folders take up to 56 of them,
+and a cluster about 30. Tests also write temporary paths into shell commands without quotes."""
+
+OWN_DIRECTORY = pytest.StashKey[str]()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    """Put `tmp_path` below /tmp if pytest's own choice would be too long or need quotes. The
+    product still gets the user's TMPDIR."""
+    if config.option.basetemp or PLAIN_DIRECTORY.fullmatch(_default_directory()):
+        return
+    parent = "/tmp" if os.access("/tmp", os.W_OK) else None
+    config.option.basetemp = tempfile.mkdtemp(prefix="pytest-", dir=parent)
+    config.stash[OWN_DIRECTORY] = config.option.basetemp
+
+
+def _default_directory() -> str:
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError):  # In a container, a user may have no name.
+        user = "unknown"
+    return f"{os.path.realpath(tempfile.gettempdir())}/pytest-of-{user}"
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """Like pytest, keep the files of failed tests."""
+    if OWN_DIRECTORY in session.config.stash and not session.testsfailed:
+        shutil.rmtree(session.config.stash[OWN_DIRECTORY], ignore_errors=True)
+
+
+def pytest_sessionstart() -> None:
+    for name in list(filter(USER_SETTINGS.fullmatch, os.environ)):
+        del os.environ[name]
+
+
+@pytest.fixture(scope="session")
+def _empty_home(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("home")
+
+
+@pytest.fixture(autouse=True)
+def _away_from_home(request: pytest.FixtureRequest, _empty_home: Path) -> Iterator[None]:
+    """Hide the user's login to a cluster, Git settings and proxies, and the command service of an
+    installed muster, from the tests of `make test`. The other tests need the caches in the real
+    home, and its settings for a package index."""
+    with pytest.MonkeyPatch.context() as patch:
+        if not any(map(request.node.get_closest_marker, ("slow", "thorough"))):
+            for name in list(filter(DOWNLOAD_SETTINGS.fullmatch, os.environ)):
+                patch.delenv(name)
+            patch.setenv("HOME", str(_empty_home))
+            patch.setattr("muster.base.operator_commands.SERVICE", f"{_empty_home}/none")
+        yield
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
