@@ -13,6 +13,7 @@ from muster.base.files import DiskFiles, Files, write_atomically
 from muster.base.world import SeededEntropy
 from muster_protocol.errors import StorageError
 from muster_simulator.machines.disk import SimDisk
+from testkit.file_systems import counts_blocks
 
 
 @pytest.fixture(params=["real", "simulated"])
@@ -172,7 +173,8 @@ def test_a_reserve_takes_space_where_the_file_system_only_promises_it(
     """ZFS."""
     monkeypatch.setattr(os, "posix_fallocate", lambda fd, _, length: os.ftruncate(fd, length))
     DiskFiles(tmp_path).reserve("reserve", 4_000_000)
-    assert (tmp_path / "reserve").stat().st_blocks * 512 >= 4_000_000
+    if counts_blocks(tmp_path):
+        assert (tmp_path / "reserve").stat().st_blocks * 512 >= 4_000_000
     assert len(zlib.compress((tmp_path / "reserve").read_bytes())) >= 4_000_000
 
 

@@ -10,6 +10,7 @@ from random import Random
 
 from muster.volumes.channel import BLOCK, Data, File, Gone, Hashes, Record
 from muster.volumes.files import Volume
+from testkit.file_systems import try_attribute
 
 View = dict[tuple[bytes, bool], Record]
 """The records of a directory, by path and whether it is the one with the hashes."""
@@ -94,7 +95,7 @@ def _allow(path: Path, _other: Path, random: Random) -> None:
 
 
 def _note(path: Path, _other: Path, random: Random) -> None:
-    os.setxattr(path, f"user.{random.randrange(2)}", random.randbytes(5))
+    try_attribute(path, f"user.{random.randrange(2)}", random.randbytes(5))
 
 
 def _rename(path: Path, other: Path, _random: Random) -> None:

@@ -29,6 +29,7 @@ from muster.volumes import engines, receive, send, snapshot
 from muster.volumes.messages import Begin, Report, TakeSnapshot, reason
 from muster_protocol.errors import MusterError
 from muster_protocol.programs.records import LIVE, VolumeVersion
+from testkit.file_systems import try_attribute
 
 LIBC = ctypes.CDLL(None, use_errno=True)
 
@@ -265,8 +266,8 @@ class Program:
     def do_attributes(self) -> None:
         path = self._file()
         keys = self.random.sample(("user.a", "user.b"), 2)
-        os.setxattr(path, keys[0], b"small")
-        os.setxattr(path, keys[1], self.random.randbytes(self.random.choice((3, 2_900))))
+        try_attribute(path, keys[0], b"small")
+        try_attribute(path, keys[1], self.random.randbytes(self.random.choice((3, 2_900))))
 
     def do_map(self) -> None:
         with self._file().open("r+b") as file:

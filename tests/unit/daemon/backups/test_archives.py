@@ -26,10 +26,11 @@ from muster.volumes.replica import store_snapshot
 from muster.volumes.seal import Seal
 from muster_protocol.errors import LocalError, MusterError
 from muster_protocol.programs.records import LIVE, VolumeVersion
+from testkit.file_systems import counts_blocks, set_attribute_or_skip
 
 ONE = ["/srv/wiki"]
 ACL = acl_value(((1, 6, ""), (2, 4, "nobody"), (4, 0, ""), (16, 4, ""), (32, 0, "")))
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to give files away")
 
 
 @pytest.fixture
@@ -38,8 +39,8 @@ def wiki(tmp_path: Path) -> Path:
     top = tmp_path / "wiki"
     (top / "pages/empty").mkdir(parents=True)
     (top / "pages/home").write_text("hello")
-    os.setxattr(top / "pages/home", "user.a=b%", b"\xff\0\n")
-    os.setxattr(top / "pages/home", ACLS[0], ACL)
+    set_attribute_or_skip(top / "pages/home", "user.a=b%", b"\xff\0\n")
+    set_attribute_or_skip(top / "pages/home", ACLS[0], ACL)
     (top / "same").hardlink_to(top / "pages/home")
     (top / "link").symlink_to("pages/home")
     (top / os.fsdecode(b"\xff\n" + b"long" * 40)).write_bytes(os.urandom(600_000))
@@ -82,7 +83,8 @@ def assert_alike(wiki: Path, other: Path) -> None:
     assert home.stat().st_mtime_ns == (wiki / "pages/home").stat().st_mtime_ns
     assert home.stat().st_mode == (wiki / "pages/home").stat().st_mode
     assert (os.getxattr(home, "user.a=b%"), os.getxattr(home, ACLS[0])) == (b"\xff\0\n", ACL)
-    assert (other / "sparse").stat().st_blocks + (other / "hole").stat().st_blocks < 200
+    if counts_blocks(other.parent):
+        assert (other / "sparse").stat().st_blocks + (other / "hole").stat().st_blocks < 200
 
 
 def assert_untouched(metadata: VolumeMetadata) -> None:

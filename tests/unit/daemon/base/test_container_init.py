@@ -7,9 +7,9 @@ import signal
 import subprocess
 import sys
 
-import pytest
+from testkit.privileges import needs_pid_namespaces
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it makes a PID namespace")
+pytestmark = needs_pid_namespaces
 
 CONTAINER = ("unshare", "--pid", "--fork", "--kill-child")
 BEGIN = f"""

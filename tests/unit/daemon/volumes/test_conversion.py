@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import time
 from pathlib import Path
 from random import Random
 
@@ -16,6 +15,7 @@ from muster.volumes.metadata import VolumeMetadata
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.programs.records import LIVE, VolumeVersion
 from testkit.engines import IMAGE_BYTES, three_hosts
+from testkit.file_systems import let_stamps_age
 from testkit.volumes import Program, differences, tree
 
 FINAL = VolumeVersion(1, LIVE)
@@ -40,7 +40,7 @@ def test_the_last_pass_has_all_changes_that_were_made_during_the_others(pair, se
     for is_live in (True, True, False):
         program.change(15)
         each = CopyPass(*pair, verified, is_live=is_live)
-        time.sleep(0.011)  # later writes need another stamp
+        let_stamps_age(pair[0])
         each.copy(lambda _, times=int(is_live): program.change(times))
         verified = each.verify(ignore)
     assert not differences(tree(pair[0]), tree(pair[1]))

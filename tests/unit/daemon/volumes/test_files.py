@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import struct
 
@@ -11,6 +12,7 @@ import xxhash
 from muster.volumes.channel import BLOCK, Directory, File, Hashes, Link, Other, Symlink
 from muster.volumes.files import ACLS, Volume, acl_value, walk
 from muster_protocol.errors import UsageError
+from testkit.file_systems import set_attribute_or_skip
 
 
 def test_each_path_has_a_record_after_its_folder(tmp_path):
@@ -44,8 +46,8 @@ def test_the_names_in_an_access_list_become_numbers_again(tmp_path):
     """An entry for the owner, for the user `daemon`, for the group, a mask, and for others."""
     entries = [(1, 6, -1), (2, 4, 1), (4, 4, -1), (8, 4, 54321), (0x10, 4, -1), (0x20, 0, -1)]
     value = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *each) for each in entries)
-    os.setxattr(tmp_path, ACLS[1], value)
-    os.setxattr(tmp_path, "user.note", b"x")
+    set_attribute_or_skip(tmp_path, ACLS[1], value)
+    set_attribute_or_skip(tmp_path, "user.note", b"x")
     (top,) = Volume(tmp_path).describe()
     assert top.meta.attributes == {"user.note": b"x"}
     assert top.meta.acls[ACLS[1]][1:4] == ((2, 4, "daemon"), (4, 4, ""), (8, 4, "54321"))
@@ -63,6 +65,8 @@ def test_rights_of_other_users_do_not_travel(tmp_path):
 
 
 def test_another_file_system_is_refused():
-    """Each Linux has some below /dev, such as /dev/pts."""
+    """A user may not be allowed to read all other folders of /dev."""
+    if not os.path.ismount("/dev/pts"):
+        pytest.skip("needs a file system that is mounted at /dev/pts")
     with pytest.raises(UsageError, match=r"/dev/.* is another file system"):
-        list(walk(b"/dev"))
+        list(walk(b"/dev", skipped=(errno.ENOENT, errno.EACCES)))

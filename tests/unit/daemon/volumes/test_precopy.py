@@ -5,7 +5,6 @@ from __future__ import annotations
 import fcntl
 import mmap
 import os
-import time
 from pathlib import Path
 from random import Random
 
@@ -18,6 +17,7 @@ from muster.volumes.metadata import VolumeMetadata
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.exchange import FinalStep
 from muster_protocol.programs.records import LIVE
+from testkit.file_systems import let_stamps_age
 from testkit.volumes import Connection, Program, differences, never_frozen, prepare, tree
 
 pytestmark = pytest.mark.slow
@@ -54,16 +54,6 @@ def without_space(monkeypatch) -> None:
 
 def spare(directory: Path) -> Path:
     return VolumeMetadata(directory).path / "spare"
-
-
-def let_stamps_age(directory: Path) -> None:
-    """Wait until the file system's clock has passed the stamps of all files."""
-    probe = directory.parent / "probe"
-    probe.touch()
-    before = probe.stat().st_ctime_ns
-    while probe.stat().st_ctime_ns == before:
-        time.sleep(0.001)
-        probe.touch()
 
 
 @pytest.mark.parametrize("limit", ["FILES_MAX", "PAUSE_MAX_S"])

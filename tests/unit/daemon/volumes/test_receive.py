@@ -38,6 +38,8 @@ from muster.volumes.replica import replay_journal, store_snapshot
 from muster_protocol.errors import LocalError, MusterError, RemoteError
 from muster_protocol.errors import Refused as RefusedError
 from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
+from testkit.file_systems import let_stamps_age, set_attribute_or_skip
+from testkit.privileges import needs_mounts
 
 KEY = bytes(32)
 ME = pwd.getpwuid(os.geteuid()).pw_name
@@ -249,7 +251,7 @@ def make_small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", disk], check=True)
 
 
-@needs_root
+@needs_mounts
 def test_a_full_disk_keeps_the_old_snapshot(small_disk, connect):
     sender = connect(small_disk / "wiki")
     sender.offer(3)
@@ -267,7 +269,7 @@ def test_a_full_disk_keeps_the_old_snapshot(small_disk, connect):
     sender.close()
 
 
-@needs_root
+@needs_mounts
 def test_a_snapshot_that_was_confirmed_has_its_space(small_disk):
     metadata = VolumeMetadata(small_disk / "wiki")
     metadata.path.mkdir()
@@ -288,7 +290,8 @@ def test_a_replica_that_somebody_has_changed_is_compared_again(connect, wiki, is
     sender.offer(3)
     sender.send(VolumeVersion(3, 1), TOP, *file(b"a", b"x"))
     while len(sender.report) < 2:
-        time.sleep(0.01)  # the receiver runs in a thread; the kernel's clock also ticks meanwhile
+        time.sleep(0.01)  # the receiver runs in a thread
+    let_stamps_age(wiki)
     if is_deleted:
         (wiki / "a").unlink()
     else:
@@ -318,13 +321,14 @@ def test_only_files_of_accepted_users_come(connect, wiki):
     assert not any(wiki.iterdir())
 
 
-def test_no_right_comes_with_a_file(connect, wiki):
+def test_no_right_comes_with_a_file(connect, wiki, tmp_path):
+    set_attribute_or_skip(tmp_path, "user.probe", b"")
     sender = connect()
     sender.offer(3)
     meta = PathMetadata(ME, MINE, 0o6755, 0, {"security.capability": bytes(20), "user.a": b"b"})
     sender.send(VolumeVersion(3, 1), TOP, *file(b"a", b"x", meta))
     assert stat.S_IMODE((wiki / "a").stat().st_mode) == 0o755
-    assert os.listxattr(wiki / "a") == ["user.a"]
+    assert set(os.listxattr(wiki / "a")) - {"security.selinux"} == {"user.a"}
 
 
 @pytest.mark.parametrize("path", [b"../a", b"/etc/a", b"x/../../a", b"", b"a\0b", b"link/a"])

@@ -52,7 +52,7 @@ def records() -> list[Record]:
     return []
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="owners of files change")
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to give files away")
 @pytest.mark.parametrize("seed", [*range(40), 152])
 def test_a_replica_equals_the_original_after_each_snapshot(original, records, tmp_path, seed):
     """The files change between snapshots, and while one is taken. Each journal is applied twice."""

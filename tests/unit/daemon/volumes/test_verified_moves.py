@@ -17,11 +17,12 @@ from muster.volumes.manifest import Manifest, unmapped
 from muster.volumes.metadata import VolumeMetadata
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
+from testkit.file_systems import counts_blocks, let_stamps_age, set_attribute_or_skip
 from testkit.volumes import Connection, differences, move_at_random, never_frozen, prepare, tree
 
 pytestmark = pytest.mark.slow
 
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="owners of files change")
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to give files away")
 SEALED = VolumeVersion(1, LIVE)
 
 
@@ -57,7 +58,7 @@ def there(tmp_path) -> Path:
 @pytest.fixture
 def connection(here, there):
     """The replica has a snapshot, and the sender trusts all stamps."""
-    time.sleep(0.02)
+    let_stamps_age(here)
     with Connection([here], [there]) as connection:
         assert not connection.snapshot().why_not
         yield connection
@@ -99,7 +100,7 @@ def test_a_renamed_folder_of_hard_links_keeps_its_contents(here, there, connecti
         (here / name).mkdir()
     (here / "z/f").write_text("old")
     os.link(here / "z/f", here / "a/f")
-    time.sleep(0.02)
+    let_stamps_age(here)
     connection.snapshot()
     (here / "z").rename(here / "b")
     (here / "z").mkdir()
@@ -128,7 +129,7 @@ def test_a_file_is_read_only_after_writes_with_its_stamp_have_ended(
         return contextlib.nullcontext(time.monotonic())
 
     monkeypatch.setattr(snapshot, "frozen", freeze)
-    time.sleep(0.02)
+    let_stamps_age(here)
     with Connection([here], [there]) as connection:
         connection.snapshot()
     assert (there / "table").read_bytes()[:1] == b"X"
@@ -183,7 +184,8 @@ def test_holes_are_neither_read_nor_written(here, there, connection):
         file.write(bytes(3 * channel.BLOCK))
     assert connection.finish().repairs == 0
     assert (there / "map").stat().st_size == 1 << 40
-    assert (there / "map").stat().st_blocks * 512 < 2 * channel.BLOCK
+    if counts_blocks(there.parent):
+        assert (there / "map").stat().st_blocks * 512 < 2 * channel.BLOCK
     with (there / "map").open("rb") as file:
         assert os.pread(file.fileno(), 7, 1 << 39) == b"middle\0"
 
@@ -273,7 +275,7 @@ def test_a_move_to_an_older_release_is_not_verified(here, there, monkeypatch):
 def _stopped(here, there):
     with Connection([here], [there]) as connection:
         assert connection.finish().mark == SEALED
-    time.sleep(0.02)
+    let_stamps_age(here)
 
 
 @pytest.mark.usefixtures("_stopped")
@@ -425,7 +427,7 @@ def test_a_scrub_repairs_what_somebody_did_to_a_replica(here, there, connection)
 
 def test_a_scrub_begins_by_itself_and_takes_no_change_for_damage(here, there):
     with Connection([here], [there], scrub_every_s=0.0) as connection:
-        for number in range(200):
+        for number in range(3_000):
             (here / "table").write_text(str(number) * 9000)
             if (report := connection.snapshot()).verified:
                 break
@@ -549,7 +551,7 @@ def test_a_hard_link_between_two_directories_becomes_two_files_on_both_hosts(tmp
 
 
 def test_odd_files_stop_no_snapshot(here, there, connection):
-    os.setxattr(here / "table", b"user.\xff", b"x")
+    set_attribute_or_skip(here / "table", b"user.\xff", b"x")
     subprocess.run(["mkdir", "-p", here / "/".join("d" * 1100)], check=True)
     assert not connection.snapshot().why_not
     subprocess.run(["rm", "-r", here / "d"], check=True)
@@ -561,7 +563,7 @@ def test_an_attribute_that_the_other_disk_cannot_store_is_a_warning(here, connec
     def unsupported(*_):
         raise OSError(errno.ENOTSUP, "not supported")
 
-    os.setxattr(here / "table", "user.a", b"x")
+    set_attribute_or_skip(here / "table", "user.a", b"x")
     monkeypatch.setattr(os, "setxattr", unsupported)
     report = connection.finish()
     assert (report.mark, report.warning.endswith(f"{here}/table")) == (SEALED, True)
