@@ -403,7 +403,7 @@ def test_a_superblock_that_is_replaced_too_early_is_found() -> None:
     for _, state in crash_states(initial, recorder.operations):
         try:
             what_a_start_finds(state)
-        except Exception:  # noqa: BLE001 (whatever the start stumbles over)
+        except StorageCorrupt:
             wrong += 1
     assert wrong
 
