@@ -13,16 +13,14 @@ from muster_simulator.checkers.history import Verdict
 from muster_simulator.checkers.verdict import HistoryResult, check_history
 from muster_simulator.histories.reading import read_history
 
-ROOT = Path(__file__).parents[4]
 OWN = Path(__file__).parent / "histories"
-FOREIGN = Path(os.environ.get("MUSTER_HISTORIES", ROOT.parent / "shared" / "data" / "histories"))
-REASON = f"no histories at {FOREIGN}; MUSTER_HISTORIES says where they are"
+FOREIGN = os.environ.get("MUSTER_HISTORIES", "")
+REASON = "needs the histories of other projects: set MUSTER_HISTORIES to their folder"
 
 
 def verdicts() -> dict[str, str]:
     """File -> verdict, from the table beside the files."""
-    table = FOREIGN / "README.md"
-    text = table.read_text(encoding="utf-8") if table.is_file() else ""
+    text = Path(FOREIGN, "README.md").read_text(encoding="utf-8")
     return dict(re.findall(r"^\| (\S+\.(?:log|txt)) \| (.+) \|$", text, flags=re.MULTILINE))
 
 
@@ -35,19 +33,21 @@ def shown(result: HistoryResult) -> Explanation:
     return result.explanation
 
 
-@pytest.mark.skipif(not verdicts(), reason=REASON)
+@pytest.mark.slow
+@pytest.mark.skipif(not FOREIGN, reason=REASON)
 def test_all_histories_of_others_have_their_verdict() -> None:
     expected = verdicts()
     assert len(expected) == 56
-    assert {name: str(checked(FOREIGN / name).verdict) for name in expected} == expected
+    assert {name: str(checked(Path(FOREIGN, name)).verdict) for name in expected} == expected
 
 
-@pytest.mark.skipif(not verdicts(), reason=REASON)
+@pytest.mark.slow
+@pytest.mark.skipif(not FOREIGN, reason=REASON)
 def test_what_is_wrong_with_those_of_others_fits_a_screen() -> None:
     """Of 80 to 400 operations, at most a dozen are shown."""
     for name, verdict in verdicts().items():
         if verdict == "not linearizable":
-            explanation = shown(checked(FOREIGN / name))
+            explanation = shown(checked(Path(FOREIGN, name)))
             assert explanation.is_smallest
             assert len(explanation.operations) <= 12, name
 
