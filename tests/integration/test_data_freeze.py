@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import operator
 import os
 import signal
 import subprocess
@@ -39,6 +40,16 @@ count()
 """
 """Two processes, each with two threads that count in a mapped file."""
 
+WATCHDOG = freeze._WATCHDOG
+
+
+@pytest.fixture(autouse=True)
+def _long_pauses(monkeypatch):
+    """No pause ends by itself while a test waits for progress, or while the machine is busy."""
+    monkeypatch.setattr(freeze, "PAUSE_MAX_S", 60.0)
+    monkeypatch.setattr(freeze, "_WATCHDOG", WATCHDOG.replace(str(PAUSE_MAX_S), "60"))
+    assert freeze._WATCHDOG != WATCHDOG
+
 
 @contextlib.contextmanager
 def running(way: str, *command: str) -> Iterator[Source]:
@@ -74,43 +85,41 @@ def counts(path: Path) -> list[bytes]:
     return [file.read_bytes()[:8].strip(b"\0") for file in path.iterdir() if file.name.isdigit()]
 
 
-def goes_on(path: Path) -> bool:
+def wait_for_progress(path: Path) -> None:
     before = counts(path)
-    time.sleep(0.02)
-    return all(one != two for one, two in zip(before, counts(path), strict=True))
+    wait_for(lambda: all(map(operator.ne, before, counts(path))), 20, "its next count")
 
 
 def test_nothing_is_written_while_a_program_is_frozen(program, tmp_path):
-    done = 0
-    while done < 5:
-        with contextlib.suppress(UsageError):  # on a busy machine, the pause may be over by now
-            with frozen(program, tmp_path / "lock"):
-                before = counts(tmp_path)
-                time.sleep(0.02)
-                after = counts(tmp_path)
-            assert after == before
-            done += 1
-        wait_for(lambda: goes_on(tmp_path), 5, "its next count")
+    for _ in range(5):
+        with frozen(program, tmp_path / "lock"):
+            before = counts(tmp_path)
+            time.sleep(0.02)
+            assert counts(tmp_path) == before
+        wait_for_progress(tmp_path)
 
 
 def test_a_program_goes_on_when_the_process_that_froze_it_is_killed(program, tmp_path):
     code = f"""
         import os, signal
         from pathlib import Path
-        from muster.volumes.freeze import frozen
-        with frozen({program!r}, Path({str(tmp_path / "lock")!r})):
+        from muster.volumes import freeze
+        freeze._WATCHDOG = {freeze._WATCHDOG!r}
+        with freeze.frozen({program!r}, Path({str(tmp_path / "lock")!r})):
             os.kill(os.getpid(), signal.SIGKILL)
     """
     code = textwrap.dedent(code).replace("PosixPath", "Path")
     assert subprocess.run([sys.executable, "-c", code]).returncode == -signal.SIGKILL
-    wait_for(lambda: goes_on(tmp_path), PAUSE_MAX_S / 2, "its next count")
+    wait_for_progress(tmp_path)
 
 
-def test_a_program_goes_on_after_the_longest_pause(program, tmp_path):
+def test_a_program_goes_on_after_the_longest_pause(program, tmp_path, monkeypatch):
+    monkeypatch.setattr(freeze, "_WATCHDOG", WATCHDOG)
     with contextlib.ExitStack() as stack:
+        began = time.monotonic()
         stack.enter_context(frozen(program, tmp_path / "lock"))
-        assert not goes_on(tmp_path)
-        wait_for(lambda: goes_on(tmp_path), 2 * PAUSE_MAX_S, "its next count")
+        wait_for_progress(tmp_path)
+        assert time.monotonic() - began >= PAUSE_MAX_S
         with pytest.raises(UsageError, match="resumed while"):
             stack.close()
 
@@ -119,7 +128,7 @@ def test_a_pause_that_somebody_ended_counts_as_none(program, tmp_path):
     with contextlib.ExitStack() as stack:
         stack.enter_context(frozen(program, tmp_path / "lock"))
         thaw(program)
-        wait_for(lambda: goes_on(tmp_path), 5, "its next count")
+        wait_for_progress(tmp_path)
         with pytest.raises(UsageError, match="resumed while"):
             stack.close()
 
@@ -129,7 +138,7 @@ def test_a_program_that_resumes_and_ends_during_its_pause_gives_no_snapshot(prog
         thaw(program)
         for pid in processes(program):
             os.kill(pid, signal.SIGKILL)
-        wait_for(lambda: not processes(program), 5.0, "the program does not end")
+        wait_for(lambda: not processes(program), 20, "the program does not end")
 
     with pytest.raises(UsageError, match="resumed"), frozen(program, tmp_path / "lock"):
         end()

@@ -62,7 +62,7 @@ def test_each_example_prints_what_it_says(
         monkeypatch.setenv("MUSTER_SOCKET", str(nodes.nodes[1].socket))
         with muster.Client() as cluster:
             wait_for(
-                lambda: cluster.status().verdict == "HEALTHY", 10.0, "the cluster is not whole"
+                lambda: cluster.status().verdict == "HEALTHY", 60.0, "the cluster is not whole"
             )
         for way in ("asyncio", "trio", "blocking"):
             with muster.Client() as cluster:

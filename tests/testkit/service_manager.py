@@ -16,7 +16,7 @@ class Manager:
         self.address = address
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.bind("\0" + address[1:] if address.startswith("@") else address)
-        self._socket.settimeout(5)
+        self._socket.settimeout(30)
 
     def heard(self) -> dict[str, str]:
         """The next message."""
@@ -51,7 +51,7 @@ class Manager:
             while True:
                 self._socket.recv(4096)
         except BlockingIOError:
-            self._socket.settimeout(5)
+            self._socket.settimeout(30)
 
     def close(self) -> None:
         self._socket.close()

@@ -32,7 +32,6 @@ class _Session(socketserver.StreamRequestHandler):
                 if server.hangs_up:
                     return
                 server.mails.append(self._mail())
-                time.sleep(server.stores_s)
                 self._say("250 taken")
             elif word == "STARTTLS":
                 self._say("220 go on")
@@ -74,7 +73,7 @@ class _Session(socketserver.StreamRequestHandler):
 
 class SmtpStub(socketserver.ThreadingTCPServer):
     """Serves while its `with` block runs. `drips`: sends a byte now and then, for ever. `hangs_up`:
-    closes the connection in the middle of a mail. `stores_s`: how long it takes to accept one."""
+    closes the connection in the middle of a mail."""
 
     daemon_threads = True
 
@@ -85,7 +84,6 @@ class SmtpStub(socketserver.ThreadingTCPServer):
         *,
         drips: bool = False,
         hangs_up: bool = False,
-        stores_s: float = 0.0,
         host: str = "127.0.0.1",
     ) -> None:
         super().__init__((host, 0), _Session)
@@ -94,7 +92,6 @@ class SmtpStub(socketserver.ThreadingTCPServer):
         self.authority = authority
         self.drips = drips
         self.hangs_up = hangs_up
-        self.stores_s = stores_s
         self.greetings: list[str] = []
         self.mails: list[EmailMessage] = []
         self.is_closing = False

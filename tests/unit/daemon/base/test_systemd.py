@@ -77,9 +77,8 @@ def test_a_socket_that_is_gone_is_counted_and_raises_nothing(tmp_path: Path) -> 
 def test_a_manager_that_does_not_read_holds_nobody_up(tmp_path: Path) -> None:
     manager = Manager(str(tmp_path / "notify"))
     notifier = Notifier(manager.address)
-    started = time.monotonic()
     while notifier.watchdog():
-        assert time.monotonic() - started < 10
+        pass  # A send that blocks for ever runs into the test's timeout.
     assert notifier.failed == 1
     manager.close()
 

@@ -133,7 +133,7 @@ async def test_the_blocking_client_and_the_control_server_agree(served: tuple[st
     path, store = served
 
     def ask() -> None:
-        with Client(path, timeout_s=5.0) as client:
+        with Client(path, timeout_s=30.0) as client:
             assert client.call("status") == a_status()
             with pytest.raises(NotFound, match="no key 'k'"):
                 client.call("kv.get", key="k")

@@ -7,10 +7,12 @@ from pathlib import Path
 import pytest
 import trio
 import trio.testing
+from trio.testing import MockClock
 
 import muster
 from muster.client.aio import connect
 from muster.client.errors import Incompatible, NotFound, TimedOut, Unknown, Unreachable
+from muster.node.commands.local_cluster import wait_for
 from muster_protocol.control.connection import Code, Request
 from muster_protocol.control.signals import SignalItem
 from muster_protocol.errors import MusterError
@@ -103,9 +105,18 @@ async def test_a_change_is_repeated_as_the_same_change(daemon: FakeDaemon) -> No
     assert (first.since, second.since) == (None, 0)
 
 
-async def test_a_change_without_an_answer_is_unknown(daemon: FakeDaemon) -> None:
+async def start_clock(clock: MockClock, daemon: FakeDaemon) -> None:
+    """Time stands still until the daemon has a request, so its hello is never late."""
+    await trio.to_thread.run_sync(wait_for, lambda: daemon.requests, 30.0, "no request arrives")
+    clock.rate = 1.0
+
+
+async def test_a_change_without_an_answer_is_unknown(
+    nursery: trio.Nursery, daemon: FakeDaemon, mock_clock: MockClock
+) -> None:
     daemon.answers("kv.put", SILENCE)
     async with connect(str(daemon.path)) as cluster:
+        nursery.start_soon(start_clock, mock_clock, daemon)
         with pytest.raises(Unknown):
             await cluster.call("kv.put", key="k", value=b"v", timeout_s=0.2)
 
@@ -120,7 +131,9 @@ async def test_changes_of_many_tasks_are_made_one_after_the_other(daemon: FakeDa
     assert [params.request for params in daemon.params("kv.put")] == list(range(1, 11))
 
 
-async def test_a_change_that_waits_for_others_keeps_to_its_time(daemon: FakeDaemon) -> None:
+async def test_a_change_that_waits_for_others_keeps_to_its_time(
+    daemon: FakeDaemon, mock_clock: MockClock
+) -> None:
     daemon.answers("kv.put", SILENCE)
     took = []
 
@@ -132,9 +145,10 @@ async def test_a_change_that_waits_for_others_keeps_to_its_time(daemon: FakeDaem
                 await client.call("kv.put", key=key, value=b"", timeout_s=1.0)
             took.append(trio.current_time() - began)
 
+        mock_clock.autojump_threshold = 0
         for number in range(10):
             nursery.start_soon(put, f"k{number}")
-    assert max(took) < 6.0, "ten times as long before"
+    assert max(took) == pytest.approx(1.0)
 
 
 async def test_reads_of_many_tasks_do_not_wait_for_each_other(daemon: FakeDaemon) -> None:
@@ -144,7 +158,7 @@ async def test_reads_of_many_tasks_do_not_wait_for_each_other(daemon: FakeDaemon
     daemon.answers("kv.get", only_quick)
     async with connect(str(daemon.path)) as cluster, trio.open_nursery() as nursery:
         nursery.start_soon(lambda: cluster.call("kv.get", key="slow"))
-        with trio.fail_after(5):
+        with trio.fail_after(60):
             assert await cluster.call("kv.get", key="quick") == a_kv_result()
         nursery.cancel_scope.cancel()
 
@@ -163,11 +177,14 @@ async def test_a_stream_that_is_lost_is_unreachable(daemon: FakeDaemon) -> None:
             await anext(signals)
 
 
-async def test_a_stream_may_stay_quiet_longer_than_the_time_out(daemon: FakeDaemon) -> None:
+async def test_a_stream_may_stay_quiet_longer_than_the_time_out(
+    nursery: trio.Nursery, daemon: FakeDaemon, mock_clock: MockClock
+) -> None:
     daemon.answers("signals.tail", SILENCE)
-    async with connect(str(daemon.path), timeout_s=2.0) as cluster:  # it has to say hello in time
-        with trio.move_on_after(2.5) as waited:
+    async with connect(str(daemon.path), timeout_s=0.1) as cluster:
+        with trio.move_on_after(0.3) as waited:
             async with cluster.stream("signals.tail") as signals:
+                nursery.start_soon(start_clock, mock_clock, daemon)
                 await anext(signals)
         assert waited.cancelled_caught
 
@@ -178,7 +195,9 @@ async def test_the_package_gives_the_clients_by_name(daemon: FakeDaemon) -> None
         _ = muster.nonsense
 
 
-async def test_a_change_in_doubt_is_unknown_where_the_daemon_is_gone_since(tmp_path: Path) -> None:
+async def test_a_change_in_doubt_is_unknown_where_the_daemon_is_gone_since(
+    tmp_path: Path, nursery: trio.Nursery, mock_clock: MockClock
+) -> None:
     """To say that no daemon answers would be to say that nothing was asked for."""
     path = tmp_path / "muster.sock"
 
@@ -189,5 +208,6 @@ async def test_a_change_in_doubt_is_unknown_where_the_daemon_is_gone_since(tmp_p
     with FakeDaemon(path) as daemon:
         daemon.answers("kv.put", end)
         async with connect(str(path)) as cluster:
+            nursery.start_soon(start_clock, mock_clock, daemon)
             with pytest.raises(Unknown, match="no final answer"):
                 await cluster.call("kv.put", key="k", value=b"v", timeout_s=0.3)

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from muster.client import blocking_base
 from muster.client.blocking import Client
-from muster.client.calls import TIMEOUT_S
 from muster.client.errors import (
     BadRequest,
     Conflict,
@@ -35,6 +35,7 @@ from muster_protocol.control.methods import DoneResult, StatusResult
 from muster_protocol.control.signals import SignalItem
 from muster_protocol.control.store import KvPutParams
 from muster_protocol.errors import LocalError, OutcomeUnknown, RemoteError, UsageError
+from testkit.client_time import hold_time
 from testkit.fake_daemon import (
     HANG_UP,
     SILENCE,
@@ -52,7 +53,7 @@ SHORT_S = 0.3
 longer at times."""
 
 
-def a_client(daemon: FakeDaemon, timeout_s: float = 5.0) -> Client:
+def a_client(daemon: FakeDaemon, timeout_s: float = 30.0) -> Client:
     return Client(str(daemon.path), timeout_s=timeout_s)
 
 
@@ -164,13 +165,23 @@ def test_a_failure_is_an_exception_of_its_own_kind(
 
 
 @pytest.mark.parametrize("at_the_hello", [True, False])
-def test_a_daemon_that_never_answers_times_out(daemon: FakeDaemon, at_the_hello: bool) -> None:
+def test_a_daemon_that_never_answers_times_out(
+    daemon: FakeDaemon, at_the_hello: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waits_s: list[float] = []
+    left_s = blocking_base._left_s
+
+    def noting(deadline: float) -> float:
+        waits_s.append(deadline - time.monotonic())
+        return left_s(deadline)
+
+    monkeypatch.setattr(blocking_base, "_left_s", noting)
     daemon.greeting = SILENCE if at_the_hello else hello()
     daemon.answers("status", SILENCE)
     started = time.monotonic()
     with a_client(daemon, SHORT_S) as client, pytest.raises(TimedOut, match=r"0\.3 s"):
         client.call("status")
-    assert SHORT_S <= time.monotonic() - started < TIMEOUT_S / 2, "a client's own time, not ours"
+    assert max(waits_s) <= SHORT_S <= time.monotonic() - started
 
 
 def test_after_a_time_out_the_next_call_has_a_connection_of_its_own(daemon: FakeDaemon) -> None:
@@ -232,7 +243,10 @@ def test_a_change_is_repeated_as_the_same_change(daemon: FakeDaemon) -> None:
     assert asked[3] == (asked[0][0], 2)
 
 
-def test_a_change_whose_answer_never_comes_is_unknown(daemon: FakeDaemon) -> None:
+def test_a_change_whose_answer_never_comes_is_unknown(
+    daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hold_time(monkeypatch, until=lambda: daemon.params("kv.put"))
     daemon.answers("kv.put", SILENCE)
     with a_greeted_client(daemon) as client, pytest.raises(Unknown) as caught:
         client.call("kv.put", key="k", value=b"v", timeout_s=SHORT_S)
@@ -242,14 +256,20 @@ def test_a_change_whose_answer_never_comes_is_unknown(daemon: FakeDaemon) -> Non
     assert (caught.value.session, caught.value.request) == (params.session, params.request)
 
 
-def test_a_change_stays_unknown_when_only_a_retry_was_refused(daemon: FakeDaemon) -> None:
+def test_a_change_stays_unknown_when_only_a_retry_was_refused(
+    daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hold_time(monkeypatch)
     daemon.answers("kv.put", HANG_UP, refusal(Code.NOT_QUORATE))
     with a_client(daemon, 2.0) as client, pytest.raises(Unknown):  # time for a second attempt
         client.call("kv.put", key="k", value=b"v")
     assert len(daemon.requests) > 1
 
 
-def test_the_same_pair_asked_again_can_settle_it(daemon: FakeDaemon) -> None:
+def test_the_same_pair_asked_again_can_settle_it(
+    daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hold_time(monkeypatch, until=lambda: daemon.params("kv.put"))
     daemon.answers("kv.put", SILENCE, a_kv_result(repeated=True))
     params = KvPutParams(key="k", value=b"v")
     with a_greeted_client(daemon) as client:
@@ -276,7 +296,7 @@ def test_a_command_is_sent_once_and_unknown_when_the_connection_is_lost(daemon: 
 def test_a_command_after_a_restart_of_the_daemon_is_asked_of_the_new_one(tmp_path: Path) -> None:
     """On the old connection it would be lost, and whether it took effect unknown."""
     path = tmp_path / "muster.sock"
-    with Client(str(path), timeout_s=5.0) as client:
+    with Client(str(path), timeout_s=30.0) as client:
         with FakeDaemon(path) as first:
             first.answers("status", a_status())
             client.call("status")

@@ -23,6 +23,7 @@ from muster.runtime.directives import Invoke, Schedule
 from muster.testing import Cluster, simulate
 from muster_protocol.agents.link import PING
 from muster_protocol.control.programs import CallResult
+from testkit.client_time import hold_time
 
 # --- the windows, with a model of an agent --------------------------------------------------------
 
@@ -333,7 +334,8 @@ def test_a_thread_sends_a_deferred_call_again_as_a_new_one_in_its_session(daemon
     assert (second.request, second.since) == (first.request + 1, None)
 
 
-def test_a_thread_times_out_if_the_agent_finishes_nothing(daemon):
+def test_a_thread_times_out_if_the_agent_finishes_nothing(daemon, monkeypatch):
+    hold_time(monkeypatch)
     daemon.answers("programs.call", CallResult(refusal="busy", deferred=0))
     with muster.Client(str(daemon.path)) as client, pytest.raises(muster.TimedOut, match="begun"):
         client.agent("a").call("work", timeout_s=0.05)

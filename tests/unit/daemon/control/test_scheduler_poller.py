@@ -57,6 +57,8 @@ async def test_the_end_of_a_socket_that_waits_for_nothing_is_reported_once(
     poller.add(ours.fileno(), tell)
     poller.watch(ours.fileno(), reads=False)
     theirs.close()
+    await poller.wait()
+    poller.call_ready()
     with trio.move_on_after(0.01):
         while True:
             await poller.wait()

@@ -109,9 +109,9 @@ async def serve(nursery: trio.Nursery) -> Callable[[bytes], str]:
     return make
 
 
-async def first_judgement(target: str) -> str:
+async def first_judgement(target: str, within_s: float = 30.0) -> str:
     """What a check that tolerates nothing says of a target."""
-    health = Health(target=target, within_s=0.2, every_s=0.1, failures=1)
+    health = Health(target=target, within_s=within_s, every_s=0.1, failures=1)
     send, receive = trio.open_memory_channel[str](10)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(
@@ -173,7 +173,8 @@ async def test_a_server_that_says_nothing_hangs(nursery: trio.Nursery) -> None:
 
     listeners = await nursery.start(partial(trio.serve_tcp, talk, 0, host="127.0.0.1"))
     address = f"127.0.0.1:{listeners[0].socket.getsockname()[1]}"
-    assert (await first_judgement(f"http://{address}")).endswith("did not answer within 0.2 s")
+    reason = await first_judgement(f"http://{address}", within_s=0.2)
+    assert reason.endswith("did not answer within 0.2 s")
     assert await first_judgement(address) == ""
 
 

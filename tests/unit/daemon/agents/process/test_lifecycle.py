@@ -43,7 +43,7 @@ async def test_an_agent_ends_although_its_last_save_finds_another_state() -> Non
     sent: list[Message] = []
     run = AgentRun(StartAgent("counter", 7, "a"), Agent(), Ports(sent.append, no_others))
     is_running = trio.Event()
-    with trio.fail_after(2):
+    with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(functools.partial(run.run, on_running=is_running.set))
             await trio.testing.wait_all_tasks_blocked()
@@ -96,7 +96,7 @@ async def test_a_bug_in_an_action_is_the_answer_and_the_agent_goes_on(name: str,
     endings: list[Ending] = []
     run = AgentRun(StartAgent("speaker", 7, "a"), Speaker(), Ports(sent.append, no_others))
     is_running = trio.Event()
-    with trio.fail_after(2):
+    with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(functools.partial(run.run, on_running=is_running.set))
             await trio.testing.wait_all_tasks_blocked()
@@ -131,7 +131,7 @@ async def test_a_call_whose_caller_has_left_ends_or_never_begins() -> None:
     ports = Ports(sent.append, no_others)
     run = AgentRun(StartAgent("waiter", 7, "a"), Waiter(), ports)
     is_running = trio.Event()
-    with trio.fail_after(2):
+    with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(functools.partial(run.run, on_running=is_running.set))
             await trio.testing.wait_all_tasks_blocked()

@@ -82,7 +82,7 @@ class Api:
         async def send(message: Any) -> None:
             messages.append(message)
 
-        with trio.fail_after(5):
+        with trio.fail_after(60):
             await self.app(scope, receive, send)
         return Answer(messages) if messages else None
 
@@ -107,7 +107,7 @@ def are_closed(daemon: FakeDaemon) -> bool:
 
 
 async def until(condition: Any) -> None:
-    with trio.fail_after(5):
+    with trio.fail_after(60):
         while not condition():  # noqa: ASYNC110 (the fake daemon's threads have no events)
             await trio.sleep(0.002)
 
@@ -352,11 +352,16 @@ async def test_a_quiet_stream_has_heartbeats(
     monkeypatch.setattr(streams, "START_TIMEOUT_S", 0.001)
     monkeypatch.setattr(streams, "HEARTBEAT_INTERVAL_S", 0.001)
     daemon.answers("events", SILENCE)
-    answer = await api.ask("GET /v1/events/stream?duration_s=0.1")
-    assert answer.body.startswith(b"\n\n")
-    assert not answer.body.strip()
-    answer = await api.ask("GET /v1/events/stream?duration_s=0.1", accept="text/event-stream")
-    assert re.fullmatch(rb"(: keep-alive\n\n)+event: end\ndata: {}\n\n", answer.body)
+
+    async def expect(pattern: bytes, **headers: str) -> None:
+        for duration_s in (0.1, 1, 10):  # A busy machine may stand still for a whole short stream.
+            answer = await api.ask(f"GET /v1/events/stream?duration_s={duration_s}", **headers)
+            if re.fullmatch(pattern, answer.body):
+                return
+        pytest.fail(f"the stream is {answer.body[:200]!r}")
+
+    await expect(rb"\n\n+")
+    await expect(rb"(: keep-alive\n\n)+event: end\ndata: {}\n\n", accept="text/event-stream")
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,6 @@ import trio
 from muster.base.net.frames import FrameStream
 from muster.base.net.network import RealNetwork
 from muster.base.net.tls import (
-    HANDSHAKE_TIMEOUT_S,
     TlsSecurity,
     TlsStream,
     make_context,
@@ -193,7 +192,7 @@ async def test_handshake_that_does_not_proceed_is_cut_off(
     await nursery.start(b.serve)
     stream = await NETWORK.dial(b.address)
     await stream.send_all(data)
-    with trio.fail_after(HANDSHAKE_TIMEOUT_S):
+    with trio.fail_after(60):
         assert await drained(stream)
     await until(lambda: b.refused == {"timeout": 1})
     await stream.aclose()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import anyio
 import pytest
@@ -12,6 +14,7 @@ import muster
 from muster.client._remote import hosts
 from muster.client._remote.links import Link
 from muster_protocol.control.connection import UNAUTHENTICATED, Code, Failure
+from testkit.client_time import hold_time
 from testkit.fake_daemon import HANG_UP, SILENCE, a_kv_result, a_status, hello, refusal
 from testkit.fake_hosts import ADDRESSES, die, fake_hosts
 
@@ -46,7 +49,12 @@ def put(library: str) -> None:
 @pytest.mark.parametrize("death", [HANG_UP, SILENCE], ids=["killed", "silent"])
 def test_a_change_is_retried_at_the_next_host_with_its_number(daemons, monkeypatch, library, death):
     first, second = daemons
-    monkeypatch.setattr(hosts, "SILENCE_S", 0.1)
+
+    def monotonic():
+        """The clock skips the wait for a silent host."""
+        return time.monotonic() + (hosts.SILENCE_S if first.params("kv.put") else 0.0)
+
+    monkeypatch.setattr(hosts, "time", SimpleNamespace(monotonic=monotonic, sleep=time.sleep))
     first.greeting = hello(revision=7)
     first.answers("kv.put", die(first, death))
     second.answers("kv.put", a_kv_result())
@@ -81,13 +89,14 @@ def test_a_host_that_loses_its_quorum_is_left(daemons, client):
     assert client.kv.get("key") == a_kv_result().entry
 
 
-def test_a_cluster_without_a_quorum_still_says_so(daemons, client):
+def test_a_cluster_without_a_quorum_still_says_so(daemons, client, monkeypatch):
+    hold_time(monkeypatch)
     for daemon in daemons:
         daemon.answers("status", NO_QUORUM)
         daemon.answers("kv.get", refusal(Code.NOT_QUORATE))
     assert client.status() == NO_QUORUM
     with pytest.raises(muster.NotQuorate):
-        client.call("kv.get", key="key", timeout_s=1.0)  # enough for one answer on a busy machine
+        client.call("kv.get", key="key", timeout_s=1.0)
 
 
 def test_a_silent_first_host_costs_only_its_head_start(daemons, client, monkeypatch):

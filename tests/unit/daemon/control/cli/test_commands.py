@@ -29,6 +29,7 @@ from muster_protocol.control.programs import HostRow, InstanceRow, ProgramRow, P
 from muster_protocol.control.signals import SignalItem
 from muster_protocol.control.store import KvListResult, RaftResult, VoterRow
 from muster_protocol.limits import VALUE_BYTES_MAX
+from testkit.client_time import hold_time
 from testkit.commandline import Outcome, muster
 from testkit.fake_daemon import (
     FakeDaemon,
@@ -200,12 +201,15 @@ def test_wide_members_have_what_their_hosts_have(daemon: FakeDaemon) -> None:
     assert (row["labels"], row["memory_bytes"], row["cores"]) == (host.labels, 16 * 2**30, 8)
 
 
-def test_watch_asks_again_and_reports_when_the_daemon_is_gone(daemon: FakeDaemon) -> None:
+def test_watch_asks_again_and_reports_when_the_daemon_is_gone(
+    daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from muster.control.cli.context import Context
     from muster.control.cli.render import Terminal
     from muster.health.commands.status import status_view
     from testkit.commandline import _Output
 
+    hold_time(monkeypatch)
     daemon.answers("status", a_status(term=1), a_status(term=2))
     out = _Output(tty=False)
     err = _Output(tty=False)
@@ -213,7 +217,7 @@ def test_watch_asks_again_and_reports_when_the_daemon_is_gone(daemon: FakeDaemon
         terminal=Terminal(stdout=out, stderr=err, environ={}),
         as_json=True,
         socket=str(daemon.path),
-        timeout_s=2.0,  # for the answers that come, too
+        timeout_s=2.0,
         complete_parser=complete_parser,
         environ={},
     )

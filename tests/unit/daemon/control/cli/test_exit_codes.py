@@ -12,6 +12,7 @@ from muster.control.cli.context import exit_of
 from muster_protocol.control.connection import Code, Failure
 from muster_protocol.control.store import PartitionResult
 from muster_protocol.errors import IdentityError
+from testkit.client_time import hold_time
 from testkit.commandline import Outcome, muster
 from testkit.fake_daemon import HANG_UP, SILENCE, FakeDaemon, a_problem, a_status, hello, refusal
 
@@ -136,7 +137,10 @@ def test_7_when_the_daemon_never_answers(daemon: FakeDaemon, command: str) -> No
     assert "no answer within 0.2 s" in outcome.stderr
 
 
-def test_9_when_the_outcome_of_a_change_is_unknown(daemon: FakeDaemon) -> None:
+def test_9_when_the_outcome_of_a_change_is_unknown(
+    daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hold_time(monkeypatch, until=lambda: daemon.requests)
     daemon.greeting = hello(revision=12)
     daemon.answers("kv.put", SILENCE)
     outcome = at(daemon, "kv", "put", "k", "v", "--timeout", "0.2")

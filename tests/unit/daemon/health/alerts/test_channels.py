@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import smtplib
 import socket
 from pathlib import Path
 from types import SimpleNamespace
@@ -195,10 +196,18 @@ async def test_a_mail_server_may_take_long_to_store_a_message(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Whoever gives up earlier sends it again, and operators get it twice."""
-    monkeypatch.setattr("muster.health.alerts.email.STEP_TIMEOUT_S", 0.3)
-    monkeypatch.setattr("muster.health.alerts.email.STEP_TIMEOUT_S", 0.3)
-    with SmtpStub(stores_s=0.6) as post:
+    timeouts_s = {}
+    getreply = smtplib.SMTP.getreply
+
+    def noting(client: smtplib.SMTP) -> tuple[int, bytes]:
+        reply = getreply(client)
+        timeouts_s[reply] = client.sock.gettimeout()
+        return reply
+
+    monkeypatch.setattr(smtplib.SMTP, "getreply", noting)
+    with SmtpStub() as post:
         assert await send(None, smtp=post.place, email_to=("a@example.org",)) == Sent("email")
+    assert timeouts_s[250, b"taken"] >= 600.0
 
 
 def test_a_host_greets_with_its_full_name_or_its_address(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -214,7 +223,7 @@ async def test_a_mail_server_that_is_broken_keeps_no_thread() -> None:
     to = {"email_to": ("a@example.org",)}
     with SmtpStub(hangs_up=True) as post:
         assert (await send(smtp=post.place, **to)).why
-    with SmtpStub(drips=True) as post, trio.fail_after(5):
+    with SmtpStub(drips=True) as post, trio.fail_after(60):
         assert "took longer" in (await send(0.2, smtp=post.place, **to)).why
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]

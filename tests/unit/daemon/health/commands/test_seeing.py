@@ -23,6 +23,7 @@ from muster_protocol.control.health import LearntRow, PaceRow, PerformanceResult
 from muster_protocol.control.methods import EventItem, FileSlice, LogItem, MetricsResult
 from muster_protocol.control.programs import InstanceRow, ProgramRow, ProgramsResult
 from muster_protocol.health.events import Draft
+from testkit.client_time import hold_time
 from testkit.commandline import Outcome, muster
 from testkit.fake_daemon import HANG_UP, SILENCE, FakeDaemon, Stream, a_status, refusal
 
@@ -327,8 +328,9 @@ def test_without_a_daemon_and_a_directory_a_bundle_says_what_it_lacks(tmp_path: 
 
 
 def test_a_daemon_that_hangs_is_asked_once_and_its_files_are_read(
-    daemon: FakeDaemon, tmp_path: Path
+    daemon: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    hold_time(monkeypatch, until=lambda: daemon.requests)
     daemon.answers("status", SILENCE)
     path = tmp_path / "b.tar.gz"
     outcome = at(

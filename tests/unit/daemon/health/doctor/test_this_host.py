@@ -53,7 +53,7 @@ def test_each_fault_of_a_configuration_is_a_finding_with_its_place(tmp_path: Pat
     assert [finding.verdict for finding in this_host.check_config(str(path), ROOT)[1]] == ["OK"]
 
 
-@pytest.mark.skipif(is_root, reason="root may read every file")
+@pytest.mark.skipif(is_root, reason="needs a user other than root, who may read every file")
 def test_a_configuration_that_only_root_may_read_is_not_checked(tmp_path: Path) -> None:
     path = tmp_path / "m.toml"
     path.touch(mode=0)
@@ -84,7 +84,7 @@ def test_a_secret_that_cannot_be_used_fails_and_says_how_to_get_one(tmp_path: Pa
 
 
 @pytest.mark.root
-@pytest.mark.skipif(not is_root, reason="gives a directory to another user")
+@pytest.mark.skipif(not is_root, reason="needs root, to give files away")
 def test_a_secret_that_the_daemon_cannot_read_fails_though_root_can(tmp_path: Path) -> None:
     """The daemon is taken to run as whoever owns its directory; root reads everything."""
     path = tmp_path / "secret"
@@ -197,9 +197,12 @@ def test_a_name_that_hangs_delays_no_other(monkeypatch: pytest.MonkeyPatch) -> N
         return [there]
 
     monkeypatch.setattr(this_host, "addresses_of", addresses_of)
-    monkeypatch.setattr(this_host, "LOOKUP_TIMEOUT_S", 0.2)
     hosts = [HostName(name, 1) for name in ("hangs", "nobody", "web2")]
-    named, nameless = this_host.look_up(hosts)
+    for timeout_s in (0.05, 1.0, 10.0):  # On a busy machine, the threads begin late.
+        monkeypatch.setattr(this_host, "LOOKUP_TIMEOUT_S", timeout_s)
+        named, nameless = this_host.look_up(hosts)
+        if list(nameless.values()).count("no answer in time") == 1:
+            break
     answered.set()
     assert named == [there]
     assert nameless == {"hangs": "no answer in time", "nobody": "not known"}

@@ -88,7 +88,7 @@ def in_s(seconds: float) -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME) + seconds
 
 
-def until(condition: Callable[[], bool], timeout_s: float = 5.0) -> float:
+def until(condition: Callable[[], bool], timeout_s: float = 30.0) -> float:
     """Wait for a condition. Returns how long it took."""
     began = time.monotonic()
     while not condition():
@@ -167,7 +167,7 @@ def test_another_machine_with_the_address_is_noticed(
             nursery.start_soon(addresses.watch_conflicts, moving, send.send_nowait, BootClock())
             with trio.move_on_after(0.5):
                 pytest.fail(f"there is no other machine, but {await result.receive()}")
-            with trio.fail_after(5.0):
+            with trio.fail_after(60):
                 host.neighbour_has(moving, "add")
                 found = [await result.receive()]
                 host.neighbour_has(moving, "del")

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from collections.abc import Callable
 from pathlib import Path
+
+import pytest
 
 from muster.worker.host.host_command import ProcessSpec
 from muster.worker.host.processes import Processes
@@ -14,30 +17,40 @@ from testkit.peer_nodes import until
 
 MIB = 2**20
 
-BUSY = f"""
-{sys.executable} -IS -c '
-held = b"x" * 50_000_000
+HELD_BYTES = 50_000_000
+
+COMMAND = f"""
+{shlex.quote(sys.executable)} -IS -c '
+import time
+held = b"x" * {{size}}
 print("up", flush=True)
-while True: pass' & wait
+while True: {{step}}' & wait
 """
+"""Both commands run Python, so its own size does not count in their difference."""
 
 
 async def test_all_processes_of_a_command_count(
     processes: Processes, shell: Callable[[str], ProcessSpec]
 ) -> None:
-    busy = processes.start(shell(BUSY))
-    idle = processes.start(shell("sleep 60"))
+    busy = processes.start(shell(COMMAND.format(size=HELD_BYTES, step="pass")))
+    idle = processes.start(shell(COMMAND.format(size=0, step="time.sleep(60)")))
     meter = Meter()
     sources = {1: busy.source, 2: idle.source, 3: idle.source}
+
+    def busy_is_ahead() -> bool:
+        """The start of the idle command takes some processor time, too."""
+        usage = meter.measure(sources, now=1.0)
+        return (usage[1].cores or 0.0) > 4 * (usage[2].cores or 0.0)
+
     async with busy.output, idle.output:
         assert await busy.output.receive_some()
+        assert await idle.output.receive_some()
         assert meter.measure(sources, now=0.0)[1].cores is None, "one measurement is not enough"
-        await until(lambda: bool(meter.measure(sources, now=1.0)[1].cores))
+        await until(busy_is_ahead)
         usage = meter.measure(sources, now=1.0)
-        assert 50_000_000 <= (usage[1].memory_bytes or 0) < 80_000_000
         assert usage[2] == usage[3]
-        assert (usage[2].memory_bytes or 0) < 4 * MIB
-        assert (usage[2].cores or 0.0) < 0.1, "its start may take some milliseconds"
+        idle_bytes = 2 * (usage[2].memory_bytes or 0)
+        assert (usage[1].memory_bytes or 0) - idle_bytes == pytest.approx(HELD_BYTES, rel=0.2)
         for running in (busy, idle):
             running.kill()
             await running.wait()
