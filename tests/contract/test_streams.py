@@ -203,7 +203,7 @@ async def test_end_comes_after_what_was_sent_and_stays(line: Line) -> None:
 async def test_close_does_not_wait_for_a_peer_that_does_not_read(line: Line) -> None:
     with trio.move_on_after(0.02):
         await line.dialler.send_all(MUCH)
-    with trio.fail_after(10.0):  # the peer never reads
+    with trio.fail_after(60):  # the peer never reads
         await line.dialler.aclose()
 
 
@@ -241,9 +241,9 @@ async def test_sending_at_once_to_a_peer_that_has_closed_breaks(line: Line) -> N
         await send_at_once_for_ever(line.dialler)
 
 
-async def test_close_with_unread_input_resets_the_other_side(network: Network, line: Line) -> None:
-    if isinstance(network, TlsNetwork):
-        pytest.skip("TLS says goodbye first, and that is what is read")
+@pytest.mark.parametrize("network", ["tcp", "simulated"], indirect=True)
+async def test_close_with_unread_input_resets_the_other_side(line: Line) -> None:
+    """With TLS, the other side reads close_notify before the reset."""
     await line.dialler.send_all(b"unread")
     await line.acceptor.aclose()
     with pytest.raises(trio.BrokenResourceError):

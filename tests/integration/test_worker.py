@@ -330,7 +330,7 @@ def test_a_job_gives_each_byte_to_its_reader(worker: Worker) -> None:
     got = b""
     is_last = False
     errors: list[tuple[int, int]] = []
-    leader.order(run(7, f"{sys.executable} -c '{write}'; printf end; echo oh >&2", once=True))
+    leader.order(run(7, f"'{sys.executable}' -c '{write}'; printf end; echo oh >&2", once=True))
     leader.state(7, Phase.RUNNING)
     while not is_last:
         reader = worker.connect("logs")

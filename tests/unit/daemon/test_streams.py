@@ -18,6 +18,9 @@ from muster_protocol.agents.link import OUTCOMES, CallLost, CallOutcome, CallRep
 from muster_protocol.agents.planned import RESET
 from muster_protocol.base.wire.framing import encode
 
+# These agents record their calls outside their state, so that the record outlives a host.
+pytestmark = pytest.mark.filterwarnings("ignore::muster.testing.UnsavedDataWarning")
+
 LEDGER: list[object] = []
 FILLS = streams.BUFFER_BYTES // 2
 

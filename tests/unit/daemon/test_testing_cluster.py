@@ -17,6 +17,9 @@ from muster.client.errors import BadRequest, NotFound
 from muster.testing import Cluster, simulate
 from muster_protocol.errors import UsageError
 
+# These agents record their calls outside their state, so that the record outlives a host.
+pytestmark = pytest.mark.filterwarnings("ignore::muster.testing.UnsavedDataWarning")
+
 
 class Order(msgspec.Struct):
     item: str = ""

@@ -1,6 +1,7 @@
 """`muster.testing` under asyncio and in blocking tests. See also tests/contract."""
 
 import asyncio
+import shlex
 import subprocess
 import sys
 import threading
@@ -39,7 +40,7 @@ async def test_it(cluster, calls):
 
 def test_a_fixture_and_its_tests_run_under_pytest_asyncio(tmp_path, request):
     (tmp_path / "test_it.py").write_text(UNDER_PYTEST_ASYNCIO)
-    options = ["-o", f"pythonpath={request.config.rootpath / 'tests'}"]
+    options = ["-o", "pythonpath=" + shlex.quote(f"{request.config.rootpath}/tests")]
     command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "asyncio"]
     done = subprocess.run(
         [*command, *options], cwd=tmp_path, capture_output=True, text=True, check=False

@@ -60,7 +60,7 @@ def test_a_path_of_python_3_13_is_read():
     assert unpickled(Returned(data)) == (PurePosixPath("/srv"), None)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs lazy annotations")
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs the lazy annotations of Python 3.14")
 def test_lazy_annotations_travel_without_the_globals_of_their_script():
     function = subprocess.check_output([sys.executable, "-c", SCRIPT])
     assert b"not for the pool" not in function

@@ -77,14 +77,14 @@ def test_a_group_that_is_not_there_is_named(path: Path) -> None:
         bind_control_socket(path, "nobody-has-this")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root may give files to other groups")
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to give files to other groups")
 def test_a_configured_group_gets_it(path: Path) -> None:
     sock = bind_control_socket(path, "daemon")
     assert path.group() == "daemon"
     os.close(sock.detach())
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root may give files to other groups")
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to give files to other groups")
 def test_a_configured_group_gets_to_it(path: Path) -> None:
     """It was told to join the group that it was in."""
     os.close(bind_control_socket(path, "").detach())  # a start before there was a group
@@ -94,7 +94,7 @@ def test_a_configured_group_gets_to_it(path: Path) -> None:
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o750
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root may give files to other groups")
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to give files to other groups")
 def test_a_directory_that_others_made_keeps_its_group(path: Path) -> None:
     path.parent.mkdir(mode=0o700)
     os.close(bind_control_socket(path, "daemon").detach())

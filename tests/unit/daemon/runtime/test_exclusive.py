@@ -11,6 +11,9 @@ import muster
 from muster.runtime.asyncio_actions import in_trio
 from muster.testing import AgentHarness, Cluster
 
+# These agents record their calls outside their state, so that the record outlives a host.
+pytestmark = pytest.mark.filterwarnings("ignore::muster.testing.UnsavedDataWarning")
+
 
 async def pause(seconds):
     """Let simulated time pass in an action."""

@@ -6,7 +6,9 @@ import pytest
 
 from muster import UsageError
 
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="needs lazy annotations")
+pytestmark = pytest.mark.skipif(
+    sys.version_info < (3, 14), reason="needs the lazy annotations of Python 3.14"
+)
 
 HEAD = """
 from collections.abc import AsyncIterator

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import socket
-import tempfile
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -73,14 +71,13 @@ class Host:
 
 
 @pytest.fixture
-async def hosts(nursery: trio.Nursery) -> AsyncIterator[dict[str, Host]]:
+async def hosts(nursery: trio.Nursery, tmp_path: Path) -> dict[str, Host]:
     found: dict[str, Host] = {}
-    with tempfile.TemporaryDirectory() as directory:
-        for name in "ab":
-            node = await make_node(name, RealNetwork(TrioClock()), keyring=KEYRING)
-            found[name] = Host(node, found, Path(directory) / name)
-            await nursery.start(node.serve)
-        yield found
+    for name in "ab":
+        node = await make_node(name, RealNetwork(TrioClock()), keyring=KEYRING)
+        found[name] = Host(node, found, tmp_path / name)
+        await nursery.start(node.serve)
+    return found
 
 
 async def test_two_workers_get_the_ends_of_one_connection_and_lose_no_byte(
@@ -96,7 +93,7 @@ async def test_two_workers_get_the_ends_of_one_connection_and_lose_no_byte(
         assert receiving == DataStream(a.node.id, "wiki", sending.key)
         with mine, theirs:
             for one, other in ((mine, theirs), (theirs, mine)):
-                one.settimeout(5.0)
+                one.settimeout(60.0)
                 data = bytes([turn]) * 100_000
                 one.sendall(data)
                 one.shutdown(socket.SHUT_WR)

@@ -37,6 +37,9 @@ from muster_protocol.programs.agent_names import holder_of, shard_of
 from muster_protocol.programs.records import STATES, AgentCode
 from muster_protocol.store.commands import Get, List
 
+# These agents record their calls outside their state, so that the record outlives a host.
+pytestmark = pytest.mark.filterwarnings("ignore::muster.testing.UnsavedDataWarning")
+
 HOUR = 3_600.0
 
 woken = []

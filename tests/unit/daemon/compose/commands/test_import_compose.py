@@ -35,6 +35,7 @@ def imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Importer:
         for name, content in {"compose.yaml": text, **(files or {})}.items():
             Path(name).parent.mkdir(parents=True, exist_ok=True)
             Path(name).write_text(content, encoding="utf-8")
+            Path(name).chmod(0o644)  # The command warns about private files.
         return muster("import-compose", "compose.yaml", *options, environ={"SHELLS": "shell"})
 
     return run

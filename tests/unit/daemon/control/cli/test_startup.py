@@ -90,7 +90,7 @@ def test_every_exported_name_is_there() -> None:
 
 @pytest.mark.parametrize("command", ["version", "config show --effective --json"])
 def test_output_that_finds_no_space_is_one_line(command: str) -> None:
-    shell = f"{sys.executable} -m muster.control.cli.main {command} >/dev/full"
+    shell = f'"{sys.executable}" -m muster.control.cli.main {command} >/dev/full'
     done = subprocess.run(["sh", "-c", shell], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (1, "muster: No space left on device\n")
 

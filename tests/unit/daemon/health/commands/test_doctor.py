@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import socket
 from pathlib import Path
 from typing import Any
 
@@ -37,9 +38,14 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(state_directory, "problems_if_lasting", lambda *_, **__: {})
     (tmp_path / "state").mkdir(mode=0o700)
     path = tmp_path / "muster.toml"
+    with (
+        socket.create_server(("127.0.0.1", 0)) as one,
+        socket.create_server(("127.0.0.1", 0)) as two,
+    ):
+        port, http_port = one.getsockname()[1], two.getsockname()[1]
     path.write_text(
-        f'[node]\nname = "web1"\nport = 17411\nstate_dir = "{tmp_path}/state"\n'
-        "[http]\nport = 17412\n[cluster]\nbootstrap_expect = 1\n"
+        f'[node]\nname = "web1"\nport = {port}\nstate_dir = "{tmp_path}/state"\n'
+        f"[http]\nport = {http_port}\n[cluster]\nbootstrap_expect = 1\n"
     )
     return path
 

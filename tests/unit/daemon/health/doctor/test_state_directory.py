@@ -47,7 +47,7 @@ def test_a_directory_that_is_none_fails_and_one_for_later_is_skipped(tmp_path: P
 
 
 @pytest.mark.root
-@pytest.mark.skipif(not is_root, reason="gives files to another user")
+@pytest.mark.skipif(not is_root, reason="needs root, to give files away")
 def test_files_of_another_owner_fail(tmp_path: Path) -> None:
     tmp_path.chmod(0o700)
     file = tmp_path / "meta"

@@ -49,7 +49,7 @@ def test_a_cluster_that_is_no_section_is_refused(text: str) -> None:
         with_settings(text, SETTINGS)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="other users than root cannot set a host up")
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to set a host up")
 @pytest.mark.parametrize(
     ("origin", "address", "is_told"),
     [
@@ -74,7 +74,7 @@ def test_join_asks_a_daemon_that_can_reach_the_others(
     assert ("no secret was given" in outcome.stderr) == (not is_told)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="other users than root cannot set a host up")
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to set a host up")
 def test_a_host_joins_a_cluster_that_has_another_problem(
     tmp_path: Path, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -105,6 +105,7 @@ def test_other_users_than_root_set_up_only_nodes_of_their_own(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    monkeypatch.setattr("muster.base.config.paths.SYSTEM_SOCKET", str(tmp_path / "none"))
     refused = muster("init")
     assert (refused.code, refused.out) == (6, "")
     assert refused.stderr.startswith("muster: only root can set this host up")
@@ -133,7 +134,7 @@ def test_an_entry_of_the_worker_is_added_once_and_comments_stay(text: str) -> No
     assert setting_up.with_worker_entry(after, "users", 'b"]') == after
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="other users than root cannot set a host up")
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to set a host up")
 def test_a_worker_that_does_not_start_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -66,7 +66,7 @@ def test_a_command_inherits_an_access_token_with_a_line_break(
 
 
 def test_a_lock_below_itself_is_refused(locks: FakeDaemon) -> None:
-    again = f"{sys.executable} -m muster.control.cli.main lock a/b -- true"
+    again = f'"{sys.executable}" -m muster.control.cli.main lock a/b -- true'
     ended = run(locks, "lock", "a/b", "--", "sh", "-c", again)
     assert (ended.returncode, "would wait for itself" in ended.stderr) == (Exit.USAGE, True)
 

@@ -138,7 +138,7 @@ def test_a_host_without_users_runs_no_commands(tmp_path: Path) -> None:
         commands.make("web", Task(), ("true",))
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root becomes another user")
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to become another user")
 def test_a_program_of_a_user_who_may_not_log_in_can_start_a_shell() -> None:
     assert pwd.getpwnam("nobody").pw_shell.endswith("/nologin")
     assert Accounts(["nobody"]).find("").shell == "/bin/sh"

@@ -247,7 +247,7 @@ async def test_a_command_runs_as_its_user(cgroups: Cgroups, shell: Shell) -> Non
     )
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root becomes another user")
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to become another user")
 async def test_another_user_may_open_its_output(processes: Processes, shell: Shell) -> None:
     command = replace(shell("echo yes >/dev/stderr"), account=Accounts(["nobody"]).find(""))
     assert await processes.run_short(command, timeout_s=10.0) == (0, "yes")
