@@ -36,9 +36,8 @@ from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S
 from support.counter_agent import counter
 from support.turns import compiled_release, three_nodes
 from testkit.recording import Record, add_record_option, recording
-from testkit.releases import RELEASES
 
-EARLIER: Final = RELEASES[3][:8]
+EARLIER: Final = "0.4.0"
 PARTS: Final = ("start", "quiet", "busy")
 
 CLIENTS: Final = 8
@@ -60,7 +59,7 @@ def main() -> int:
     add_record_option(parser)
     arguments = parser.parse_args()
     agents = arguments.agents
-    with recording("crowd", arguments) as record, compiled_release(RELEASES[3]) as release:
+    with recording("crowd", arguments) as record, compiled_release(EARLIER) as release:
         others_s = {}
         if "start" in arguments.parts:
             with new_cluster(arguments.network) as cluster:

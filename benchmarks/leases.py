@@ -22,9 +22,8 @@ from muster_protocol.errors import MusterError
 from muster_protocol.programs.records import Program, Task
 from support.turns import compiled_release, three_nodes
 from testkit.recording import add_record_option, recording
-from testkit.releases import RELEASES
 
-RELEASE: Final = RELEASES[3][:8]
+RELEASE: Final = "0.4.0"
 SETTLE_S: Final = 20.0
 """The short lease begins after 10 s."""
 
@@ -58,7 +57,7 @@ def main() -> int:
         with (
             recording("leases", arguments, round_s=arguments.seconds) as record,
             tempfile.TemporaryDirectory(prefix="muster-bench-") as directory,
-            compiled_release(RELEASES[3]) as release,
+            compiled_release(RELEASE) as release,
             contextlib.ExitStack() as stack,
         ):
             sides = {}

@@ -21,7 +21,7 @@ from pathlib import Path
 from muster.entry_points import WORKER
 from muster.node.commands.local_cluster import LocalCluster, ask, launch, wait_for
 from testkit.daemons import muster
-from testkit.releases import RELEASES, environment, unpack
+from testkit.releases import environment, unpack
 
 VOLUMES = {"100MB": (1, 10**8), "1GB": (1, 10**9), "50000files": (49_400, 2_000)}
 """Files, and the bytes of each. With their folders, they stay just below the limit."""
@@ -87,7 +87,7 @@ def main() -> int:
         with contextlib.ExitStack() as stack:
             work = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
             work.chmod(0o755)
-            previous = environment(unpack(RELEASES[2], work / "release"))
+            previous = environment(unpack("0.3.0", work / "release"))
             clusters = [
                 stack.enter_context(started(work / side, network, environ, VOLUMES[name]))
                 for side, network, environ in (
@@ -102,7 +102,7 @@ def main() -> int:
         old, new = (statistics.median(each) for each in zip(*times, strict=True))
         worst = [max(each) for each in zip(*times, strict=True)]
         print(
-            f"{name}: {RELEASES[2][:8]} {old:.2f} s ({worst[0]:.2f}), now {new:.2f} s "
+            f"{name}: 0.3.0 {old:.2f} s ({worst[0]:.2f}), now {new:.2f} s "
             f"({worst[1]:.2f}); {new - old:+.2f} s, ratio {new / old:.1f}",
             flush=True,
         )

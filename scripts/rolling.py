@@ -45,7 +45,7 @@ def run(what: str, directory: Path) -> bool:
     before: Mapping[str, str] = {}
     if what == "upgrade":
         before = environment(unpack(RELEASES[-1], directory / "release"))
-        print(f"rolling upgrade from commit {RELEASES[-1][:12]}")
+        print(f"rolling upgrade from {RELEASES[-1]}")
     else:
         print("rolling restart")
     where = directory / "cluster"

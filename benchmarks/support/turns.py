@@ -19,22 +19,22 @@ from typing import Final
 from muster.entry_points import WORKER
 from muster.node.commands.local_cluster import LocalCluster, ask, launch, wait_for
 from muster_protocol.errors import LocalError
-from testkit.releases import RELEASES, ROOT, Missing, environment, rewrite, unpack
+from testkit.releases import ROOT, Missing, environment, rewrite, unpack
 from testkit.settled import SETTLE_S, WHOLE_WITHIN_S, is_whole
 
-RELEASE: Final = RELEASES[2][:8]
+RELEASE: Final = "0.3.0"
 """The name of the release's side. That of today's code is "muster"."""
 
 Figures = dict[str, float]
 
 
 @contextlib.contextmanager
-def compiled_release(commit: str = RELEASES[2]) -> Iterator[Path]:
+def compiled_release(release: str = RELEASE) -> Iterator[Path]:
     """The packages of the release. Today's code gets its bytecode too, because a process that
     compiles keeps more memory. Errors: LocalError in a checkout without the release."""
     with tempfile.TemporaryDirectory(prefix="muster-release-") as directory:
         try:
-            packages = unpack(commit, Path(directory, "packages"))
+            packages = unpack(release, Path(directory, "packages"))
         except Missing as error:
             raise LocalError(f"{error}: git fetch --unshallow gets it") from error
         trees = (packages, ROOT / "daemon", ROOT / "protocol")

@@ -22,10 +22,10 @@ from __future__ import annotations
 from typing import Final
 
 AGENT_PROCESS: Final = "muster.user_agents.process"
-"""Runs agents, in release 3abc00f7 and in all later ones."""
+"""Runs agents, in release 0.3.0 and in all later ones."""
 
 WORKER: Final = "muster.programs.worker"
-"""Runs `muster-worker`, in release 3abc00f7 and in all later ones."""
+"""Runs `muster-worker`, in release 0.3.0 and in all later ones."""
 
 ENVIRONMENT_BUILD: Final = "muster.worker.environment_build"
 """Builds the environment of a program with `--deps`."""
@@ -45,17 +45,17 @@ UNMOVED: Final = (
     "muster.volumes.archives",
     "muster.volumes.fill",
 )
-"""Release 9e03eb2e also starts these, which still do the work themselves."""
+"""Release 0.4.0 also starts these, which still do the work themselves."""
 
 FORWARDED: Final = {
-    # A worker of 80e3efab starts these. It starts the subreaper by its path.
+    # A worker of 0.3.0-early starts these. It starts the subreaper by its path.
     "muster.worker.agents": "muster.agents.process",
     "muster.worker.keeper": "muster.base.subreaper",
-    # A worker of 3abc00f7 starts these, again the subreaper by its path.
+    # A worker of 0.3.0 starts these, again the subreaper by its path.
     AGENT_PROCESS: "muster.agents.process",
     "muster.programs.data": "muster.volumes",
     "muster.ground.keeper": "muster.base.subreaper",
-    # The systemd units of 3abc00f7 start these.
+    # The systemd units of 0.3.0 start these.
     "muster.ground.command_service": "muster.base.command_service",
     "muster.programs.worker.leftovers": "muster.worker.leftovers",
     # Its script `muster-worker` imports the first of these, and its `muster dev` starts the second.

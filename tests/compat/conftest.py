@@ -12,10 +12,10 @@ from testkit.releases import RELEASES, Missing, knowing_no_version, unpack
 __all__ = ["make_cluster", "pickle_hits"]
 
 
-def release(commit: str, factory: pytest.TempPathFactory) -> Path:
+def release(version: str, factory: pytest.TempPathFactory) -> Path:
     """The folder with the packages of a release."""
     try:
-        return unpack(commit, factory.mktemp("release") / commit[:7])
+        return unpack(version, factory.mktemp("release") / version)
     except Missing as missing:
         pytest.skip(str(missing))
 
@@ -23,19 +23,25 @@ def release(commit: str, factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def oldest(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The oldest release with which this one works."""
-    return release(RELEASES[0], tmp_path_factory)
+    return release("0.2.0", tmp_path_factory)
 
 
 @pytest.fixture(scope="session")
 def before_volumes(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The first release with programs. It has no volumes, votes or entries of agents."""
-    return release(RELEASES[1], tmp_path_factory)
+    return release("0.3.0-early", tmp_path_factory)
 
 
 @pytest.fixture(scope="session")
 def before_roles(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The first release with volumes and queues. It has no roles, histories or seals."""
-    return release(RELEASES[2], tmp_path_factory)
+    return release("0.3.0", tmp_path_factory)
+
+
+@pytest.fixture(scope="session")
+def before_blobs(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The first release with roles and pools. It has no blobs, routes, btrfs or fast failover."""
+    return release("0.4.0", tmp_path_factory)
 
 
 @pytest.fixture(scope="session")
@@ -44,10 +50,10 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return release(RELEASES[-1], tmp_path_factory)
 
 
-@pytest.fixture(params=["before_roles", "previous"])
-def recent(request: pytest.FixtureRequest) -> Path:
+@pytest.fixture(scope="session", params=RELEASES[RELEASES.index("0.3.0") :])
+def recent(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Each release with volumes and queues."""
-    return request.getfixturevalue(request.param)
+    return release(request.param, tmp_path_factory)
 
 
 @pytest.fixture(scope="session")

@@ -1,4 +1,4 @@
-"""A volume of the previous release gets the btrfs engine, once all hosts are upgraded."""
+"""A volume of release 0.4.0 gets the btrfs engine, once all hosts are upgraded."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from testkit.daemons import IN_TIME_S, muster
 from testkit.engines import needs_btrfs
 from testkit.releases import environment
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("compat"), needs_btrfs]
+pytestmark = [pytest.mark.integration, needs_btrfs]
 
 RUN = ("run", "--name", "app", "--replace", "--data", "/srv/app")
 BTRFS = ("--data-engine", "btrfs", "--data-size", "256M")
@@ -23,14 +23,14 @@ COMMAND = ("--", "sh", "-c", 'echo $MUSTER_NODE >>"$MUSTER_DATA/starts"; exec sl
 
 
 def test_btrfs_waits_for_the_last_host_and_then_takes_its_volume(
-    make_cluster: Callable[..., LocalCluster], previous: Path
+    make_cluster: Callable[..., LocalCluster], before_blobs: Path
 ) -> None:
     cluster = make_cluster()
     new, other, old = cluster.nodes
     new.start_host()
     other.start_host()
-    old.start(environment(previous))
-    old.worker = launch(WORKER, old.config_path, environ=environment(previous))
+    old.start(environment(before_blobs))
+    old.worker = launch(WORKER, old.config_path, environ=environment(before_blobs))
     cluster.wait_for_leader()
     wait_for(lambda: hosts(new) == 3, IN_TIME_S, "not all hosts run programs")
     muster(new, *RUN, "--data-from", new.name, *COMMAND)

@@ -12,17 +12,17 @@ from testkit.contract_agents import Single
 from testkit.daemons import IN_TIME_S, muster
 from testkit.releases import environment
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("compat")]
+pytestmark = pytest.mark.integration
 
 
 def test_a_running_agent_gets_ranges_when_the_last_host_is_upgraded(
-    make_cluster, previous, tmp_path
+    make_cluster, before_blobs, tmp_path
 ):
     cluster = make_cluster()
     first, second, old = cluster.nodes
     first.start_host()
     second.start()
-    old.start(environment(previous))
+    old.start(environment(before_blobs))
     cluster.wait_for_leader()
     wait_for(lambda: (found := ask(first, "programs.list")) and found.hosts, IN_TIME_S, "no hosts")
     (tmp_path / "code").mkdir()

@@ -17,10 +17,10 @@ from muster.node.commands.local_cluster import wait_for
 from muster.scheduler.commands.declaring import declared, from_table
 from testkit.daemons import IN_TIME_S, muster, with_workers
 from testkit.layouts import project
-from testkit.releases import RELEASES, environment
+from testkit.releases import environment
 from testkit.wheels import only_wheels, write_runtime, write_wheel
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("compat")]
+pytestmark = pytest.mark.integration
 
 SERVICE = """
 import pathlib, time, colour
@@ -52,7 +52,7 @@ def failed_build(app, environ, packages):
 def test_an_old_worker_refuses_a_new_lock_and_a_new_one_builds_an_old_lock(
     make_cluster, tmp_path, tmp_path_factory, monkeypatch
 ):
-    old = environment(release(RELEASES[3], tmp_path_factory))
+    old = environment(release("0.4.0", tmp_path_factory))
     wheels = tmp_path / "wheels"
     write_runtime(wheels)
     write_runtime(wheels, ["setuptools"])

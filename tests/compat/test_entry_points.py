@@ -18,7 +18,7 @@ from muster import Number, Program, Task
 from muster.entry_points import FORWARDED, UNMOVED, WORKER
 from muster.node.commands.local_cluster import ask, launch, wait_for
 from testkit.daemons import IN_TIME_S, muster, with_workers
-from testkit.releases import RELEASES, ROOT, SHELL, environment
+from testkit.releases import COMMITS, RELEASES, ROOT, SHELL, environment
 
 __all__ = ["today"]
 
@@ -30,10 +30,10 @@ NOT_ACROSS_RELEASES = {"muster.cli.main", "muster.control.cli.main"}
 
 @pytest.mark.parametrize("release", RELEASES[1:])
 def test_each_module_that_a_release_starts_is_there(release):
-    search = ["git", "grep", "-h", "muster\\.", release, "--", "daemon", "systemd"]
+    search = ["git", "grep", "-h", "muster\\.", COMMITS[release], "--", "daemon", "systemd"]
     found = subprocess.run(search, cwd=ROOT, capture_output=True, text=True, check=False)
     if found.returncode:
-        pytest.skip(f"commit {release[:12]} is not in this checkout")
+        pytest.skip(f"the commit of {release} is not in this checkout")
     started = {name.rstrip(".") for name in STARTED.findall(found.stdout)}
     assert started & {"muster.worker.agents", "muster.agents.process"}
     assert started - NOT_ACROSS_RELEASES - {*FORWARDED, *FORWARDED.values(), *UNMOVED} == set()
@@ -43,10 +43,10 @@ def test_each_module_that_a_release_starts_is_there(release):
 @pytest.mark.parametrize("release", RELEASES)
 def test_no_package_of_a_release_can_hide_a_module(release):
     """`pip install .` packs what an earlier build has left in `build/`, and a package wins."""
-    listing = ["git", "ls-tree", "-r", "--name-only", release, "daemon", "protocol"]
+    listing = ["git", "ls-tree", "-r", "--name-only", COMMITS[release], "daemon", "protocol"]
     found = subprocess.run(listing, cwd=ROOT, capture_output=True, text=True, check=False)
     if found.returncode:
-        pytest.skip(f"commit {release[:12]} is not in this checkout")
+        pytest.skip(f"the commit of {release} is not in this checkout")
     packages = [Path(name).parent for name in found.stdout.split() if name.endswith("__init__.py")]
     assert packages
     assert [str(each) for each in packages if (ROOT / each).with_suffix(".py").exists()] == []
@@ -87,7 +87,7 @@ def test_pickles_of_a_recent_release_load(recent):
     dump = f"import muster, pickle, sys; pickle.dump(({values}), sys.stdout.buffer)"
     environ = {**os.environ, **environment(recent)}
     pickled = subprocess.check_output([sys.executable, "-c", dump], env=environ)
-    assert (b"program_records" in pickled) is RELEASES[2].startswith(recent.name)
+    assert (b"program_records" in pickled) is (recent.name == "0.3.0")
     program, number = pickle.loads(pickled)
     assert program == Program(task=Task(command=("true",)))
     assert number is Number
@@ -101,7 +101,6 @@ def node_of(asked, name):
 
 
 @pytest.mark.integration
-@pytest.mark.xdist_group("compat")
 @pytest.mark.timeout(600)
 def test_workers_of_a_recent_release_run_on_with_todays_files(
     make_cluster, recent, today, tmp_path
@@ -139,7 +138,6 @@ def test_workers_of_a_recent_release_run_on_with_todays_files(
 
 
 @pytest.mark.integration
-@pytest.mark.xdist_group("compat")
 def test_an_agent_runs_in_an_environment_with_a_recent_release(make_cluster, recent, tmp_path):
     python = tmp_path / "python"
     python.write_text(f'#!/bin/sh\nPYTHONPATH={recent} exec {sys.executable} "$@"\n')

@@ -13,7 +13,7 @@ from muster.node.commands.local_cluster import LocalCluster, ask, launch, wait_f
 from testkit.daemons import IN_TIME_S, muster
 from testkit.releases import environment
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("compat")]
+pytestmark = pytest.mark.integration
 
 
 def test_an_older_host_is_named_and_its_own_commands_keep_working(

@@ -19,7 +19,7 @@ from testkit.rolling import is_back
 
 __all__ = ["today"]
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("compat")]
+pytestmark = pytest.mark.integration
 
 SHORT_LAPSE = "no voter has acknowledged this host's heartbeats"
 
@@ -52,12 +52,12 @@ def lapses_fast(node: LocalNode, ledger: Ledger) -> bool:
 
 @pytest.mark.timeout(900)
 def test_a_host_becomes_fast_when_the_cluster_and_its_worker_are_new(
-    make_cluster: Callable[..., LocalCluster], previous: Path, today: Path, tmp_path: Path
+    make_cluster: Callable[..., LocalCluster], before_blobs: Path, today: Path, tmp_path: Path
 ) -> None:
     cluster = make_cluster()
     upgrade = Upgrade()
     for node in cluster.nodes:
-        environ = upgrade.install(node, previous)
+        environ = upgrade.install(node, before_blobs)
         node.start(environ)
         node.worker = launch(WORKER, node.config_path, environ=environ)
     cluster.wait_for_leader()

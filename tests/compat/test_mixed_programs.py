@@ -23,7 +23,7 @@ from testkit.releases import ROOT, environment, rewrite
 from testkit.rolling import restart_one_by_one
 from testkit.steady_load import SteadyLoad
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("compat")]
+pytestmark = pytest.mark.integration
 
 ALONE = """
 exec 9> {0}/lock

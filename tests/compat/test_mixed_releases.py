@@ -21,7 +21,7 @@ from testkit.releases import UNKNOWN, environment
 from testkit.rolling import all_healthy, is_back, restart_one_by_one
 from testkit.steady_load import SteadyLoad
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("compat")]
+pytestmark = pytest.mark.integration
 
 MakeCluster = Callable[..., LocalCluster]
 HELD_BACK = {"MUSTER_CLUSTER_AUTO_UPGRADE": "false"}
@@ -171,6 +171,7 @@ def test_the_status_of_each_node_is_read_by_the_earlier_releases(
     oldest: Path,
     before_volumes: Path,
     before_roles: Path,
+    before_blobs: Path,
     previous: Path,
 ) -> None:
     """Their command `muster` reads the status with the same client as other programs. One of the
@@ -179,7 +180,7 @@ def test_the_status_of_each_node_is_read_by_the_earlier_releases(
     cluster.start()
     cluster.wait_for_leader()
     for node in cluster.nodes:
-        for release in (oldest, before_volumes, before_roles, previous):
+        for release in (oldest, before_volumes, before_roles, before_blobs, previous):
             wait_for(functools.partial(reads_status, node, release), IN_TIME_S, "it is not read")
 
 

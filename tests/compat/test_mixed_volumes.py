@@ -1,4 +1,4 @@
-"""A volume moves between this release and 3abc00f7, which cannot verify it."""
+"""A volume moves between this release and 0.3.0, which cannot verify it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from muster.node.commands.local_cluster import LocalCluster, LocalNode, launch, 
 from testkit.daemons import IN_TIME_S, muster
 from testkit.releases import SHELL, environment
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("compat")]
+pytestmark = pytest.mark.integration
 
 WRITER = """
 cd "$MUSTER_DATA"
@@ -30,7 +30,7 @@ FOUND = 'cp -a "$MUSTER_DATA" "$FOUND/$MUSTER_NODE"'
 """The program saves its files as it finds them, and as it leaves them."""
 
 
-def test_a_volume_moves_to_release_3abc00f7_and_back(
+def test_a_volume_moves_to_release_0_3_and_back(
     make_cluster: Callable[..., LocalCluster], before_roles: Path, tmp_path: Path
 ) -> None:
     cluster = make_cluster()

@@ -51,7 +51,7 @@ def test_new_files_of_the_same_version_show_until_each_process_restarts(make_clu
     await_outdated(first)
 
 
-def test_processes_of_release_3abc00f7_show(make_cluster, before_roles):
+def test_processes_of_release_0_3_show(make_cluster, before_roles):
     (node,) = make_cluster(1).nodes
     start(node, before_roles)
     assert "musterd on n1 runs 0.3.0" in muster(node, "status")

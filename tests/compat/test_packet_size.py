@@ -8,7 +8,7 @@ from testkit.releases import environment
 pytestmark = pytest.mark.integration
 
 
-def test_the_largest_packets_of_release_3abc00f7_are_accepted(make_cluster, before_roles):
+def test_the_largest_packets_of_release_0_3_are_accepted(make_cluster, before_roles):
     cluster = make_cluster(2)
     old, new = cluster.nodes
     old.start(environment(before_roles))

@@ -27,13 +27,13 @@ def printed_by(release: Path, data: bytes, expression: str) -> str:
     return subprocess.check_output(command, input=data, env=environment(release)).decode().strip()
 
 
-def test_an_earlier_pool_runs_a_function_with_a_generator(previous: Path) -> None:
+def test_an_earlier_pool_runs_a_function_with_a_generator(before_blobs: Path) -> None:
     rng = random.Random(1)
     [data], _ = pickled_input(lambda: -rng.random(), "", GeneratorIds())
-    assert printed_by(previous, data, "value()") == str(-rng.random())
+    assert printed_by(before_blobs, data, "value()") == str(-rng.random())
 
 
-def test_an_earlier_client_reads_a_rebuilt_exception(previous: Path) -> None:
+def test_an_earlier_client_reads_a_rebuilt_exception(before_blobs: Path) -> None:
     class DiskFull(OSError):
         def __init__(self) -> None:
             super().__init__(28, "the disk is full")
@@ -43,4 +43,4 @@ def test_an_earlier_client_reads_a_rebuilt_exception(previous: Path) -> None:
 
     chunk = Chunk("", PYTHON, [pickled(fail, "")], [(0, pickled(((), {}), ""))])
     [returned] = run_chunk(chunk, "n1")
-    assert printed_by(previous, returned.value, "value.exceptions[0].errno") == "28"
+    assert printed_by(before_blobs, returned.value, "value.exceptions[0].errno") == "28"

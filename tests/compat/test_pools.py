@@ -11,9 +11,9 @@ import pytest
 from compat.conftest import release
 from muster.node.commands.local_cluster import wait_for
 from testkit.daemons import IN_TIME_S, muster, with_workers
-from testkit.releases import RELEASES, environment
+from testkit.releases import environment
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("compat")]
+pytestmark = pytest.mark.integration
 
 OLD_CLIENT = """
 import sys, muster
@@ -33,7 +33,7 @@ def pickle_hits() -> None:
 def test_small_values_always_travel_and_large_ones_after_the_upgrade(
     make_cluster, tmp_path_factory, monkeypatch
 ):
-    old = environment(release(RELEASES[3], tmp_path_factory))
+    old = environment(release("0.4.0", tmp_path_factory))
     cluster = make_cluster(size=1)
     run = ("run", "--pool", str(tmp_path_factory.mktemp("project")), "--name", "pool")
     with monkeypatch.context() as patch:

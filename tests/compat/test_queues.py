@@ -1,4 +1,4 @@
-"""A queue moves between this release and 3abc00f7, while consumers hold its jobs."""
+"""A queue moves between this release and 0.3.0, while consumers hold its jobs."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def moved_to(before_roles: Path, host: QueueHost) -> Iterator[list[tuple[str, st
     host.fail_over()
 
 
-def test_a_batch_outlives_a_move_to_release_3abc00f7_which_gives_none(before_roles: Path) -> None:
+def test_a_batch_outlives_a_move_to_release_0_3_which_gives_none(before_roles: Path) -> None:
     host = QueueHost(muster.Queue)
     queue = Consumer(host).queue("mails")
     queue.put_all(range(30))
@@ -69,7 +69,7 @@ def test_a_batch_outlives_a_move_to_release_3abc00f7_which_gives_none(before_rol
     assert queue.view().counts["running"] > 1
 
 
-def test_release_3abc00f7_takes_back_prefetched_jobs(before_roles: Path) -> None:
+def test_release_0_3_takes_back_prefetched_jobs(before_roles: Path) -> None:
     host = QueueHost(muster.Queue)
     queue = (client := Consumer(host)).queue("mails")
     queue.put_all(range(7))
@@ -83,7 +83,7 @@ def test_release_3abc00f7_takes_back_prefetched_jobs(before_roles: Path) -> None
     assert [next(jobs).data for _ in range(2)] == [5, 6]
 
 
-def test_attempts_outlive_moves_to_release_3abc00f7_and_back(before_roles: Path) -> None:
+def test_attempts_outlive_moves_to_release_0_3_and_back(before_roles: Path) -> None:
     host = QueueHost(muster.Queue)
     queue = (client := Consumer(host)).queue("mails")
     for name in "abcdef":

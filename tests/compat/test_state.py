@@ -121,7 +121,7 @@ async def test_histories_and_grants_go_on(autojump_clock: object) -> None:
     async with node_cluster(3, seed="2") as cluster:
         Site(cluster)  # gives each node a worker
         for sim in cluster.nodes:
-            lay_down(CLUSTERS[0].with_name("9e03eb2e") / sim.name, sim)
+            lay_down(CLUSTERS[0].with_name("0.4.0") / sim.name, sim)
         await cluster.start()
         sim = await cluster.founded()
         await trio.sleep(30.0)

@@ -17,9 +17,9 @@ from muster_protocol.agents.state import SavedState
 from muster_protocol.base.wire.framing import encode
 from testkit import traced_agents
 from testkit.daemons import IN_TIME_S, muster, with_workers
-from testkit.releases import RELEASES, environment
+from testkit.releases import environment
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("compat")]
+pytestmark = pytest.mark.integration
 
 CONTEXT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01 a=1"
 
@@ -39,7 +39,7 @@ def pickle_hits() -> None:
 
 @pytest.fixture(scope="module")
 def old(tmp_path_factory):
-    return environment(release(RELEASES[3], tmp_path_factory))
+    return environment(release("0.4.0", tmp_path_factory))
 
 
 def test_it_reads_the_same_calls_plans_and_jobs_with_and_without_a_context(old):

@@ -107,7 +107,7 @@ def run_with(release: Path, state: Any, rows: int = 0) -> Any:
     return msgspec.msgpack.decode(done.stdout)
 
 
-@pytest.mark.parametrize("release", ["before_volumes", "before_roles", "previous"])
+@pytest.mark.parametrize("release", ["before_volumes", "before_roles", "before_blobs", "previous"])
 def test_a_stored_variable_keeps_its_results_its_pin_and_its_step(
     release: str, request: pytest.FixtureRequest
 ) -> None:
@@ -125,7 +125,7 @@ def test_a_stored_variable_keeps_its_results_its_pin_and_its_step(
 
 @pytest.mark.parametrize("has_entries", [True, False])
 def test_trials_count_once_after_a_move_to_the_previous_release_and_back(
-    previous: Path, has_entries: bool
+    before_blobs: Path, has_entries: bool
 ) -> None:
     def in_mixed_cluster(state: Any = None) -> Heat:
         heat = Heat(state=state)
@@ -138,7 +138,7 @@ def test_trials_count_once_after_a_move_to_the_previous_release_and_back(
             told, still_open = [(await heat.call("Ask"))["id"] for _ in range(2)]
             assert await heat.call("Tell", id=told, result=False)
             await heat.advance(60.0)
-            back = in_mixed_cluster(run_with(previous, heat.agent.state, rows=1))
+            back = in_mixed_cluster(run_with(before_blobs, heat.agent.state, rows=1))
             back.own_entries.encoded = heat.agent.own_entries.encoded
             async with AgentHarness(back, seed="1") as again:
                 assert [row["value"] for row in await again.call("Tried")] == [1.0, 0.0]
@@ -154,15 +154,14 @@ def test_trials_count_once_after_a_move_to_the_previous_release_and_back(
 
 
 @pytest.mark.integration
-@pytest.mark.xdist_group("compat")
 @pytest.mark.timeout(600)
 def test_a_variable_moves_between_real_hosts_of_both_releases(
-    make_cluster: Any, previous: Path, today: Path, tmp_path: Path
+    make_cluster: Any, before_blobs: Path, today: Path, tmp_path: Path
 ) -> None:
     cluster = make_cluster()
     new, old, _ = cluster.nodes
     for node in cluster.nodes:
-        environ = Upgrade().install(node, today if node is new else previous)
+        environ = Upgrade().install(node, today if node is new else before_blobs)
         node.start(environ | {"MUSTER_CLUSTER_AUTO_UPGRADE": "true"})
         node.worker = launch(WORKER, node.config_path, environ=environ)
     cluster.wait_for_leader()

@@ -1,4 +1,4 @@
-"""Callers of every kind share a busy model on real nodes, also those of the previous release."""
+"""Callers of every kind share a busy model on real nodes, also those of release 0.4.0."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ with muster.Client(sys.argv[1]) as client:
 
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl: apt-get install curl")
-def test_no_caller_of_a_busy_model_starves(tmp_path, previous):
+def test_no_caller_of_a_busy_model_starves(tmp_path, before_blobs):
     ledger = tmp_path / "ledger"
     ledger.touch()
     (tmp_path / "model.py").write_text(MODEL)
@@ -77,7 +77,7 @@ def test_no_caller_of_a_busy_model_starves(tmp_path, previous):
 
     def released(who):
         command = [sys.executable, "-c", RELEASED, str(node.socket), who]
-        subprocess.run(command, env={**os.environ, **environment(previous)}, check=True)
+        subprocess.run(command, env={**os.environ, **environment(before_blobs)}, check=True)
 
     def agent(who):
         client.agent("model", timeout_s=600).call("relay", who=who)

@@ -2,7 +2,7 @@
 
 Run this with the release's own code, before any of that changes:
 
-    PYTHONPATH=tests .venv/bin/python tests/compat/write_state.py tests/compat/states/COMMIT
+    PYTHONPATH=tests .venv/bin/python tests/compat/write_state.py tests/compat/states/VERSION
 
 Three simulated nodes found a cluster, lose their leader, and cut one node off for a while.
 Meanwhile, the cluster has users (`users.py`). Each directory is one node's whole state directory.

@@ -106,7 +106,7 @@ async def check_remote(node, token, kind):
 
 
 def check_earlier_release(node, directory):
-    without_chunks = "3abc00f7"
+    without_chunks = "0.3.0"
     earlier = releases.environment(releases.unpack(without_chunks, directory / "earlier"))
     script = f"import muster; muster.Client({str(node.socket)!r}).agent('model').call('zeros')"
     done = subprocess.run(
@@ -118,7 +118,7 @@ def check_earlier_release(node, directory):
     muster(node, "run", str(file), "--on", "n1", "--env", f"PYTHONPATH={earlier['PYTHONPATH']}")
     with node.client(IN_TIME_S) as client, pytest.raises(UsageError, match="an earlier release"):
         client.agent("old").call("add", data=ARRAY)
-    without_blobs = releases.environment(releases.unpack("9e03eb2e", directory / "chunks"))
+    without_blobs = releases.environment(releases.unpack("0.4.0", directory / "chunks"))
     path = f"PYTHONPATH={without_blobs['PYTHONPATH']}"
     muster(
         node, "run", str(directory / "model.py"), "--name", "chunked", "--on", "n1", "--env", path

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from systemd.trees import cache_directory
+from testkit.releases import COMMITS
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 QUICK: Final = {"DPKG_DEB_COMPRESSOR_TYPE": "gzip", "DPKG_DEB_COMPRESSOR_LEVEL": "1"}
@@ -25,8 +26,9 @@ def build_packages(source: Path, out: Path, *revisions: str) -> str:
     return ", ".join(sorted(path.name for path in out.glob("*.deb")))
 
 
-def released_package(commit: str) -> Path:
+def released_package(version: str) -> Path:
     """The package of an earlier release, as that release builds it."""
+    commit = COMMITS[version]
     cached = cache_directory() / f"package-{commit}"
     if not cached.is_dir():
         archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)

@@ -65,15 +65,15 @@ def _release(suite: str, *, python: str) -> Part:
     )
 
 
-def _upgrade(commit: str) -> Part:
+def _upgrade(version: str) -> Part:
     def run(report: Report, hosts: Sequence[Container], package: Path) -> None:
-        upgrade.upgrade(report, hosts, commit, old=released_package(commit), new=package)
+        upgrade.upgrade(report, hosts, version, old=released_package(version), new=package)
 
     return Part(
         run,
-        numbers=range(2, 8 if commit in upgrade.WITH_BACKUP else 5),
+        numbers=range(2, 8 if version in upgrade.WITH_BACKUP else 5),
         packages=release.PACKAGES,
-        fill_cache=lambda: released_package(commit),
+        fill_cache=lambda: released_package(version),
     )
 
 
@@ -87,7 +87,7 @@ DEFAULT: Final = {
     "cluster": Part(cluster),
     "debian12": _release("bookworm", python="3.11"),
     "debian13": _release("trixie", python="3.13"),
-    **{f"upgrade-{commit}": _upgrade(commit) for commit in upgrade.PROGRAMS},
+    **{f"upgrade-{version}": _upgrade(version) for version in upgrade.PROGRAMS},
 }
 PARTS: Final = {
     **DEFAULT,

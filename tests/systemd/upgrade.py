@@ -23,13 +23,14 @@ from systemd.worker import ADDRESS, shown
 from systemd.workload import SERVICE, Client
 
 PROGRAMS: Final = {
-    "80e3efab": ("service", "tally"),
-    "3abc00f7": ("service", "tally", "backlog"),
-    "9e03eb2e": ("service", "tally", "backlog"),
+    "0.3.0-early": ("service", "tally"),
+    "0.3.0": ("service", "tally", "backlog"),
+    "0.4.0": ("service", "tally", "backlog"),
+    "0.5.0": ("service", "tally", "backlog"),
 }
 """For each release. Queues and volumes came together."""
 
-WITH_BACKUP: Final = ("9e03eb2e",)
+WITH_BACKUP: Final = ("0.4.0", "0.5.0")
 """The releases that have `muster backup`. Their tests need three more hosts."""
 
 UNATTENDED: Final = """set -e
@@ -49,26 +50,26 @@ unattended-upgrade --verbose
 
 
 def upgrade(
-    report: Report, hosts: Sequence[Container], commit: str, *, old: Path, new: Path
+    report: Report, hosts: Sequence[Container], release: str, *, old: Path, new: Path
 ) -> None:
     """Run all steps. Errors: Failed."""
     step = report.step
-    programs = PROGRAMS[commit]
+    programs = PROGRAMS[release]
     is_recent = "backlog" in programs
     allowed = f'addresses = ["{ADDRESS}/24"]\n' + ('data = ["/srv"]\n' if is_recent else "")
     hosts, spares = hosts[:3], hosts[3:]
-    backup = OldBackup(hosts, spares, new.parent) if commit in WITH_BACKUP else None
+    backup = OldBackup(hosts, spares, new.parent) if release in WITH_BACKUP else None
     join_bridge()
     step("boot three hosts", lambda: each(hosts, Container.boot))
-    step(f"install {commit}", lambda: each(hosts, lambda host: install(host, old)))
+    step(f"install {release}", lambda: each(hosts, lambda host: install(host, old)))
     step("muster init on one, muster join on the others", lambda: set_up(hosts))
     step("start the workers", lambda: _start_workers(hosts, allowed))
-    step(f"run {', '.join(programs)}", lambda: _run(hosts, commit, has_volume=is_recent))
+    step(f"run {', '.join(programs)}", lambda: _run(hosts, release, has_volume=is_recent))
     kinds = ("store", "agent", "queue") if is_recent else ("store", "agent")
     clients = [Client(kind, workload.gateways(hosts)) for kind in kinds]
     service = Client("service", [SERVICE])
     if backup:
-        step(f"{commit} makes a backup", lambda: backup.make([*clients, service]))
+        step(f"{release} makes a backup", lambda: backup.make([*clients, service]))
     for host, how in zip(hosts, (install, install, _unattended), strict=True):
         step(f"upgrade {host.name}", partial(_upgrade, host, partial(how, host, new)))
     expect(not service.retried, "the upgrade of a package has interrupted the service")
@@ -96,10 +97,10 @@ def _start_workers(hosts: Sequence[Container], allowed: str) -> None:
         host.run("systemctl enable --now muster-worker")
 
 
-def _run(hosts: Sequence[Container], commit: str, *, has_volume: bool) -> None:
+def _run(hosts: Sequence[Container], release: str, *, has_volume: bool) -> None:
     each(hosts, workload.start_gateway)
-    workload.run_service(hosts[0], has_volume=has_volume, has_secret=commit in WITH_BACKUP)
-    for host, name in zip(hosts[1:], PROGRAMS[commit][1:], strict=False):
+    workload.run_service(hosts[0], has_volume=has_volume, has_secret=release in WITH_BACKUP)
+    for host, name in zip(hosts[1:], PROGRAMS[release][1:], strict=False):
         host.run(f"muster run /opt/{name}.py --prefer {host.name}")
     each(hosts, workload.check_gateway)
 

@@ -1,7 +1,6 @@
 """Run the daemons of earlier releases of muster.
 
-`tests/compat/PREVIOUS` names their commits, the oldest first. Their packages come from this
-repository's own history, and use the dependencies that are installed.
+Their packages come from this repository's own history, and use the dependencies that are installed.
 """
 
 from __future__ import annotations
@@ -15,7 +14,18 @@ from pathlib import Path
 from typing import Final
 
 ROOT = Path(__file__).parents[2]
-RELEASES: Final = tuple((ROOT / "tests" / "compat" / "PREVIOUS").read_text().split())
+
+COMMITS: Final = {
+    "0.2.0": "531e7a187a62dfcd368010e89e22ce43e5fdeee8",
+    "0.3.0-early": "80e3efab0ee12034bab1ae03d93d1e47773122af",
+    "0.3.0": "3abc00f7c69ee83a739f40f3173243d8d4de7ceb",
+    "0.4.0": "9e03eb2ee258a2f86a4a57234fc9ac56f015fc4e",
+    "0.5.0": "6f77a75d70295fc02f90643f821c7e401dc2b707",
+}
+"""The commit of each release, the oldest first. Two releases call themselves 0.3.0. The early one
+has programs, but neither volumes nor queues."""
+
+RELEASES: Final = tuple(COMMITS)
 
 UNKNOWN: Final = {"worker": {}}
 """Settings for `LocalCluster` that leave out a section which the oldest release refuses."""
@@ -29,19 +39,20 @@ class Missing(Exception):
     """This checkout does not contain the commit of an earlier release."""
 
 
-def unpack(commit: str, directory: Path) -> Path:
-    """Unpack the packages of a release into `directory`, which is new. Returns it.
+def unpack(release: str, directory: Path) -> Path:
+    """Unpack the packages of a release or a commit into `directory`, which is new. Returns it.
 
     Its version gets the commit as a label, because this release may have the same number.
     Errors: Missing in a checkout without the commit (a shallow one).
     """
+    commit = COMMITS.get(release, release)
     archive = subprocess.run(
         ["git", "-C", str(ROOT), "archive", "--format=tar", commit, "daemon", "protocol"],
         capture_output=True,
         check=False,
     )
     if archive.returncode:
-        raise Missing(f"commit {commit[:12]} is not in this checkout")
+        raise Missing(f"the commit of {release} is not in this checkout")
     directory.mkdir(parents=True)
     subprocess.run(
         ["tar", "-x", "--strip-components=1", "-C", str(directory)],

@@ -19,7 +19,7 @@ SOCKET_MODE: Final = 0o660
 OPEN_SOCKET_MODE: Final = 0o666
 DIRECTORY_MODE: Final = 0o755
 EARLIER_DIRECTORY_MODE: Final = 0o750
-"""Releases up to 3abc00f7 have made the directory so."""
+"""Releases up to 0.3.0 have made the directory so."""
 
 ACCEPT_MAX: Final = 32
 """How many clients the daemon accepts in one turn of the loop. They take some milliseconds."""

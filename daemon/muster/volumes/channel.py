@@ -11,7 +11,7 @@ Both sides speak in turns, and a turn ends with `End` or `Refused`:
 and refuses then.
 
 Between two snapshots, the sender may send a `Request`, which the receiver answers with a turn.
-Release 3abc00f7 knows neither these nor `Entries`, so both sides announce them (`verifies`).
+Release 0.3.0 knows neither these nor `Entries`, so both sides announce them (`verifies`).
 The receiver also announces whether it knows `Precopy`, `ReadAhead` and `End.is_precopy`.
 
 Each message has four bytes of length, and then is MessagePack, sealed with AES-256-GCM. The key is

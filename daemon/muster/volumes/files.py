@@ -134,7 +134,7 @@ class Volume:
         self, read: Container[bytes] | None = None, *, holes: bool = False
     ) -> Iterator[Record]:
         """A record for each path, and the hashes of each file. `read`: only of these; each of them
-        has a `Hashes`, if only an empty one. `holes`: hash these, too, for release 3abc00f7.
+        has a `Hashes`, if only an empty one. `holes`: hash these, too, for release 0.3.0.
         Errors: as `walk`."""
         tops: dict[tuple[int, int], bytes] = {}
         for path, status, target in self.walk():

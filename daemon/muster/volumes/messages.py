@@ -34,7 +34,7 @@ HEARTBEAT_INTERVAL_S: Final = 1.0
 
 SCRUB_EVERY_S: Final = 86_400.0
 SCRUB_BYTES_PER_S: Final = 20e6
-"""The defaults of the settings, for a worker of release 3abc00f7."""
+"""The defaults of the settings, for a worker of release 0.3.0."""
 
 PATH_MAX: Final = 200
 """Characters of a path in a message. Each renewal of the worker carries these messages."""

@@ -1,4 +1,4 @@
-"""An import path of release 3abc00f7, which pickles contain: see `muster.entry_points`."""
+"""An import path of release 0.3.0, which pickles contain: see `muster.entry_points`."""
 
 from muster_protocol.programs.records import AgentCode, Container, DataRules, Health, Program, Task
 

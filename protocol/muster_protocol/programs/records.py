@@ -440,7 +440,7 @@ class Task(Record, frozen=True, kw_only=True):
 
     @property
     def has_stack_options(self) -> bool:
-        """Whether it or a member uses what release 3abc00f7 does not know of containers, groups
+        """Whether it or a member uses what release 0.3.0 does not know of containers, groups
         and health checks."""
         container = self.container
         if container is not None:

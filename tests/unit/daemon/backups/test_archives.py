@@ -120,7 +120,7 @@ def test_an_export_comes_back_and_the_former_files_are_kept(
     assert (Path(former.path) / "former").read_text() == "former"
 
 
-def test_an_archive_of_release_3abc00f7_comes_back(wiki: Path, metadata: VolumeMetadata) -> None:
+def test_an_archive_of_release_0_3_comes_back(wiki: Path, metadata: VolumeMetadata) -> None:
     replace_volume(metadata, [tar("--create", "--sparse", "-C", wiki, ".")], ONE, Begin())
     assert_alike(wiki, metadata.directory)
 

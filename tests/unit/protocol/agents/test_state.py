@@ -52,7 +52,7 @@ def test_a_save_is_dated_by_the_clock_of_its_timers():
     (second,) = gate.done(1, wall=92.0)
     assert (first.wall, second.wall) == (3_690.0, 3_691.0)
     assert saves.begin(SaveState("shop", 1, 1, b"two", wall=3_691.0), wall=92.0).wall == 3_691.0
-    assert saves.begin(SaveState("shop", 1, 1, b"two"), wall=92.0).wall == 92.0, "from 80e3efab"
+    assert saves.begin(SaveState("shop", 1, 1, b"two"), wall=92.0).wall == 92.0, "from 0.3.0-early"
 
 
 def test_one_large_answer_does_not_erase_the_saved_answers_of_other_callers() -> None:
