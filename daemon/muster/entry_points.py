@@ -42,10 +42,11 @@ BLOB_SERVER: Final = "muster.blobs"
 UNMOVED: Final = (
     "muster.agents.pool",
     "muster.api",
+    BLOB_SERVER,
     "muster.volumes.archives",
     "muster.volumes.fill",
 )
-"""Release 0.4.0 also starts these, which still do the work themselves."""
+"""Releases since 0.4.0 also start these, which still do the work themselves."""
 
 FORWARDED: Final = {
     # A worker of 0.3.0-early starts these. It starts the subreaper by its path.

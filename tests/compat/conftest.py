@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from integration.conftest import make_cluster, pickle_hits
-from testkit.releases import RELEASES, Missing, knowing_no_version, unpack
+from testkit.releases import RELEASES, Missing, knowing_no_version, since, unpack
 
 __all__ = ["make_cluster", "pickle_hits"]
 
@@ -50,7 +50,7 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return release(RELEASES[-1], tmp_path_factory)
 
 
-@pytest.fixture(scope="session", params=RELEASES[RELEASES.index("0.3.0") :])
+@pytest.fixture(scope="session", params=since("0.3.0"))
 def recent(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Each release with volumes and queues."""
     return release(request.param, tmp_path_factory)

@@ -24,10 +24,11 @@ from muster_simulator.cluster import SECRET
 from simulation.test_programs import Site
 from testkit.control import ask
 from testkit.node_cluster import NodeCluster, SimNode, node_cluster
+from testkit.releases import RELEASES, since
 
 pytestmark = pytest.mark.slow
 
-CLUSTERS = sorted(Path(__file__).with_name("states").iterdir())
+CLUSTERS = [Path(__file__).with_name("states") / release for release in RELEASES]
 WITH_USERS = [states for states in CLUSTERS if (states / "records.json").exists()]
 
 
@@ -117,11 +118,12 @@ async def locks_go_on(cluster: NodeCluster, sim: SimNode) -> None:
     assert await cluster.get(sim, "attached") == b"to the lease"
 
 
-async def test_histories_and_grants_go_on(autojump_clock: object) -> None:
+@pytest.mark.parametrize("release", since("0.4.0"))
+async def test_histories_and_grants_go_on(release: str, autojump_clock: object) -> None:
     async with node_cluster(3, seed="2") as cluster:
         Site(cluster)  # gives each node a worker
         for sim in cluster.nodes:
-            lay_down(CLUSTERS[0].with_name("0.4.0") / sim.name, sim)
+            lay_down(CLUSTERS[0].with_name(release) / sim.name, sim)
         await cluster.start()
         sim = await cluster.founded()
         await trio.sleep(30.0)

@@ -117,6 +117,9 @@ def test_a_stored_variable_keeps_its_results_its_pin_and_its_step(
         async with AgentHarness(Heat(state=saved)) as heat:
             assert await heat.call("Tried") == [{"value": 1.0, "mean": 0.9, "results": 1}]
             assert await heat.call("Feedback", value=0.0, result=True) == 1.0
+            if release == "previous":  # since 0.5.0, a range of floats has finer steps
+                await heat.call("Set", value=0.5)
+                return
             with pytest.raises(muster.UsageError, match=r"in steps of 1$"):
                 await heat.call("Set", value=0.5)
 

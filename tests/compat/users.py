@@ -24,6 +24,7 @@ from muster_protocol.agents.state import APARTS, SAVED_STATES, Apart, SavedState
 from muster_protocol.base.crypto.keyring import Keyring
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.health import problems
+from muster_protocol.programs import ingress
 from muster_protocol.programs import records as r
 from muster_protocol.programs.history import DECLARATIONS
 from muster_protocol.programs.rollouts import ROLLOUT_RECORDS
@@ -154,6 +155,7 @@ async def use(here: Site, sim: SimNode) -> None:
     )
     await use_agents(here, put)
     await use_versions(here, put)
+    await use_routes(here, sim, put)
     await ask(sim, "access.grant", name="anna", role="deploy", only=["wiki*"])
     await ask(sim, "tokens.create", name="ci", role="deploy", only=["wiki*"])
     await here.ask(sim, "hosts.drain", node="n2")
@@ -190,6 +192,17 @@ async def use_versions(here: Site, put: Callable[..., Awaitable[Any]]) -> None:
         assert here.on("wiki")
 
 
+async def use_routes(here: Site, sim: SimNode, put: Callable[..., Awaitable[Any]]) -> None:
+    """A site has a certificate, and a volume on btrfs."""
+    task = {"command": ("serve",), "data": "/srv/photos", "data_engine": "btrfs"}
+    data = {"size_bytes": 1 << 30, "keep": (24, 7)}
+    routes = [{"name": "photos.example.org", "port": 8000}]
+    await put(name="photos", program={"task": task, "data": data, "routes": routes})
+    wall = sim.running.world.clock.wall()
+    names = {"photos.example.org": ingress.NameReport(issued=wall, expires=wall + 90 * 86_400)}
+    await here.cluster.put(sim, ingress.REPORT, encode(ingress.IngressReport(names=names)))
+
+
 async def store_rare_records(here: Site, sim: SimNode) -> None:
     """What only a split, or a broken host, would bring."""
     wall = sim.running.world.clock.wall()
@@ -219,6 +232,7 @@ DECODERS: Mapping[str, Decoder[Any]] = {
     r.APART: APARTS,
     r.HISTORY: DECLARATIONS,
     r.ROLLOUTS: ROLLOUT_RECORDS,
+    ingress.REPORT: ingress.REPORTS,
     ACCESS: TABLES,
     LOCKS: CLAIMS,
     problems.PROBLEMS: problems.PROBLEM_RECORDS,

@@ -39,6 +39,11 @@ class Missing(Exception):
     """This checkout does not contain the commit of an earlier release."""
 
 
+def since(release: str) -> tuple[str, ...]:
+    """This release and all later ones."""
+    return RELEASES[RELEASES.index(release) :]
+
+
 def unpack(release: str, directory: Path) -> Path:
     """Unpack the packages of a release or a commit into `directory`, which is new. Returns it.
 

@@ -40,7 +40,8 @@ class Sites:
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._numbers = itertools.count()
         for node in cluster.nodes:
-            node.start_host()
+            if node not in cluster.running():
+                node.start_host()
         cluster.wait_for_leader()
 
     def muster(self, *argv, code=0):

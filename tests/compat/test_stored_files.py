@@ -1,0 +1,75 @@
+"""This version goes on with the files that a release keeps outside the store: blobs, btrfs images
+and certificates. They are too large for `states/`, or expire, so the release writes them here."""
+
+import random
+import shutil
+
+import pytest
+
+from compat.conftest import release
+from muster.entry_points import WORKER
+from muster.node.commands.local_cluster import launch, wait_for
+from testkit.daemons import IN_TIME_S
+from testkit.engines import needs_btrfs
+from testkit.releases import environment, since
+from testkit.routed_sites import Sites
+
+pytestmark = [
+    pytest.mark.integration,
+    needs_btrfs,
+    pytest.mark.skipif(
+        not all(map(shutil.which, ("caddy", "haproxy"))), reason="needs Debian's caddy and haproxy"
+    ),
+]
+
+APPEND = 'cat "$MUSTER_ARTIFACT_WEIGHTS" >>"$MUSTER_DATA/seen"; exec sleep 600'
+
+
+def with_own_children(packages):
+    """A worker starts its children in isolated mode, in which they would find today's code."""
+    isolated = 'sys.executable, "-Im"'
+    own = f'"/usr/bin/env", "PYTHONPATH={packages}", sys.executable, "-Pm"'
+    starters = [path for path in packages.rglob("*.py") if isolated in path.read_text()]
+    assert starters
+    for path in starters:
+        path.write_text(path.read_text().replace(isolated, own))
+    return packages
+
+
+@pytest.mark.parametrize("version", since("0.5.0"))
+def test_blobs_images_and_certificates_go_on(version, make_cluster, tmp_path_factory, tmp_path):
+    cluster = make_cluster(1)
+    (node,) = cluster.nodes
+    environ = environment(with_own_children(release(version, tmp_path_factory)))
+    node.start(environ)
+    node.worker = launch(WORKER, node.config_path, environ=environ)
+    sites = Sites(cluster)
+    sites.enable("--internal", "*")
+    sites.trust_ingress()
+    sites.run("shop", 18000)
+    serial = sites.serial("shop.test")
+    weights = random.Random(1).randbytes(3_000_000)
+    (tmp_path / "weights").write_bytes(weights)
+    volume = "--data", "/srv/app", "--data-engine", "btrfs", "--data-size", "256M"
+    artifact = "--artifact", f"weights={tmp_path / 'weights'}"
+    sites.muster("run", "--name", "app", *volume, *artifact, "--", "sh", "-c", APPEND)
+    seen = node.data_below / "srv/app/seen"
+
+    def await_starts(count):
+        wait_for(
+            lambda: seen.exists() and seen.read_bytes() == weights * count,
+            IN_TIME_S,
+            f"the volume does not have the artifact {count} times",
+        )
+
+    await_starts(1)
+    node.worker.terminate()
+    node.worker.wait(IN_TIME_S)
+    node.stop()
+    (unpacked,) = node.directory.glob("worker-environments/blobs/*-app")
+    shutil.rmtree(unpacked)  # so that the worker needs the blob
+
+    node.start_host()
+    await_starts(2)
+    assert sites.serial("shop.test") == serial
+    assert sites.request("shop.test")["node"] == node.name
