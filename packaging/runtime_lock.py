@@ -20,7 +20,7 @@ def runtime_lock() -> list[str]:
     locked = {str(canonicalize_name(each.partition("==")[0])): each.rstrip() for each in blocks}
     needed = sorted(dependency_graph().keys() - {"musterd"})
     if missing := [name for name in needed if name not in locked]:
-        raise BuildError(f"requirements.lock lacks {', '.join(missing)}: make lock")
+        raise BuildError(f"requirements.lock lacks {', '.join(missing)}: make update-locks")
     return [locked[name] for name in needed]
 
 

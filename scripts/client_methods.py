@@ -4,7 +4,7 @@
 (`muster_protocol.control.methods`); * `typed/blocking/`, the twin of all typed methods: the same
 code without `async`.
 
-Run by `make twin`. A test compares the files with what this would write.
+Run by `make update-client`. A test compares the files with what this would write.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from muster_protocol.control.bases import Method, Params
 from muster_protocol.control.methods import METHODS
 
 SOURCE: Final = Path(__file__).parents[1] / "daemon" / "muster" / "client" / "typed"
-NOTICE: Final = "# Generated from {}: edit that, and run `make twin`.\n"
+NOTICE: Final = "# Generated from {}: edit that, and run `make update-client`.\n"
 
 # --- from requests --------------------------------------------------------------------------------
 

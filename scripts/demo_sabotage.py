@@ -1,6 +1,6 @@
 """Break each step of the tour in turn, and check that the tour names the broken step.
 
-Run by `make demo-sabotage`. Two tours run at a time, on different loopback addresses.
+Run by `make test-tour`. Two tours run at a time, on different loopback addresses.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Write the table of pysyncobj's deviations into docs/trust/consistency.md: `make deviations`.
+"""Write pysyncobj's deviations into docs/trust/consistency.md: `make update-deviations`.
 
 It runs every test of `tests/deviations`, and writes what each has shown about the stock library and
 about ours, side by side. If a test fails, the table says so, and the exit code is 1.

@@ -1,4 +1,4 @@
-"""`make recording`: runs the demo, and draws it as docs/images/failover.svg for the README.
+"""`make update-recording`: runs the demo, and draws it as docs/images/failover.svg for the README.
 
 The image has a timeline of what ran where, and below it the demo's output with the time of each
 line. The timeline comes from asking a surviving node ten times a second.
@@ -77,7 +77,7 @@ def record(network: str) -> Recording:
                 time.sleep(POLL_INTERVAL_S)
             reader.join()
     if demo.returncode:
-        raise SystemExit("make recording: the demo has failed")
+        raise SystemExit("make update-recording: the demo has failed")
     return recording
 
 

@@ -2,8 +2,8 @@
 
 The first run restarts this release. The second upgrades the earlier release to this one.
 
-    make rolling            # both
-    make rolling ONLY=restart
+    make test-rolling-upgrade            # both
+    make test-rolling-upgrade ONLY=restart
 
 The exit code is 1 if a request failed or an acknowledged write was lost.
 """

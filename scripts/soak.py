@@ -1,6 +1,6 @@
 """Run three daemons under a steady load, and check that nothing grows without end.
 
-    make soak MINUTES=40
+    make test-soak MINUTES=40
 
 Once a minute, one node restarts, and commands such as `muster status` run at every node. The script
 then prints the memory, descriptors, threads and disk space of the two nodes that stay up. At the

@@ -2,12 +2,16 @@
 
 import pytest
 
+pytest.importorskip("dspy", reason="the tutor needs it: pip install dspy")
+
 import muster
 import program
 from knobs import Knobs
 from mock_server import MockServer
 from muster.testing import Cluster, simulate
 from tutor import Tutor
+
+pytestmark = pytest.mark.slow
 
 QUESTION = "What is the capital of Peru?"
 

@@ -20,7 +20,7 @@ CANNOT_RUN: Final = 77
 
 class Acceptance(NamedTuple):
     """`short`: the options of the short form; the full form has none. `packages`: Debian's.
-    `is_by_name`: it runs only if it is named, because `make test-all` has its short form, or
+    `is_by_name`: it runs only if it is named, because `make test-slow` has its short form, or
     because it downloads much."""
 
     short: str = ""

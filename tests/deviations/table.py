@@ -1,8 +1,8 @@
 """The deviations of pysyncobj 0.3.17, and their table in docs/trust/consistency.md.
 
 Each test names the deviation that it shows, and describes in a few words what the stock library and
-ours do. The table contains these words only if the test passes: `make deviations` runs all tests
-and writes the table. Only this module describes each deviation and how muster avoids it.
+ours do. The table contains these words only if the test passes: `make update-deviations` runs all
+tests and writes the table. Only this module describes each deviation and how muster avoids it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import pytest
 
 Test = Callable[..., Any]
 
-BEGIN: Final = "<!-- deviations: written by `make deviations` -->"
+BEGIN: Final = "<!-- deviations: written by `make update-deviations` -->"
 END: Final = "<!-- end of deviations -->"
 
 

@@ -168,7 +168,7 @@ def test_the_architecture_draws_the_layers_that_the_linter_checks() -> None:
         "muster": [re.split(" {3,}", line)[0].split() for line in lines],
         "muster_protocol": [line[right:].split() for line in lines if line[right:]],
     }
-    linter = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
+    linter = tomllib.loads((ROOT / ".importlinter.toml").read_text())["tool"]["importlinter"]
     checked = {
         contract["containers"][0]: [
             [name for name in layer.split(" | ") if name != "__main__"]

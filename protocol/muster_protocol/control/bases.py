@@ -93,8 +93,8 @@ class Method(msgspec.Struct, frozen=True):
       classes that `node/service.py` lists.
     * The daemon refuses it to a caller without its `right`.
     * The client knows from `kind` whether to retry it.
-    * `cluster.admin` has a typed method for it if `does` says what it does (`make twin` writes the
-      method). The others are written by hand, in `client/typed`.
+    * `cluster.admin` has a typed method for it if `does` says what it does (`make update-client`
+      writes the method). The others are written by hand, in `client/typed`.
     """
 
     kind: RequestKind

@@ -1,4 +1,4 @@
-# Generated from muster_protocol/control/methods.py: edit that, and run `make twin`.
+# Generated from muster_protocol/control/methods.py: edit that, and run `make update-client`.
 """A method for each request that has a description in `METHODS`."""
 
 from __future__ import annotations

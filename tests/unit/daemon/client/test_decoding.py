@@ -1,6 +1,6 @@
 """Threads that receive their first replies at once. Each case has a process, since it may crash.
 
-Only msgspec 0.22 has the race, so `make test-lowest` runs these tests too.
+Only msgspec 0.22 has the race, so `make test-oldest-deps` runs these tests too.
 """
 
 import subprocess

@@ -30,7 +30,7 @@ def test_the_generated_methods_are_what_the_script_writes() -> None:
     from client_methods import generated
 
     for path, text in generated().items():
-        assert path.read_text() == text, "run `make twin`"
+        assert path.read_text() == text, "run `make update-client`"
 
 
 def test_each_request_has_a_typed_method() -> None:

@@ -1,4 +1,4 @@
-# Generated from cluster.py: edit that, and run `make twin`.
+# Generated from cluster.py: edit that, and run `make update-client`.
 """The methods of the client itself, and those for signals and administrators."""
 
 from __future__ import annotations

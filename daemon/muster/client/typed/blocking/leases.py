@@ -1,4 +1,4 @@
-# Generated from leases.py: edit that, and run `make twin`.
+# Generated from leases.py: edit that, and run `make update-client`.
 """Leases and locks: `cluster.lock(name)`, `cluster.lease()`."""
 
 from __future__ import annotations

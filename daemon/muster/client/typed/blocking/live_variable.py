@@ -1,4 +1,4 @@
-# Generated from live_variable.py: edit that, and run `make twin`.
+# Generated from live_variable.py: edit that, and run `make update-client`.
 """A client's handle to a variable, which also follows its value."""
 
 from __future__ import annotations

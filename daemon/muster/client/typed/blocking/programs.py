@@ -1,4 +1,4 @@
-# Generated from programs.py: edit that, and run `make twin`.
+# Generated from programs.py: edit that, and run `make update-client`.
 """The programs that the cluster runs: `cluster.programs`."""
 
 from __future__ import annotations

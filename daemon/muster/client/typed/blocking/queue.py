@@ -1,4 +1,4 @@
-# Generated from queue.py: edit that, and run `make twin`.
+# Generated from queue.py: edit that, and run `make update-client`.
 """Queues: `cluster.queue(name)`. docs/python/queues.md says what happens when something fails."""
 
 from __future__ import annotations

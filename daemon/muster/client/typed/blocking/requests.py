@@ -1,5 +1,5 @@
-# Generated from requests.py: edit that, and run `make twin`.
-# Generated from muster_protocol/control/methods.py: edit that, and run `make twin`.
+# Generated from requests.py: edit that, and run `make update-client`.
+# Generated from muster_protocol/control/methods.py: edit that, and run `make update-client`.
 """A method for each request that has a description in `METHODS`."""
 
 from __future__ import annotations

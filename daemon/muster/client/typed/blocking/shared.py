@@ -1,4 +1,4 @@
-# Generated from shared.py: edit that, and run `make twin`.
+# Generated from shared.py: edit that, and run `make update-client`.
 """Shared data: `cluster.shared`. Every host can always read and write it, also while it is isolated
 from all others. docs/python/shared-data.md says what happens when two hosts write at the same
 time."""

@@ -1,4 +1,4 @@
-# Generated from store.py: edit that, and run `make twin`.
+# Generated from store.py: edit that, and run `make update-client`.
 """The keys of the cluster: `cluster.kv`."""
 
 from __future__ import annotations

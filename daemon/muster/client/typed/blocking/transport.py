@@ -1,4 +1,4 @@
-# Generated from transport.py: edit that, and run `make twin`.
+# Generated from transport.py: edit that, and run `make update-client`.
 """What the typed methods need from their client."""
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-# Generated from variable.py: edit that, and run `make twin`.
+# Generated from variable.py: edit that, and run `make update-client`.
 """Trials of a `muster.Variable`. The handle needs only an agent's `call`, so agents use it, too."""
 
 from __future__ import annotations

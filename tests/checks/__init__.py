@@ -1,0 +1,1 @@
+"""The two levels of checks: `make check-change` and `make check-release`."""
