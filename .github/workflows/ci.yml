@@ -11,41 +11,14 @@ on:
 permissions:
   contents: read
 
+# A push checks only its own commits, so the next one must not cancel it.
 concurrency:
-  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.event.pull_request.number || github.sha }}
   cancel-in-progress: true
 
 jobs:
-  test:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 90
-    # Debian 12 is the tested platform. The tests make network namespaces and mounts, and start
-    # containers, so they need all privileges. --init collects the processes that they orphan.
-    container:
-      image: debian:12
-      options: --privileged --init
-    steps:
-      # Without git, the checkout is an archive, and the tests cannot run earlier releases.
-      - run: apt-get update -qq && apt-get install -y -qq git ca-certificates
-      - uses: actions/checkout@v4
-        with:
-          fetch-depth: 0
-          persist-credentials: false
-      - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      # With cgroup v2, a group that has processes cannot pass controllers on to Podman's groups.
-      - name: Empty the container's root cgroup
-        run: |
-          cd /sys/fs/cgroup
-          mkdir init
-          # shellcheck disable=SC2013
-          for pid in $(cat cgroup.procs); do [ ! -d "/proc/$pid" ] || echo "$pid" >init/cgroup.procs; done
-          # shellcheck disable=SC2013
-          for name in $(cat cgroup.controllers); do echo "+$name" >cgroup.subtree_control; done
-      - run: bash .ci/run
-      - name: Acceptance tests, every night
-        if: github.event_name == 'schedule'
-        env:
-          DEBIAN_FRONTEND: noninteractive
-        run: |
-          apt-get install -y -qq postgresql redis-server stress-ng debootstrap systemd-container e2fsprogs openssl
-          make acceptance
+  checks:
+    uses: ./.github/workflows/checks.yml
+    with:
+      # Every night, and on request, all checks run.
+      level: ${{ (github.event_name == 'push' || github.event_name == 'pull_request') && 'change' || 'release' }}

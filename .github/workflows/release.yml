@@ -1,4 +1,4 @@
-# Builds and signs the files of a tag, and attaches them to a draft. CONTRIBUTING.md has the steps.
+# Checks a tag, builds and signs its files, and attaches them to a draft. CONTRIBUTING.md has the steps.
 name: Release
 
 on:
@@ -14,6 +14,11 @@ env:
   DEBEMAIL: ${{ vars.DEBEMAIL }}
 
 jobs:
+  checks:
+    uses: ./.github/workflows/checks.yml
+    with:
+      level: release
+
   package:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
@@ -36,7 +41,7 @@ jobs:
           if-no-files-found: error
 
   sign:
-    needs: package
+    needs: [checks, package]
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     environment: release

@@ -1,4 +1,4 @@
-"""Each promise in docs/trust/guarantees.md has a page, and tests that still exist."""
+"""Each promise in docs/trust/guarantees.md has a page, and tests that `make check-release` runs."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from acceptance.catalog import TESTS
-from systemd.parts import PARTS
+from checks import catalog
+from checks.checkout import Checkout
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/trust/guarantees.md").read_text(encoding="utf-8")
 PROMISES = re.findall(r"^- .*(?:\n .*)*", PAGE.partition("## Not promised")[0], re.MULTILINE)
+TEST_FILES = Checkout(ROOT).test_files()
+CHECKS = catalog.release("0", TEST_FILES)
 
 
 def evidence_in(text: str) -> list[str]:
@@ -27,18 +29,20 @@ def test_each_promise_links_to_its_page_and_names_a_test() -> None:
 
 
 @pytest.mark.parametrize("named", sorted(set(evidence_in(PAGE))))
-def test_a_named_test_exists(named: str) -> None:
+def test_a_named_test_exists_and_is_checked_before_a_release(named: str) -> None:
     match re.split(r"::|[ =]", named):
         case ["make", "sim", "ONLY", kind]:
             machines = runpy.run_path(str(ROOT / "scripts/sim.py"))["MACHINES"]
             assert kind in ["nodes", *(name for name, _, _ in machines)]
-        case ["make", "acceptance", "NAME", name, *full] if full in ([], ["FULL", "1"]):
-            assert name in TESTS
-        case ["make", "test-systemd", "ONLY", part]:
-            assert part in PARTS
+        case ["make", "test-durability"]:
+            recipe = re.search(r"\ntest-durability:.*\n(.*)", (ROOT / "Makefile").read_text())[1]
+            assert set() < set(re.findall(r"tests/\S+", recipe)) <= set(TEST_FILES)
         case ["make", target]:
-            assert f"\n{target}:" in (ROOT / "Makefile").read_text()
+            assert target in [check.argv[1] for check in CHECKS]
+        case ["make", *_]:
+            assert named in [check.command for check in CHECKS]
         case [path, test]:
+            assert path in TEST_FILES
             assert f"def {test}(" in (ROOT / path).read_text(encoding="utf-8")
         case _:
             pytest.fail("this is neither a test id nor a known form of a make command")

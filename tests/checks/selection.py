@@ -1,0 +1,56 @@
+"""Choose the checks for a change. All of them would take hours.
+
+The choice depends only on the repository, so a commit gets the same checks on each machine.
+"""
+
+from __future__ import annotations
+
+import textwrap
+import zlib
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from checks import catalog
+from checks.subjects import package_of, tested_packages
+
+TURNS: Final = 12
+"""So many turns in a row run each slow test and each acceptance test."""
+
+ALWAYS: Final = ("tests/compat/", "tests/style/", "tests/unit/scripts/")
+"""A change anywhere can break the slow tests in these folders."""
+
+
+class Choice(NamedTuple):
+    checks: list[catalog.Check]
+    explanation: str
+
+
+def choose(commit: str, *, changed: Sequence[str], test_files: Sequence[str], turn: int) -> Choice:
+    packages = set(filter(None, map(package_of, changed)))
+    others = [file for file in test_files if not file.startswith(ALWAYS)]
+    affected = [file for file in others if file in changed or tested_packages(file) & packages]
+    # A file keeps its turn when other files come and go.
+    rotating = [file for file in others if zlib.crc32(file.encode()) % TURNS == turn]
+    further = catalog.ROTATING[turn::TURNS]
+    has_new_packages = any(path == "pyproject.toml" or path.endswith(".lock") for path in changed)
+    checks = [
+        *catalog.always(commit),
+        catalog.slow_tests("slow", [*ALWAYS, *sorted({*affected, *rotating})]),
+        *dict.fromkeys([*(catalog.DEPENDENCIES if has_new_packages else ()), *further]),
+    ]
+    lines = [
+        f"Changed packages: {', '.join(sorted(packages)) or 'none'}.",
+        f"Slow tests that always run: {', '.join(ALWAYS)}.",
+        f"Slow tests of this change: {_summary(affected)}.",
+        f"Slow tests of turn {turn} of 0 to {TURNS - 1}: {_summary(rotating)}.",
+        f"Other checks of this turn: {', '.join(check.name for check in further)}.",
+    ]
+    wrapped = (textwrap.fill(line, 100, subsequent_indent="    ") for line in lines)
+    return Choice(checks, "\n".join(wrapped))
+
+
+def _summary(files: Sequence[str]) -> str:
+    named = [file.removeprefix("tests/") for file in files if not file.startswith("tests/unit/")]
+    if units := len(files) - len(named):
+        named.append(f"those in {units} of the files of unit tests")
+    return ", ".join(named) or "none"

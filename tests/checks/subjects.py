@@ -1,0 +1,81 @@
+"""Which slow tests belong to which package.
+
+Unit tests lie in the folder of their package. The others reach the product through its commands or
+through whole nodes, so their imports do not show what they are about. The table says it for them.
+"""
+
+from __future__ import annotations
+
+import fnmatch
+from pathlib import PurePath
+from typing import Final
+
+SUBJECTS: Final = {
+    "access": "access api_guards program_rights release_rights",
+    "agents": """agent* asyncio_libraries blob_calls call_outcomes executor opentelemetry pool_data
+        queue* resources streams stuck_threads traces values variable* bulk_saves""",
+    "api": "api_* http_api remote",
+    "backups": "backup restore_one_program whole_backup",
+    "base": """addresses firewalls flight_records hostile* mesh no_pickle notify wall_clock
+        wireguard""",
+    "blobs": "artifacts blob* durable_blobs",
+    "client": "bursts call_outcomes executor library_page locks queues remote",
+    "compose": "compose",
+    "control": "handlers operations runbooks seeing",
+    "deps": "deps*",
+    "examples": "*_example banlist pg_group tutor webshop",
+    "health": """alerts capacity_month diagnosis doctor* health operating reporting seeing
+        status_page events metrics""",
+    "ingress": "ingress",
+    "joblib": "pool_data",
+    "membership": """addresses dns finding gossip* host_names members membership_* namespaces
+        topology""",
+    "node": """accidents components_page dev dev_images idle setting_up start_refused
+        whole_nodes""",
+    "packaging": "packag* release",
+    "programs": "cron deployments jobs programs scrambled_reasons",
+    "runtime": "agents agents_page queue_* resources stuck_threads variable*",
+    "scheduler": """deployments failover fencing gpus_swarm groups image_digests jobs maintenance
+        member_updates names ports programs* resolvers rollback_note rollouts* spread_*
+        verdicts""",
+    "shared": "banlist shared_*",
+    "signals": "built_in_signals router_*",
+    "simulator": "*_swarm regressions simulate",
+    "store": """acknowledged applying bulk_saves commit_news crash_states divergence durability
+        full_* large_writes leases locks raft_* recovery seats splits survivors_* votes witness
+        local_reads regressions""",
+    "systemd": "unit",
+    "testing": "agents",
+    "volumes": """btrfs_image data_freeze group_data grown_image power_cuts program_data
+        retained_snapshots volume_*""",
+    "worker": "containers exec* image_lookups network_removal programs stack* worker*",
+}
+"""For each package, patterns for the names of its test files, without `test_` and `.py`. The daemon
+and the protocol share the names of their packages. A top-level folder counts as a package, too."""
+
+
+def package_of(path: str) -> str:
+    """The package that a changed file belongs to; "" if it has no slow tests."""
+    match PurePath(path).parts:
+        case ("daemon" | "protocol", _, name, *_):
+            package = name.removesuffix(".py")
+            return package if package in SUBJECTS else "base"
+        case (folder, *_) if folder in SUBJECTS:
+            return folder
+    return ""
+
+
+def tested_packages(test_file: str) -> set[str]:
+    match PurePath(test_file).parts:
+        case ("tests", "unit", "daemon" | "protocol", package, _, *_):
+            return {package}
+        case ("tests", "unit", "daemon", _):
+            return {"runtime", "testing"}
+        case ("tests", "unit", "simulator", *_):
+            return {"simulator"}
+    name = PurePath(test_file).stem.removeprefix("test_")
+    return {
+        package
+        for package, patterns in SUBJECTS.items()
+        if any(fnmatch.fnmatch(name, pattern) for pattern in patterns.split())
+    }
