@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import socket
+
 import pytest
 import trio
 
 from muster.base.net.udp import UdpEndpoint
-from muster_protocol.errors import LocalError
 from muster_protocol.types import Address
 from testkit.peer_nodes import until
 
@@ -66,12 +67,19 @@ async def test_send_errors_are_counted_by_name() -> None:
     one.close()
 
 
-async def test_ipv6_works_where_the_host_has_it() -> None:
+@pytest.fixture
+def _ipv6() -> None:
+    """pytest-trio would drop the reason of a skip inside the test."""
     try:
-        one = UdpEndpoint(Address("::1", 0))
-        two = UdpEndpoint(Address("::1", 0))
-    except LocalError as error:
-        pytest.skip(f"no IPv6 loopback: {error}")
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError as error:
+        pytest.skip(f"needs IPv6 on loopback: {error}")
+
+
+@pytest.mark.usefixtures("_ipv6")
+async def test_ipv6_works_where_the_host_has_it() -> None:
+    one = UdpEndpoint(Address("::1", 0))
+    two = UdpEndpoint(Address("::1", 0))
     assert one.send_nowait(b"six", two.address)
     with trio.fail_after(20.0):
         assert await two.receive() == (b"six", one.address)
