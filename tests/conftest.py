@@ -1,6 +1,6 @@
 """Choose tests, keep the user's settings away from them, and set up Hypothesis.
 
-`make test` leaves out the tests that are marked `slow` or `thorough`. `make test-rest` runs those.
+`make test` leaves out the tests that are marked `slow` or `thorough`. `make test-slow` runs those.
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO, Final
 
+from acceptance.catalog import search_path
 from checks import skips
 from checks.catalog import Check
 from checks.checkout import Checkout
@@ -71,7 +72,7 @@ def run(check: Check, root: Path, output: IO[str] | None = None) -> Result:
     process = subprocess.Popen(
         check.argv,
         cwd=root,
-        env={**environ, skips.VARIABLE: "1", "PYTHONUNBUFFERED": "1"},
+        env={**environ, "PATH": search_path(), skips.VARIABLE: "1", "PYTHONUNBUFFERED": "1"},
         stdin=subprocess.DEVNULL,
         stdout=output,
         stderr=subprocess.STDOUT,

@@ -47,7 +47,7 @@ SUBJECTS: Final = {
     "systemd": "unit",
     "testing": "agents",
     "volumes": """btrfs_image data_freeze group_data grown_image power_cuts program_data
-        retained_snapshots volume_*""",
+        host_faults retained_snapshots volume_*""",
     "worker": "containers exec* image_lookups network_removal programs stack* worker*",
 }
 """For each package, patterns for the names of its test files, without `test_` and `.py`. The daemon

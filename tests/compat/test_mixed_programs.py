@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 from compat.test_mixed_releases import assert_nothing_was_skipped
-from integration.test_programs import QUICK_S, in_state, muster
+from integration.test_programs import in_state, muster
 from muster.entry_points import WORKER
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, launch, wait_for
 from testkit.daemons import IN_TIME_S
@@ -24,6 +24,9 @@ from testkit.rolling import restart_one_by_one
 from testkit.steady_load import SteadyLoad
 
 pytestmark = pytest.mark.integration
+
+QUICK_S = 3.0
+"""A daemon that starts so fast is back long before the lease of its programs ends."""
 
 ALONE = """
 exec 9> {0}/lock

@@ -31,10 +31,6 @@ def _shared_fixture(item: pytest.Item | None) -> str:
     return min(SHARED.intersection(getattr(item, "fixturenames", ())), default="")
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    config.pluginmanager.import_plugin("testkit.xdist_groups")
-
-
 def pytest_itemcollected(item: pytest.Item) -> None:
     if name := _shared_fixture(item):
         item.add_marker(pytest.mark.xdist_group(name))

@@ -19,10 +19,13 @@ import pytest
 from muster.node.commands.local_cluster import LocalCluster, die_with_parent, wait_for
 from testkit.daemons import IN_TIME_S, muster
 
-pytestmark = pytest.mark.integration
-for program in ("redis-server", "initdb"):
-    if shutil.which(program) is None:
-        pytest.skip(f"needs {program}", allow_module_level=True)
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.skipif(
+        not all(map(shutil.which, ("redis-server", "initdb"))),
+        reason="needs redis-server, and PostgreSQL's initdb on the PATH",
+    ),
+]
 
 WEB = 8000
 REDIS = 6379

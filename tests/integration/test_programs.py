@@ -19,9 +19,6 @@ from testkit.smtp_stub import SmtpStub
 
 pytestmark = pytest.mark.integration
 
-QUICK_S = 3.0
-"""A daemon that starts so fast is back long before the lease of its programs ends."""
-
 
 @pytest.fixture
 def hosts(make_cluster: Callable[..., LocalCluster]) -> LocalCluster:

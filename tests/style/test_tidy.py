@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import ast
-import functools
 import importlib
 import re
 import subprocess
 import tomllib
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -37,16 +37,17 @@ def relative(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
 
-@functools.cache
-def parsed() -> list[tuple[Path, str, ast.Module]]:
-    texts = [(path, path.read_text(encoding="utf-8")) for path in SOURCES]
-    return [(path, text, ast.parse(text)) for path, text in texts]
+def parsed(pattern: str) -> Iterator[tuple[Path, ast.Module]]:
+    """The sources whose text has this pattern. To parse all of them takes several seconds."""
+    for path in SOURCES:
+        if re.search(pattern, text := path.read_text(encoding="utf-8")):
+            yield path, ast.parse(text)
 
 
 def test_every_wait_goes_through_the_clock() -> None:
     """A node is paused in the simulator by its clock; a wait beside it would go on."""
     beside = []
-    for path, _, tree in parsed():
+    for path, tree in parsed(rf"trio\.({'|'.join(WAITS)})"):
         if relative(path).startswith(CLOCK_FILES):
             continue
         for node in ast.walk(tree):
@@ -68,7 +69,7 @@ def test_what_others_write_is_split_at_line_feeds_only() -> None:
     for_people = (*commands, "base/logs.py", "health/problems.py", "worker/health.py")
     split = [
         f"{relative(path)}:{node.lineno}"
-        for path, _, tree in parsed()
+        for path, tree in parsed("splitlines")
         for node in ast.walk(tree)
         if isinstance(node, ast.Attribute)
         and node.attr == "splitlines"
@@ -80,7 +81,7 @@ def test_what_others_write_is_split_at_line_feeds_only() -> None:
 def test_nothing_iterates_over_a_set() -> None:
     """The order of a set of text or objects differs from process to process."""
     loops = []
-    for path, _, tree in parsed():
+    for path, tree in parsed(r"\bin[\s(]+(\{|(frozen)?set\()"):
         for node in ast.walk(tree):
             iterated = node.iter if isinstance(node, ast.For | ast.comprehension) else None
             is_set = isinstance(iterated, ast.Set | ast.SetComp) or (
@@ -110,7 +111,7 @@ def test_no_source_escapes_the_import_contracts() -> None:
 def test_nobody_pickles() -> None:
     """Except the executor, and where pysyncobj's own module of that name is rebound."""
     pickles = re.compile(r"(import|from) (cloud)?pickle\b|\bpickle\.")
-    found = [relative(path) for path, text, _ in parsed() if pickles.search(text)]
+    found = [relative(path) for path in SOURCES if pickles.search(path.read_text("utf-8"))]
     assert found == [
         "daemon/muster/client/batches/pickling.py",
         "daemon/muster/store/raft/rebound.py",

@@ -97,8 +97,8 @@ class Host:
         pid = int(path.read_text()) if path.exists() else 0
         return pid if pid and Path(f"/proc/{pid}").exists() else None
 
-    def lose_power(self) -> None:
-        """Kill the host's daemon, as a power failure does."""
+    def kill_daemon(self) -> None:
+        """The runbooks need no more of a dead host. `testkit.hosts` has real power cuts."""
         if (pid := self.pid) is not None:
             os.kill(pid, signal.SIGKILL)
             with contextlib.suppress(ChildProcessError):
@@ -106,7 +106,7 @@ class Host:
 
     def lose_disk(self) -> None:
         """Kill the host's daemon, and remove everything that it has stored."""
-        self.lose_power()
+        self.kill_daemon()
         self.run_quietly("rm -rf /var/lib/muster")
 
 
@@ -130,7 +130,7 @@ class Site:
 
     def close(self) -> None:
         for host in self.hosts.values():
-            host.lose_power()
+            host.kill_daemon()
 
 
 @contextlib.contextmanager

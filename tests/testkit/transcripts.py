@@ -98,7 +98,7 @@ def run_step(site: Site, step: Step) -> None:
     """Run a step. Errors: AssertionError that shows the documented output and the real one."""
     host = site.hosts[step.host]
     if step.loses:
-        host.lose_disk() if step.loses == "disk" else host.lose_power()
+        host.lose_disk() if step.loses == "disk" else host.kill_daemon()
         return
     shown = step.shown
     typed = b""

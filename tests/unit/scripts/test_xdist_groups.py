@@ -2,11 +2,10 @@
 
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 GROUP = """
 import pathlib, pytest
@@ -21,8 +20,8 @@ def test_it(number, worker_id):
 def test_the_tests_of_a_group_run_on_one_worker(tmp_path):
     file = tmp_path / "test_group.py"
     file.write_text(GROUP)
-    options = "--disable-plugin-autoload -p xdist -p testkit.xdist_groups -n 2 --dist loadgroup"
+    options = "--disable-plugin-autoload -p xdist -n 2 --dist loadgroup"
     (tmp_path / "pytest.ini").touch()
     argv = [sys.executable, "-m", "pytest", *options.split(), f"--basetemp={tmp_path}/tmp", file]
-    subprocess.run(argv, cwd=Path(__file__).parents[1], check=True)
+    subprocess.run(argv, cwd=tmp_path, check=True)
     assert len(list(tmp_path.glob("*.ran"))) == 1
