@@ -84,6 +84,7 @@ lint: $(TEST_PACKAGES) ## ruff, mypy --strict, import contracts
 # Reordering would put the failover last, and leave the other workers idle meanwhile. The tuning
 # example has only slow tests, and cannot be imported without DSPy.
 test-quick: $(TEST_PACKAGES)
+	@$(call accept,WORKERS)
 	@$(TOOLS) $(PYTEST) -m "not (slow or thorough)" -n $(or $(WORKERS),3) --dist loadfile \
 		--no-loadscope-reorder --ignore examples/tuning
 
@@ -95,13 +96,16 @@ test-all: test
 	@$(MAKE) --no-print-directory test-slow
 
 sim: $(TEST_PACKAGES) ## random simulations: SEEDS=100 START=7 WITHIN=60 ONLY=raft
+	@$(call accept,SEEDS START WITHIN ONLY)
 	@$(WITH_TESTKIT) scripts/sim.py $(call option,--seeds,SEEDS) $(call option,--start,START) \
 		$(call option,--within,WITHIN) $(call option,--only,ONLY)
 
 sim-mutants: $(TEST_PACKAGES)
+	@$(call accept,ONLY)
 	@ONLY="$(ONLY)" $(BIN)/python scripts/sim_mutants.py
 
 nemesis: $(TEST_PACKAGES) ## random faults on real daemons (root): FOR=10m SEED=7
+	@$(call accept,FOR SEED ONLY FAILOVER)
 	@$(WITH_TESTKIT) -m nemesis $(call option,--for,FOR) $(call option,--seed,SEED) \
 		$(if $(ONLY),--only "$(ONLY)") $(call option,--failover,FAILOVER)
 
@@ -109,12 +113,12 @@ acceptance: $(SLOW_PACKAGES) ## real workloads under faults (root): NAME=data FU
 	@$(call accept,NAME ARGS FULL)
 	@$(WITH_TESTKIT) -m acceptance "$(NAME)" "$(FULL)" $(ARGS)
 
-check-change: $(SLOW_PACKAGES) ## what CI runs for this change (root): ARGS=--list
-	@$(call accept,ARGS)
+check-change: $(TEST_PACKAGES) ## what CI runs for this change (root): ARGS=--list
+	@$(call accept,ARGS)$(if $(filter VENV,$(given)),$(error the checks use only .venv))
 	@$(WITH_TESTKIT) -m checks change $(ARGS)
 
-check-release: $(SLOW_PACKAGES) ## every check; continues after Ctrl-C (root): ARGS=--list
-	@$(call accept,ARGS)
+check-release: $(TEST_PACKAGES) ## every check; continues after Ctrl-C (root): ARGS=--list
+	@$(call accept,ARGS)$(if $(filter VENV,$(given)),$(error the checks use only .venv))
 	@$(WITH_TESTKIT) -m checks release $(ARGS)
 
 test-systemd: $(TEST_PACKAGES)

@@ -15,7 +15,8 @@ import pytest
 
 
 def main(workers: str, *files: str) -> int:
-    marked = [sys.executable, "-m", "pytest", *files, "-m"]
+    # If the paths leave a folder and return to it, pytest 9.1 forgets its conftest.py.
+    marked = [sys.executable, "-m", "pytest", *sorted(files), "-m"]
     real = [*marked, "(slow or thorough) and not virtual_time", "-n", workers, "--dist=loadgroup"]
     virtual = ["nice", *marked, "(slow or thorough) and virtual_time", "--timeout=1800"]
     virtual += ["-n", str(min(2, int(workers))), "--dist=worksteal"]

@@ -42,6 +42,8 @@ jobs:
           for pid in $(cat cgroup.procs); do [ ! -d "/proc/$pid" ] || echo "$pid" >init/cgroup.procs; done
           # shellcheck disable=SC2013
           for name in $(cat cgroup.controllers); do echo "+$name" >cgroup.subtree_control; done
+      # The container's /dev is a copy, in which new loop devices would not appear.
+      - run: for n in $(seq 0 127); do [ -e "/dev/loop$n" ] || mknod "/dev/loop$n" b 7 "$n"; done
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

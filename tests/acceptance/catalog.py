@@ -101,7 +101,7 @@ def search_path() -> str:
 
 @functools.cache
 def docker_compose() -> str | None:
-    """Compose in version 2 or later. Debian 12 has only version 1, so `.ci/run` installs
+    """Compose in version 2 or later. Debian 12 has only version 1, so `.ci/install` installs
     another."""
     path = os.pathsep.join(["/usr/local/libexec/muster-tests", search_path()])
     program = shutil.which("docker-compose", path=path)

@@ -28,7 +28,7 @@ def parse(level: str, argv: Sequence[str]) -> argparse.Namespace:
     add("--only", metavar="NAMES", help="only these checks, such as kernel,systemd or slow-3")
     add("--job", type=_job, default=(0, 1), metavar="K/N", help="job K of N machines, from 0")
     if level == "change":
-        recent = f"the last commit that is {RECENT_S // 3600} hours older than HEAD"
+        recent = f"{RECENT_S // 3600} hours before HEAD, or origin/main if that is older"
         add("--base", metavar="COMMIT", help=f"where the change begins; default: {recent}")
         turns = {"type": int, "choices": range(selection.TURNS), "metavar": "N"}
         add("--turn", **turns, help="the rotating part; default: by the number of commits")

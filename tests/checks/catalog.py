@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import runpy
 import shlex
 from collections.abc import Sequence
 from typing import Final, NamedTuple
@@ -56,8 +57,12 @@ ROTATING: Final = (
 
 def release(commit: str, test_files: Sequence[str]) -> list[Check]:
     mutants = sorted(path.stem for path in ROOT.glob("tests/mutants/*.patch"))
+    machines = runpy.run_path(str(ROOT / "scripts/sim.py"))["MACHINES"]
+    kinds = ["nodes", *(name for name, _, _ in machines)]
     return [
         *always(commit),
+        # The mixed run may not reach a rare kind. These seeds are also the control of the mutants.
+        *(_make(f"sim-{kind}", "sim", ONLY=kind, SEEDS=1000, WITHIN=30) for kind in kinds),
         *(slow_tests(f"slow-{n + 1}", test_files[n::SHARDS]) for n in range(SHARDS)),
         *ROTATING,
         _make("acceptance-alerts-full", "acceptance", NAME="alerts", FULL=1),

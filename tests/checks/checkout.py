@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Final
 
 RECENT_S: Final = 3 * 3600
-"""Without a base, a change consists of the commits that are at most so much older than the last."""
+"""Without a base, a change consists of the commits that are at most so much older than the last,
+and of those that origin/main lacks."""
 
 
 class CannotCheck(Exception):
@@ -32,7 +33,9 @@ class Checkout:
             return self._git("merge-base", "--end-of-options", named, "HEAD")
         until = int(self._git("log", "-1", "--format=%ct")) - RECENT_S
         newest = "rev-list", "-1", "--first-parent", "HEAD"
-        return self._git(*newest, f"--min-age={until}") or self._git(*newest, "--max-parents=0")
+        base = self._git(*newest, f"--min-age={until}") or self._git(*newest, "--max-parents=0")
+        landed = self._git("for-each-ref", "--format=%(objectname)", "refs/remotes/origin/main")
+        return self._git("merge-base", base, landed or base)
 
     def changed_since(self, commit: str) -> list[str]:
         """The paths that differ, committed or not. A moved file counts in both places."""

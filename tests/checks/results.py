@@ -55,14 +55,16 @@ class Folder:
         self.path = path
 
     @contextlib.contextmanager
-    def locked(self) -> Iterator[None]:
+    def locked(self) -> Iterator[int]:
+        """Lock the folders of all commits. A check inherits the descriptor that this gives, so
+        the lock holds if it outlives this process."""
         self.path.mkdir(parents=True, exist_ok=True)
-        with (self.path / "lock").open("w") as lock:
+        with (self.path.parent / "lock").open("w") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                raise CannotCheck("it already runs in this clone") from None
-            yield
+                raise CannotCheck("a check already runs in this clone") from None
+            yield lock.fileno()
 
     def attempts(self, name: str) -> list[Result]:
         file = self.path / f"{name}.json"

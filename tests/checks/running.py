@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 import subprocess
 import time
@@ -23,7 +24,9 @@ TIMEOUT_S: Final = 3600.0
 CLEANUP_TIMEOUT_S: Final = 120.0
 """An interrupted check has hosts to stop, and disks to unmount."""
 
-NOT_INHERITED: Final = ("MAKEFLAGS", "MFLAGS", "MAKELEVEL", "PYTHONPATH", "PYTEST_ADDOPTS")
+NOT_INHERITED: Final = re.compile(
+    r"(GNU)?MAKE.*|MFLAGS|PYTHON(PATH|OPTIMIZE)|PYTEST_.*|MUSTER_SYNC"
+)
 """These would make a check differ from the same command in a new shell."""
 
 
@@ -44,30 +47,37 @@ def run_remaining(checks: Sequence[Check], checkout: Checkout, folder: Folder) -
     all have passed. Errors: CannotCheck."""
     commit = checkout.commit()
     checkout.require_unchanged(commit)
-    with folder.locked():
+    with folder.locked() as lock:
         remaining = [check for check in checks if not has_passed(folder.attempts(check.name))]
         print(f"{len(remaining)} of {len(checks)} checks remain. The logs are in {folder.path}.")
         try:
             for check in remaining:
+                checkout.require_unchanged(commit)
                 print(f"{check.name} ... ", end="", flush=True)
                 log = folder.next_log(check.name)
                 with log.open("w") as output:
                     print(check.command, file=output, flush=True)
-                    result = run(check, checkout.root, output)
+                    result = run(check, checkout.root, output, keep_open=[lock])
                 print(f"{result.outcome} after {minutes(result.took_s)}")
                 if result.outcome != PASSED:
                     tail = log.read_text(errors="replace").splitlines()[-30:]
                     print(f"The end of {log}:", *tail, sep="\n    ")
-                checkout.require_unchanged(commit)
+                else:
+                    checkout.require_unchanged(commit)
                 folder.add(check.name, result)
         finally:
             attempts = {check.name: folder.attempts(check.name) for check in checks}
             print(f"\nCommit {commit}\n{table(attempts)}")
+            print("\nThese tests may skip on this machine:", *skips.expected(), sep="\n    ")
     return all(map(has_passed, attempts.values()))
 
 
-def run(check: Check, root: Path, output: IO[str] | None = None) -> Result:
-    environ = {name: value for name, value in os.environ.items() if name not in NOT_INHERITED}
+def run(
+    check: Check, root: Path, output: IO[str] | None = None, *, keep_open: Sequence[int] = ()
+) -> Result:
+    environ = {
+        name: value for name, value in os.environ.items() if not NOT_INHERITED.fullmatch(name)
+    }
     began = time.monotonic()
     process = subprocess.Popen(
         check.argv,
@@ -76,6 +86,7 @@ def run(check: Check, root: Path, output: IO[str] | None = None) -> Result:
         stdin=subprocess.DEVNULL,
         stdout=output,
         stderr=subprocess.STDOUT,
+        pass_fds=keep_open,
         start_new_session=True,
     )
     try:

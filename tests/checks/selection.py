@@ -5,19 +5,24 @@ The choice depends only on the repository, so a commit gets the same checks on e
 
 from __future__ import annotations
 
+import random
 import textwrap
 import zlib
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from checks import catalog
-from checks.subjects import package_of, tested_packages
+from checks.subjects import package_of, tested_packages, users_of
 
 TURNS: Final = 12
 """So many turns in a row run each slow test and each acceptance test."""
 
 ALWAYS: Final = ("tests/compat/", "tests/style/", "tests/unit/scripts/")
 """A change anywhere can break the slow tests in these folders."""
+
+INTEGRATION_FILES_MAX: Final = 40
+"""For one change. That covers any two packages. With all of them, a slow machine would come near
+CI's limit of 90 minutes."""
 
 
 class Choice(NamedTuple):
@@ -28,9 +33,12 @@ class Choice(NamedTuple):
 def choose(commit: str, *, changed: Sequence[str], test_files: Sequence[str], turn: int) -> Choice:
     packages = set(filter(None, map(package_of, changed)))
     others = [file for file in test_files if not file.startswith(ALWAYS)]
-    affected = [file for file in others if file in changed or tested_packages(file) & packages]
+    users = users_of(changed, others)
+    affected = [file for file in others if file in users or tested_packages(file) & packages]
     # A file keeps its turn when other files come and go.
     rotating = [file for file in others if zlib.crc32(file.encode()) % TURNS == turn]
+    postponed = _too_many(set(affected) - set(rotating), changed, commit)
+    affected = [file for file in affected if file not in postponed]
     further = catalog.ROTATING[turn::TURNS]
     has_new_packages = any(path == "pyproject.toml" or path.endswith(".lock") for path in changed)
     checks = [
@@ -45,8 +53,19 @@ def choose(commit: str, *, changed: Sequence[str], test_files: Sequence[str], tu
         f"Slow tests of turn {turn} of 0 to {TURNS - 1}: {_summary(rotating)}.",
         f"Other checks of this turn: {', '.join(check.name for check in further)}.",
     ]
+    if postponed:
+        lines.append(f"NOT RUN, because the change is so wide: {_summary(postponed)}.")
+        lines.append("`make test-slow` runs those, too.")
     wrapped = (textwrap.fill(line, 100, subsequent_indent="    ") for line in lines)
     return Choice(checks, "\n".join(wrapped))
+
+
+def _too_many(files: set[str], changed: Sequence[str], commit: str) -> list[str]:
+    """The files beyond the limit. Changed ones have priority, and the commit orders the others."""
+    costly = sorted(file for file in files if file.startswith("tests/integration/"))
+    random.Random(commit).shuffle(costly)
+    costly.sort(key=lambda file: file not in changed)
+    return sorted(costly[INTEGRATION_FILES_MAX:])
 
 
 def _summary(files: Sequence[str]) -> str:

@@ -21,13 +21,12 @@ def expected() -> list[str]:
     """Patterns for the ids of the tests that cannot run here, although `.ci/install` has run."""
     patterns = [
         "*::test_a_configuration_that_only_root_may_read_is_not_checked",  # checks run as root
-        "*::test_close_with_unread_input_resets_the_other_side*",  # it does not apply to TLS
     ]
     if sys.version_info < (3, 14):  # `make test-python` runs them
         patterns += ["*/test_new_annotations.py::*", "*::test_lazy_annotations_*"]
     if not os.environ.get("MUSTER_HISTORIES"):  # they belong to other projects
         patterns += ["*/test_known_histories.py::*"]
-    if not _has_controllers():  # `make test-kernel` tries memory limits
+    if not _has_controllers():  # `make test-kernel` still tries the memory limit of a command
         patterns += [
             "*::test_a_member_has_its_limits_below_its_parent",
             "*::test_a_*_ends_when_it_needs_more_memory_than_it_may*",

@@ -7,8 +7,13 @@ through whole nodes, so their imports do not show what they are about. The table
 from __future__ import annotations
 
 import fnmatch
+import functools
+import re
+from collections.abc import Sequence
 from pathlib import PurePath
 from typing import Final
+
+from testkit.releases import ROOT
 
 SUBJECTS: Final = {
     "access": "access api_guards program_rights release_rights",
@@ -23,6 +28,7 @@ SUBJECTS: Final = {
     "compose": "compose",
     "control": "handlers operations runbooks seeing",
     "deps": "deps*",
+    "docs": "agents_page components_page library_page shared_page operating runbooks",
     "examples": "*_example banlist pg_group tutor webshop",
     "health": """alerts capacity_month diagnosis doctor* health operating reporting seeing
         status_page events metrics""",
@@ -65,6 +71,7 @@ def package_of(path: str) -> str:
     return ""
 
 
+@functools.cache
 def tested_packages(test_file: str) -> set[str]:
     match PurePath(test_file).parts:
         case ("tests", "unit", "daemon" | "protocol", package, _, *_):
@@ -79,3 +86,19 @@ def tested_packages(test_file: str) -> set[str]:
         for package, patterns in SUBJECTS.items()
         if any(fnmatch.fnmatch(name, pattern) for pattern in patterns.split())
     }
+
+
+def users_of(changed: Sequence[str], test_files: Sequence[str]) -> set[str]:
+    """The test files that have changed, import a changed module of the tests, or lie beside a
+    changed conftest.py."""
+    modules = [PurePath(path) for path in changed if fnmatch.fnmatch(path, "tests/*.py")]
+    folders = {path.parent for path in modules if path.name == "conftest.py"}
+    found = {file for file in test_files if file in changed or PurePath(file).parent in folders}
+    if modules:
+        names = "|".join(
+            rf"{'.'.join(path.parts[1:-1])}(\.| import .*\b){re.escape(path.stem)}"
+            for path in modules
+        )
+        imports = re.compile(rf"^from ({names})\b", flags=re.MULTILINE)
+        found |= {file for file in test_files if imports.search((ROOT / file).read_text("utf-8"))}
+    return found

@@ -27,7 +27,7 @@ CRON = shutil.which("cron", path="/usr/local/libexec/muster-tests:/usr/sbin")
 pytestmark = [
     pytest.mark.integration,
     pytest.mark.root,
-    pytest.mark.skipif(CRON is None, reason="needs Debian's cron: see .ci/run"),
+    pytest.mark.skipif(CRON is None, reason="needs Debian's cron: see .ci/install"),
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
 ]
 

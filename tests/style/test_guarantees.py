@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import runpy
 from pathlib import Path
 
 import pytest
@@ -31,16 +30,11 @@ def test_each_promise_links_to_its_page_and_names_a_test() -> None:
 @pytest.mark.parametrize("named", sorted(set(evidence_in(PAGE))))
 def test_a_named_test_exists_and_is_checked_before_a_release(named: str) -> None:
     match re.split(r"::|[ =]", named):
-        case ["make", "sim", "ONLY", kind]:
-            machines = runpy.run_path(str(ROOT / "scripts/sim.py"))["MACHINES"]
-            assert kind in ["nodes", *(name for name, _, _ in machines)]
         case ["make", "test-durability"]:
             recipe = re.search(r"\ntest-durability:.*\n(.*)", (ROOT / "Makefile").read_text())[1]
             assert set() < set(re.findall(r"tests/\S+", recipe)) <= set(TEST_FILES)
-        case ["make", target]:
-            assert target in [check.argv[1] for check in CHECKS]
         case ["make", *_]:
-            assert named in [check.command for check in CHECKS]
+            assert any(f"{check.command} ".startswith(f"{named} ") for check in CHECKS)
         case [path, test]:
             assert path in TEST_FILES
             assert f"def {test}(" in (ROOT / path).read_text(encoding="utf-8")

@@ -2,6 +2,7 @@
 
 import os
 import random
+import re
 import shutil
 import signal
 import subprocess
@@ -52,15 +53,28 @@ def test_a_round_of_turns_runs_each_slow_test_and_each_acceptance_test():
         ("daemon/muster/ingress/accounts.py", "tests/integration/test_ingress.py"),
         ("protocol/muster_protocol/volumes/new.py", "tests/unit/daemon/volumes/test_power_cut.py"),
         ("protocol/muster_protocol/limits.py", "tests/integration/test_hostile.py"),
+        ("tests/testkit/routed_sites.py", "tests/integration/test_ingress.py"),
+        ("tests/deviations/conftest.py", "tests/deviations/test_applying.py"),
+        ("docs/operating/runbooks.md", "tests/operating/test_runbooks.py"),
         ("packaging/deb.py", "tests/integration/test_packaging.py"),
         ("tests/integration/test_cron.py", "tests/integration/test_cron.py"),
     ],
 )
-def test_a_change_adds_its_slow_tests_to_each_turn(changed, test):
-    def turns_with_it(path):
-        return sum(test in slow_files(chosen(path, turn=n)) for n in range(selection.TURNS))
+def test_a_change_adds_its_slow_tests_outside_their_turn(changed, test):
+    turn = next(n for n in (0, 1) if test not in slow_files(chosen("README.md", turn=n)))
+    assert test in slow_files(chosen(changed, turn=turn))
 
-    assert (turns_with_it(changed), turns_with_it("README.md")) == (selection.TURNS, 1)
+
+def test_only_a_wide_change_leaves_tests_out_and_it_names_them():
+    costly = [file for file in FILES if file.startswith("tests/integration/")]
+    sizes = sorted(sum(package in packages_of(file) for file in costly) for package in SUBJECTS)
+    assert sum(sizes[-2:]) <= selection.INTEGRATION_FILES_MAX
+    changed = ["tests/integration/conftest.py", *costly[:20]]
+    choice = selection.choose(COMMIT, changed=changed, test_files=FILES, turn=0)
+    left_out = set(costly) - set(slow_files(choice.checks))
+    named = re.findall(r"integration/\w+\.py", choice.explanation.partition("NOT RUN")[2])
+    assert left_out == {f"tests/{file}" for file in named} != set()
+    assert left_out.isdisjoint(changed)
 
 
 def test_new_dependencies_are_tried_once_in_their_oldest_versions():
@@ -131,6 +145,8 @@ def test_a_change_has_the_recent_commits_and_what_is_not_committed(checkout):
     (checkout.root / "new").touch()
     assert checkout.changed_since(checkout.base(None)) == ["first", "last", "moved away", "new"]
     assert checkout.changed_since(checkout.base("HEAD~")) == ["last", "new"]
+    commit(checkout, "git update-ref refs/remotes/origin/main HEAD~3", at_s=2 * RECENT_S + 2)
+    assert "old" in checkout.changed_since(checkout.base(None)), "it has not landed"
     with pytest.raises(CannotCheck, match="nothing"):
         checkout.base("nothing")
 
@@ -153,6 +169,14 @@ def test_a_result_does_not_count_if_a_file_has_changed_meanwhile(checkout, tmp_p
         with pytest.raises(CannotCheck, match="first differs"):
             running.run_remaining([shell("a", "echo 2 >first")], checkout, folder)
     assert (folder.attempts("a"), (tmp_path / "ledger").read_text()) == ([], "a\n")
+
+
+def test_a_failure_counts_although_it_has_left_a_file(checkout, tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONOPTIMIZE", "1")  # it would remove the assertion
+    check = Check("a", (sys.executable, "-c", "open('core', 'w'); assert False"))
+    folder = Folder(tmp_path / "kept")
+    assert not running.run_remaining([check], checkout, folder)
+    assert [result.outcome for result in folder.attempts("a")] == ["FAILED"]
 
 
 def test_a_failure_or_a_hang_fails_the_run_but_stops_no_other_check(checkout, monkeypatch, capsys):

@@ -78,7 +78,7 @@ async def waiting(cluster: muster.AsyncClient, test: Cluster, harness: AgentHarn
 )
 def test_a_type_checker_finds_each_wrong_call(checker: tuple[str, ...], tmp_path: Path) -> None:
     if shutil.which(checker[0]) is None:
-        pytest.skip(f"no {checker[0]}: .ci/run installs it")
+        pytest.skip(f"no {checker[0]}: .ci/install installs it")
     shop = (ROOT / "examples/webshop/shop.py").read_text()
     right, wrong = "customer=self.key, items=items)", "client=self.key, items=items)  # wrong"
     assert right in shop
