@@ -59,6 +59,8 @@ $(SLOW_PACKAGES): requirements-slow.lock $(TEST_PACKAGES)
 
 install: $(RUNTIME) ## install muster into .venv
 
+install-test: $(TEST_PACKAGES)
+
 install-dev: $(SLOW_PACKAGES) ## add the packages of all tests and examples
 
 demo: $(RUNTIME) ## a service and an agent survive the death of their host
@@ -80,13 +82,19 @@ lint: $(TEST_PACKAGES) ## ruff, mypy --strict, import contracts
 	@report=$$($(BIN)/lint-imports --config .importlinter.toml --no-cache) || \
 		{ echo "$$report"; exit 1; }
 
+# The tuning example has only slow tests, and cannot be imported without DSPy.
+QUICK := -m "not (slow or thorough)" --ignore examples/tuning
+
+# Compile the tests once. Otherwise, all workers of the first run would do so at the same time.
+$(VENV)/compiled-tests: $(TEST_PACKAGES)
+	@report=$$($(TOOLS) $(PYTEST) $(QUICK) --collect-only -q) || { echo "$$report"; exit 1; }
+	@touch $@
+
 # The scheduling of `--dist loadgroup` takes quadratic time, which is too slow for so many tests.
-# Reordering would put the failover last, and leave the other workers idle meanwhile. The tuning
-# example has only slow tests, and cannot be imported without DSPy.
-test-quick: $(TEST_PACKAGES)
+# Reordering would put the failover last, and leave the other workers idle meanwhile.
+test-quick: $(VENV)/compiled-tests
 	@$(call accept,WORKERS)
-	@$(TOOLS) $(PYTEST) -m "not (slow or thorough)" -n $(or $(WORKERS),3) --dist loadfile \
-		--no-loadscope-reorder --ignore examples/tuning
+	@$(TOOLS) $(PYTEST) $(QUICK) -n $(or $(WORKERS),3) --dist loadfile --no-loadscope-reorder
 
 test-slow: $(SLOW_PACKAGES) ## tests with real processes or more seeds: FILES=tests/compat
 	@$(call accept,FILES WORKERS)
@@ -176,7 +184,8 @@ update-client: $(TEST_PACKAGES)
 update-deviations: $(TEST_PACKAGES)
 	@$(BIN)/python scripts/deviations.py
 
-update-locks: $(RUNTIME)
+update-locks:
+	@[ -x $(BIN)/uv ] || $(MAKE) --no-print-directory install
 	@VENV="$(VENV)" sh scripts/update-locks $(ARGS)
 
 update-recording: $(RUNTIME)

@@ -14,10 +14,10 @@ import sys
 import textwrap
 from collections.abc import Sequence
 
-from checks import catalog, running, selection
+from checks import catalog, running, selection, skips
 from checks.catalog import Check
 from checks.checkout import RECENT_S, CannotCheck, Checkout
-from checks.results import Folder, table
+from checks.results import Folder, has_passed, table
 from testkit.releases import ROOT
 
 
@@ -38,7 +38,7 @@ def parse(level: str, argv: Sequence[str]) -> argparse.Namespace:
 def _job(text: str) -> tuple[int, int]:
     match = re.fullmatch(r"(\d+)/(\d+)", text)
     if not match or int(match[1]) >= int(match[2]):
-        raise argparse.ArgumentTypeError("three jobs are 0/3, 1/3 and 2/3")
+        raise argparse.ArgumentTypeError("write K/N with K below N, such as 0/3")
     return int(match[1]), int(match[2])
 
 
@@ -67,7 +67,10 @@ def check_change(checkout: Checkout, arguments: argparse.Namespace) -> bool:
         turn=turn % selection.TURNS,
     )
     checks = narrowed(choice.checks, arguments.only, arguments.job)
-    print(f"The change begins after commit {base[:8]}.\n{choice.explanation}\n")
+    print(f"The change begins after commit {base[:8]}.")
+    if not arguments.base:
+        print("That includes all recent commits. `--base origin/main` chooses only your own.")
+    print(f"{choice.explanation}\n")
     for check in checks:
         print(f"{check.name:24}{textwrap.shorten(check.command, 76)}")
     return arguments.list or running.run_once(checks, checkout.root)
@@ -75,12 +78,20 @@ def check_change(checkout: Checkout, arguments: argparse.Namespace) -> bool:
 
 def check_release(checkout: Checkout, arguments: argparse.Namespace) -> bool:
     commit = checkout.commit()
-    checks = narrowed(catalog.release(commit, checkout.test_files()), arguments.only, arguments.job)
+    everything = catalog.release(commit, checkout.test_files())
+    checks = narrowed(everything, arguments.only, arguments.job)
     folder = Folder(checkout.root / ".checks" / commit[:12])
     if arguments.list:
         print(f"Commit {commit}")
         print(table({check.name: folder.attempts(check.name) for check in checks}))
-    return arguments.list or running.run_remaining(checks, checkout, folder)
+        return True
+    has_succeeded = running.run_remaining(checks, checkout, folder)
+    if missing := sum(not has_passed(folder.attempts(check.name)) for check in everything):
+        print(f"\nA release still needs {missing} of its {len(everything)} checks.")
+    else:
+        print("\nAll have passed. tests/checks/skips.py says why these tests could not run here:")
+        print(*skips.expected(), sep="\n")
+    return has_succeeded
 
 
 def main(level: str, *argv: str) -> int:

@@ -68,7 +68,6 @@ def run_remaining(checks: Sequence[Check], checkout: Checkout, folder: Folder) -
         finally:
             attempts = {check.name: folder.attempts(check.name) for check in checks}
             print(f"\nCommit {commit}\n{table(attempts)}")
-            print("\nThese tests may skip on this machine:", *skips.expected(), sep="\n    ")
     return all(map(has_passed, attempts.values()))
 
 

@@ -37,7 +37,7 @@ def choose(commit: str, *, changed: Sequence[str], test_files: Sequence[str], tu
     affected = [file for file in others if file in users or tested_packages(file) & packages]
     # A file keeps its turn when other files come and go.
     rotating = [file for file in others if zlib.crc32(file.encode()) % TURNS == turn]
-    postponed = _too_many(set(affected) - set(rotating), changed, commit)
+    postponed = _too_many(set(affected) - set(rotating), changed, turn)
     affected = [file for file in affected if file not in postponed]
     further = catalog.ROTATING[turn::TURNS]
     has_new_packages = any(path == "pyproject.toml" or path.endswith(".lock") for path in changed)
@@ -50,7 +50,7 @@ def choose(commit: str, *, changed: Sequence[str], test_files: Sequence[str], tu
         f"Changed packages: {', '.join(sorted(packages)) or 'none'}.",
         f"Slow tests that always run: {', '.join(ALWAYS)}.",
         f"Slow tests of this change: {_summary(affected)}.",
-        f"Slow tests of turn {turn} of 0 to {TURNS - 1}: {_summary(rotating)}.",
+        f"Slow tests of turn {turn}: {_summary(rotating)}.",
         f"Other checks of this turn: {', '.join(check.name for check in further)}.",
     ]
     if postponed:
@@ -60,16 +60,16 @@ def choose(commit: str, *, changed: Sequence[str], test_files: Sequence[str], tu
     return Choice(checks, "\n".join(wrapped))
 
 
-def _too_many(files: set[str], changed: Sequence[str], commit: str) -> list[str]:
-    """The files beyond the limit. Changed ones have priority, and the commit orders the others."""
+def _too_many(files: set[str], changed: Sequence[str], turn: int) -> list[str]:
+    """The files beyond the limit. Changed ones have priority, and the turn orders the others."""
     costly = sorted(file for file in files if file.startswith("tests/integration/"))
-    random.Random(commit).shuffle(costly)
+    random.Random(turn).shuffle(costly)
     costly.sort(key=lambda file: file not in changed)
     return sorted(costly[INTEGRATION_FILES_MAX:])
 
 
 def _summary(files: Sequence[str]) -> str:
-    named = [file.removeprefix("tests/") for file in files if not file.startswith("tests/unit/")]
+    named = [file for file in files if not file.startswith("tests/unit/")]
     if units := len(files) - len(named):
-        named.append(f"those in {units} of the files of unit tests")
+        named.append(f"and {units} in tests/unit/")
     return ", ".join(named) or "none"

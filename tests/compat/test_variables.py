@@ -107,6 +107,7 @@ def run_with(release: Path, state: Any, rows: int = 0) -> Any:
     return msgspec.msgpack.decode(done.stdout)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", ["before_volumes", "before_roles", "before_blobs", "previous"])
 def test_a_stored_variable_keeps_its_results_its_pin_and_its_step(
     release: str, request: pytest.FixtureRequest
@@ -127,6 +128,7 @@ def test_a_stored_variable_keeps_its_results_its_pin_and_its_step(
 
 
 @pytest.mark.parametrize("has_entries", [True, False])
+@pytest.mark.slow
 def test_trials_count_once_after_a_move_to_the_previous_release_and_back(
     before_blobs: Path, has_entries: bool
 ) -> None:

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from mock_server import MockServer
 from testkit.daemons import muster, with_workers
 from testkit.wheels import only_wheels, write_runtime
 
@@ -28,6 +27,8 @@ def pickle_hits() -> None:
 def test_the_pool_teaches_the_variable_whose_best_value_the_agent_uses(
     make_cluster, tmp_path, monkeypatch
 ):
+    from mock_server import MockServer  # it needs DSPy, which `make test` lacks
+
     wheels = tmp_path / "wheels"
     write_runtime(wheels)
     write_runtime(wheels, ["dspy"])

@@ -38,6 +38,7 @@ def test_the_same_panels_make_the_same_file_with_all_words_in_it(tmp_path: Path)
         assert word in text
 
 
+@pytest.mark.slow
 def test_a_png_can_be_made_too(tmp_path: Path) -> None:
     plot.draw("why?", PANELS, str(tmp_path / "it.png"))
     assert (tmp_path / "it.png").read_bytes().startswith(b"\x89PNG")
