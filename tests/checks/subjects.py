@@ -54,7 +54,7 @@ SUBJECTS: Final = {
     "testing": "agents",
     "volumes": """btrfs_image data_freeze group_data grown_image power_cuts program_data
         host_faults retained_snapshots volume_*""",
-    "worker": "containers exec* image_lookups network_removal programs stack* worker*",
+    "worker": "containers exec exec_* image_lookups network_removal programs stack* worker*",
 }
 """For each package, patterns for the names of its test files, without `test_` and `.py`. The daemon
 and the protocol share the names of their packages. A top-level folder counts as a package, too."""

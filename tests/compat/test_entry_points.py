@@ -82,6 +82,7 @@ def test_an_old_name_runs_the_present_module(old, new):
     assert (code, last_line) == outcome(new)
 
 
+@pytest.mark.slow
 def test_pickles_of_a_recent_release_load(recent):
     values = "muster.Program(task=muster.Task(command=('true',))), muster.Number"
     dump = f"import muster, pickle, sys; pickle.dump(({values}), sys.stdout.buffer)"

@@ -57,6 +57,7 @@ def test_the_reference_has_the_exported_names_and_the_handles_of_the_client() ->
     } == exported
 
 
+@pytest.mark.slow
 def test_the_next_release_promises_what_is_documented(public: list[str]) -> None:
     assert {
         "muster.Agent.migrate_entry(old)",

@@ -11,6 +11,7 @@ import itertools
 from collections.abc import Callable
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -117,11 +118,13 @@ def test_sealer_survives_any_body_from_a_holder_of_the_secret(
 
 
 @given(data=st.binary(max_size=1_400) | values.map(encode))
+@pytest.mark.slow
 def test_packet_body_survives_anything(data: bytes) -> None:
     survives(lambda: decode_datagram(data, decode_any))
 
 
 @given(minor=values, cluster=values, messages=values)
+@pytest.mark.slow
 def test_packet_body_survives_wrong_types(minor: object, cluster: object, messages: object) -> None:
     survives(lambda: decode_datagram(encode((minor, cluster, messages)), decode_any))
 

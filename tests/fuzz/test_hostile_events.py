@@ -91,6 +91,7 @@ def test_any_files_are_taken_up_and_written_on(first: bytes, second: bytes) -> N
 
 @settings(deadline=None)
 @given(data=hostile)
+@pytest.mark.slow
 def test_what_is_sound_in_a_file_is_found(data: bytes) -> None:
     file = read_event_file(data)
     assert file.valid_bytes <= file.size_bytes == len(data)

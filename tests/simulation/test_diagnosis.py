@@ -165,6 +165,7 @@ async def test_a_node_of_another_name_answers_and_is_no_member(autojump_clock: o
         assert len(one.running.members()) == len(other.running.members()) == 1
 
 
+@pytest.mark.slow
 async def test_no_more_than_so_many_are_answered_at_a_time(autojump_clock: object) -> None:
     async with node_cluster(3) as cluster:
         await founded(cluster)

@@ -87,6 +87,7 @@ class Stack(deployments.Deployments):
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.slow
 def test_only_changed_members_start_whatever_came_before(monkeypatch, tmp_path, seed):
     rng = random.Random(seed)
     stack = Stack(monkeypatch, tmp_path, ROLLBACK, seed)

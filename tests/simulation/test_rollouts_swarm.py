@@ -208,6 +208,7 @@ def test_there_is_no_rollback_after_a_version_without_the_option_has_had_the_dat
     assert (story.program.number, story.rollout.state) == (3, "failed")
 
 
+@pytest.mark.slow
 def test_the_snapshot_outlasts_many_interrupted_trials():
     story = Story()
     story.deploy("hangs")

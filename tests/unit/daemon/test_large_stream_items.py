@@ -44,6 +44,7 @@ def held_bytes(cluster):
 
 
 @pytest.mark.parametrize("action", [Source.parts, Source.relay])
+@pytest.mark.slow
 async def test_concurrent_streams_of_mixed_sizes_arrive_whole(autojump_clock, action):
     async def read(seed):
         sizes = random.Random(seed).choices([0, 9, AT_LIMIT, AT_LIMIT + 1, LARGE], k=5)

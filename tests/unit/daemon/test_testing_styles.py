@@ -38,6 +38,7 @@ async def test_it(cluster, calls):
 """
 
 
+@pytest.mark.slow
 def test_a_fixture_and_its_tests_run_under_pytest_asyncio(tmp_path, request):
     (tmp_path / "test_it.py").write_text(UNDER_PYTEST_ASYNCIO)
     options = ["-o", "pythonpath=" + shlex.quote(f"{request.config.rootpath}/tests")]

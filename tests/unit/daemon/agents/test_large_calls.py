@@ -162,6 +162,7 @@ async def test_calls_wait_while_the_process_has_no_space(autojump_clock):
 
 
 @pytest.mark.parametrize("action", ["echo", "add"])
+@pytest.mark.slow
 async def test_the_reply_for_a_dead_caller_gives_way_if_it_is_read_only(action, autojump_clock):
     async def die(step):
         if step.action == chunks.DOWNLOAD:

@@ -59,6 +59,7 @@ class Model:
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
 def test_each_name_leads_to_its_backends_only_also_in_a_reused_slot(seed):
     rng = random.Random(seed)
     slots = Slots(wait_s=1)

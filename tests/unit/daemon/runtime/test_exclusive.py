@@ -350,6 +350,7 @@ async def test_a_cycle_is_refused_at_once_unless_it_only_reads(autojump_clock, k
 
 
 @durable
+@pytest.mark.slow
 async def test_a_burst_of_turns_outlasts_the_timeout_of_one_call(autojump_clock, kind):
     async with scene(kind) as chat:
         for number in range(50):
@@ -387,6 +388,7 @@ async def test_large_arguments_keep_their_place_behind_a_long_turn(autojump_cloc
 
 
 @pytest.mark.parametrize("for_s", [4.0, 14.0, 19.0])
+@pytest.mark.slow
 async def test_a_burst_of_turns_outlasts_the_timeout_of_its_calls(autojump_clock, for_s):
     async with scene("keyed") as chat:
         for number in range(10):

@@ -36,6 +36,7 @@ def agent_class(job, slots):
 
 @pytest.mark.parametrize("way", [*WAYS, "trio"])
 @pytest.mark.parametrize(("names", "calls"), [("a", 30), ("ab", 64)])
+@pytest.mark.slow
 def test_all_calls_are_in_their_threads_at_once(way, names, calls):
     barrier = threading.Barrier(len(names) * calls, timeout=20.0)
     model = agent_class(barrier.wait, 64)

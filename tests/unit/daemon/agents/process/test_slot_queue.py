@@ -79,6 +79,7 @@ async def test_calls_begin_in_order_of_arrival_however_long_they_wait(autojump_c
     assert callers.deferrals > 25
 
 
+@pytest.mark.slow
 async def test_callers_of_an_earlier_release_get_their_share(autojump_clock):
     begun = []
     async with Cluster(model(begun)) as cluster:

@@ -234,5 +234,6 @@ def test_the_end_of_a_step_changes_nothing_if_the_agent_has_begun_anew(fate):
 @CALLERS
 @example(faults=[(4, "refuses"), (2, "refuses")]).via("to undo it is refused")
 @given(faults=st.lists(st.tuples(st.integers(0, 5), st.sampled_from(FATES)), max_size=12))
+@pytest.mark.slow
 def test_an_order_ends_once_whatever_goes_wrong(faults, caller):
     check([fate for turns, fault in faults for fate in [""] * turns + [fault]], caller)

@@ -96,6 +96,7 @@ def test_output_that_finds_no_space_is_one_line(command: str) -> None:
 
 
 @pytest.mark.parametrize("closed", ["<&-", ">&-", "2>&-", "<&- >&- 2>&-"])
+@pytest.mark.slow
 def test_a_closed_standard_stream_is_no_bug(tmp_path: Path, closed: str) -> None:
     command = (
         f'"{sys.executable}" -m muster.control.cli.main kv put k - --socket {tmp_path}/no {closed}'

@@ -75,6 +75,7 @@ async def test_only_a_program_that_runs_well_works_again(daemon: ProgramsDaemon)
 
 @pytest.mark.parametrize("is_job", [False, True])
 @pytest.mark.parametrize("act", ["stop", "start", "restart", "replace", "remove"])
+@pytest.mark.slow
 async def test_what_a_person_has_ended_does_not_work_again(act: str, is_job: bool) -> None:
     daemon = ProgramsDaemon()
     cron = {"cron": "* * * * *", "zone": "UTC"} if is_job else {}
