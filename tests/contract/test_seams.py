@@ -110,7 +110,8 @@ def test_seeded_entropy_is_the_same_in_every_process() -> None:
 
 
 @pytest.fixture(params=["real", "simulated"])
-def offload(request: pytest.FixtureRequest) -> Offload:
+def offload(request: pytest.FixtureRequest, autojump_clock: object) -> Offload:
+    """On a real clock, simulated work could end before another task has had its first turn."""
     return ThreadOffload() if request.param == "real" else SimOffload(TrioClock())
 
 

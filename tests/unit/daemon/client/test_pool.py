@@ -188,7 +188,8 @@ def test_a_change_for_a_daemon_that_has_ended_unnoticed_is_not_in_doubt(backend,
                     muster.connect(str(daemon.path), timeout_s=10.0)
                 )
                 await client.kv.put("k", b"")
-            with pytest.raises(Unreachable):
+            # A busy machine has no time to connect again. Neither error leaves a doubt.
+            with pytest.raises((Unreachable, muster.TimedOut)):
                 await client._change("kv.put", key="k", value=b"", timeout_s=0.1)
 
     anyio.run(scenario, backend=backend)

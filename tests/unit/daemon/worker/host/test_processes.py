@@ -25,6 +25,7 @@ from muster.worker.host.processes import IN_BACKGROUND, Processes, RunningComman
 from muster.worker.instances import CannotStart
 from testkit.control_groups import delegated
 from testkit.peer_nodes import until
+from testkit.privileges import is_clone_public
 
 Shell = Callable[[str], ProcessSpec]
 
@@ -248,6 +249,7 @@ async def test_a_command_runs_as_its_user(cgroups: Cgroups, shell: Shell) -> Non
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to become another user")
+@pytest.mark.skipif(not is_clone_public(), reason="other users cannot read this clone")
 async def test_another_user_may_open_its_output(processes: Processes, shell: Shell) -> None:
     command = replace(shell("echo yes >/dev/stderr"), account=Accounts(["nobody"]).find(""))
     assert await processes.run_short(command, timeout_s=10.0) == (0, "yes")
