@@ -32,6 +32,9 @@ from muster_protocol.programs.records import (
     Program,
     allocation_key,
 )
+from muster_protocol.programs.workloads import (
+    is_agent,
+)
 from muster_protocol.types import NodeId
 
 if TYPE_CHECKING:
@@ -165,7 +168,7 @@ class AgentFinder:
         Refused, UsageError."""
         name, is_one, _ = agent.partition("/")
         program, node_of = await self._placement(name, deadline)
-        if program.task.agent is None:
+        if not is_agent(program.task):
             raise Refused("not-found", f"{name} is a program, and takes no calls")
         if program.keyed:
             raise UsageError(f"{name} has one agent for each key, and no instances")
@@ -179,7 +182,7 @@ class AgentFinder:
 
     def _target(self, call: CallAttempts, program: Program, node_of: NodeOf) -> Target | None:
         name, has_more, _ = call.agent.partition("/")
-        if program.task.agent is None:
+        if not is_agent(program.task):
             raise Refused("not-found", f"{name} is a program, and takes no calls")
         if program.has_many_agents and not (has_more or program.keyed or call.instance):
             return self._least_loaded(call, program, node_of)

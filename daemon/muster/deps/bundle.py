@@ -23,6 +23,9 @@ from muster.deps.resolving import Resolver, write_lines
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.dependencies import project_directory
 from muster_protocol.programs.records import AgentCode, Dependencies, Task
+from muster_protocol.programs.workloads import (
+    is_host_process,
+)
 
 if TYPE_CHECKING:
     import argparse
@@ -53,7 +56,7 @@ def bundled(
     `directory`: where paths begin. Errors: UsageError, LocalError."""
     if not args.deps:
         raise UsageError("--project sends a directory with its packages: add --deps")
-    if task.unit or task.container or task.members or task.where:
+    if not is_host_process(task):
         raise UsageError("only a command or an agent has `deps`")
     source = _source(task.command, args, Path(directory))
     if source.command and args.keyed:

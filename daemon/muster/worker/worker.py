@@ -24,11 +24,13 @@ from muster.runtime.driver import Driver
 from muster.worker import health
 from muster.worker.admission import Admission
 from muster.worker.artifacts.fetches import Fetches
+from muster.worker.check_commands import CheckCommands
 from muster.worker.containers.containers import Containers
 from muster.worker.containers.image_lookups import ImageLookups
 from muster.worker.containers.networks import Networks
 from muster.worker.containers.pinned_tags import PinnedTags
 from muster.worker.containers.podman import Podman
+from muster.worker.drivers import Drivers
 from muster.worker.exec.service import ExecService
 from muster.worker.groups.group import Group
 from muster.worker.groups.group_setup import GroupSetup
@@ -159,8 +161,8 @@ class Worker:
         self.volumes = Volumes(
             section, clock=clock, report=self.driver.complete, request_stream=self._request_stream
         )
+        self._drivers = self._new_drivers()
         self._admission = self._new_admission()
-        self._runner = self._new_runner()
         archives = Archives(self.volumes, clock=clock, new_admission=self._new_admission)
         self.server = Server(
             clock=clock,
@@ -175,20 +177,27 @@ class Worker:
             serve_exec=self._new_exec_service().serve,
         )
 
-    def _new_runner(self) -> Runner:
-        return Runner(
+    def _new_drivers(self) -> Drivers:
+        runner = Runner(
+            self.clock, self.commands, self.processes, self._podman, self._held_addresses
+        )
+        return Drivers(
             section=lambda: self._admission.section,
             describe=self.driver.complete,
             clock=self.clock,
+            is_running=lambda name: any(each.run.name == name for each in self._instances.values()),
+            offload=self._offload,
             runtime=self._runtime,
+            runner=runner,
+            checks=CheckCommands(self.clock, self.commands, self.processes),
             commands=self.commands,
             processes=self.processes,
             files=self._files,
-            held_addresses=self._held_addresses,
             gpus=self.gpus,
             environments=self._environments,
             fetches=self._fetches,
             agents=self.agents,
+            agent_checks=self.agent_checks,
             containers=self.containers,
             groups=self._groups,
         )
@@ -249,18 +258,11 @@ class Worker:
         return Admission(
             section=self.volumes.section,
             clock=self.clock,
-            offload=self._offload,
-            commands=self.commands,
-            processes=self.processes,
+            drivers=self._drivers,
             addresses=self.addresses,
             inspect_volume=self.volumes.inspect,
             is_inspecting=self.volumes.is_inspecting,
-            why_not_podman=self.containers.why_not,
-            why_not_agent=self.agent_checks.check,
-            why_no_environment=self._environments.check,
-            why_no_blobs=self._fetches.check,
             find_runner=self._find_runner,
-            is_running=lambda name: any(each.run.name == name for each in self._instances.values()),
         )
 
     def _deliver(self, message: object) -> None:
@@ -414,10 +416,10 @@ class Worker:
         if run.task.data:
             killed = partial(instance.report, Killed(run.epoch))
             status = await self.volumes.run(
-                instance, partial(self._runner.run_to_end, instance, log), killed=killed
+                instance, partial(self._drivers.run_to_end, instance, log), killed=killed
             )
         else:
-            status = await self._runner.run_to_end(instance, log)
+            status = await self._drivers.run_to_end(instance, log)
         reason = f": {status.why}" if status.why else ""
         log.end(f"ended with {status.how}{reason}")
         self.logger.info("program.ended", name=run.name, code=status.code, why=str(status.why))
@@ -431,4 +433,4 @@ class Worker:
             return None
         alike = (instance for instance in self._instances.values() if check.is_alike(instance.run))
         instance = next(alike, None)
-        return partial(self._runner.run_beside, instance) if instance is not None else None
+        return partial(self._drivers.runner.run_beside, instance) if instance is not None else None

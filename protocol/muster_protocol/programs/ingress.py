@@ -28,6 +28,7 @@ from muster_protocol.programs.records import (
 )
 from muster_protocol.programs.rules.broken import broken_if, first_broken, first_reason
 from muster_protocol.programs.rules.routes import why_no_host_name
+from muster_protocol.programs.workloads import Ingress, workload_of
 from muster_protocol.types import MAIL_ADDRESS, Address
 
 NAME: Final = "ingress"
@@ -93,7 +94,7 @@ REPORTS: Final[Decoder[IngressReport]] = Decoder(IngressReport)
 
 
 def is_ingress(task: Task) -> bool:
-    return task.command == INGRESS_COMMAND and task.container is None
+    return isinstance(workload_of(task), Ingress)
 
 
 def settings_of(task: Task) -> Settings:

@@ -12,7 +12,7 @@ somebody allows it here.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -22,10 +22,18 @@ from muster_protocol.access.rights import EVERYTHING, Grant, Rights, refusal, ri
 from muster_protocol.errors import Refused
 from muster_protocol.programs import declare
 from muster_protocol.programs.images import repository
-from muster_protocol.programs.ingress import is_ingress
 from muster_protocol.programs.options import option_of
 from muster_protocol.programs.privileges import privileges
-from muster_protocol.programs.records import START_GRACE_S, Program, Task
+from muster_protocol.programs.records import START_GRACE_S, Container, Program, Task
+from muster_protocol.programs.workloads import (
+    Address,
+    Agent,
+    Command,
+    Group,
+    Ingress,
+    Unit,
+    workload_of,
+)
 
 
 def check_grants(rights: Rights, before: Program | None, after: Program, *, who: str) -> None:
@@ -76,12 +84,16 @@ def beyond_release(rights: Rights, action: str, *, who: str) -> Refused:
     return Refused(error.reason, f"a limited deploy cannot {action}: {error}", error.details)
 
 
-def host_users(task: Task) -> Iterator[str]:
+def host_users(task: Task) -> list[str]:
     """The users as whom a task runs code on its host, outside containers and units. "" is the
     host's first `[worker] users`."""
-    for each in task.members or (task,):
-        if each.container is None and not each.unit:
-            yield each.user
+    match workload_of(task):
+        case Command() | Agent() | Ingress() | Address():
+            return [task.user]
+        case Group(members):
+            return [user for each in members for user in host_users(each)]
+        case Container() | Unit():
+            return []
 
 
 def has_valuables(task: Task) -> bool:
@@ -214,18 +226,19 @@ def _inner_differences(old: Any, new: Any) -> list[str]:
 
 def _privilege_of(task: Task) -> str:
     """Why any code in this task has privileges on its host; "" if it has none."""
-    if task.unit:
-        return "with a systemd unit"
-    if is_ingress(task):
-        return "that serves all routes"
-    if task.container is None:
-        return ""
-    if needed := privileges(task.container):
-        return f"whose container has {needed[0]}"
-    sources = (volume.partition(":")[0] for volume in task.container.volumes)
-    if source := next(filter(_is_system_path, sources), ""):
-        return f"whose container mounts {source}"
-    return ""
+    match workload_of(task):
+        case Unit():
+            return "with a systemd unit"
+        case Ingress():
+            return "that serves all routes"
+        case Container() as container:
+            if needed := privileges(container):
+                return f"whose container has {needed[0]}"
+            sources = (volume.partition(":")[0] for volume in container.volumes)
+            source = next(filter(_is_system_path, sources), "")
+            return source and f"whose container mounts {source}"
+        case Command() | Agent() | Group() | Address():
+            return ""
 
 
 def _is_system_path(path: str) -> bool:

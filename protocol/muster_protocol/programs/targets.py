@@ -17,6 +17,9 @@ import msgspec
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.exchange import CallStats
 from muster_protocol.programs.records import Program
+from muster_protocol.programs.workloads import (
+    is_agent,
+)
 
 TARGETS_MAX: Final = 8
 """A program has at most so many targets. Its problem names all that it misses."""
@@ -108,7 +111,7 @@ def parse_target(text: str) -> CallTarget:
 
 def why_no_targets(program: Program) -> str:
     """Why this program cannot have its targets; "" if it can."""
-    if program.targets and program.task.agent is None:
+    if program.targets and not is_agent(program.task):
         return "only an agent has a `target`: muster does not see the requests of other programs"
     if len(program.targets) > TARGETS_MAX:
         return f"a program has at most {TARGETS_MAX} targets"

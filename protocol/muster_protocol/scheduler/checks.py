@@ -15,6 +15,9 @@ import msgspec
 from muster_protocol.programs.artifacts import needs_preparation
 from muster_protocol.programs.options import STACKS_SINCE, is_too_new
 from muster_protocol.programs.records import Program, StoredRecord, Task
+from muster_protocol.programs.workloads import (
+    is_agent,
+)
 from muster_protocol.scheduler.hosts import is_drained
 from muster_protocol.scheduler.placement import (
     CandidateHost,
@@ -97,7 +100,7 @@ class Checks:
             task = program.task
             if task.blobs and self.is_only_build(name) and _never_runs(program, worker, host_name):
                 return False
-            is_cheap = task.agent is None and not needs_preparation(task)
+            is_cheap = not is_agent(task) and not needs_preparation(task)
             # Any host may have the newest replica of a volume.
             return is_cheap or bool(task.data) or (is_wanted and not excluded(program, host))
 

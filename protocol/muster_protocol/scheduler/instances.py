@@ -24,6 +24,9 @@ from muster_protocol.programs.agent_names import SHARDS
 from muster_protocol.programs.reasons import Code, Reason, code_of
 from muster_protocol.programs.records import Allocation, InstanceEnd, Program, Task
 from muster_protocol.programs.wording import say
+from muster_protocol.programs.workloads import (
+    is_address,
+)
 from muster_protocol.types import NodeId
 
 STABLE_S: Final = 60.0
@@ -58,7 +61,7 @@ def slots_of(program: Program, nodes: Iterable[str]) -> list[str]:
 def may_move(program: Program) -> bool:
     """Whether its user expects that another host runs this program when its own one dies."""
     is_single = program.replicas == 1 and not program.everywhere
-    return is_single and not program.task.where and len(program.on) != 1
+    return is_single and not is_address(program.task) and len(program.on) != 1
 
 
 def why_not_now(

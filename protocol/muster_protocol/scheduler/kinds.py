@@ -2,7 +2,16 @@
 
 from __future__ import annotations
 
-from muster_protocol.programs.records import Program
+from muster_protocol.programs.records import Container, Program
+from muster_protocol.programs.workloads import (
+    Address,
+    Agent,
+    Command,
+    Group,
+    Ingress,
+    Unit,
+    workload_of,
+)
 from muster_protocol.scheduler.kind import Kind
 from muster_protocol.scheduler.kind_agent import AgentService
 from muster_protocol.scheduler.kind_job import Job
@@ -20,6 +29,8 @@ def kind_of(program: Program) -> Kind:
         return ScheduledJob(program)
     if task.once:
         return Job(program)
-    if task.agent is None:
-        return Service(program)
-    return KeyedClass(program) if task.agent.keyed else AgentService(program)
+    match workload_of(task):
+        case Agent(code):
+            return KeyedClass(program) if code.keyed else AgentService(program)
+        case Command() | Unit() | Container() | Group() | Address() | Ingress():
+            return Service(program)

@@ -22,6 +22,9 @@ from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S, InstanceState, P
 from muster_protocol.programs.reasons import LOADS, Code, Reason, code_of
 from muster_protocol.programs.records import MOVES, Allocation, Program, StoredRecord
 from muster_protocol.programs.wording import say
+from muster_protocol.programs.workloads import (
+    is_address,
+)
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.instances import avoided
@@ -159,7 +162,7 @@ class MoveTracker:
         program = stored.programs[instance[0]].record
         if program.keyed and not hosts.why_not_here(instance[0], program, node):
             return say(Code.SPREAD)
-        is_led = bool(program.task.where)
+        is_led = is_address(program.task)
         return "its command does not succeed there any more" if is_led else say(Code.HOST_EXCLUDED)
 
 

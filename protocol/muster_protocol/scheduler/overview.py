@@ -28,6 +28,9 @@ from muster_protocol.programs.records import (
 from muster_protocol.programs.released_reasons import OF_HOST, OF_NOTE, received
 from muster_protocol.programs.rollouts import Failure
 from muster_protocol.programs.wording import say
+from muster_protocol.programs.workloads import (
+    is_agent,
+)
 from muster_protocol.scheduler import gpus
 from muster_protocol.scheduler.balance import Move
 from muster_protocol.scheduler.capacity import Shortage
@@ -296,7 +299,9 @@ def _slow_stop(stored: StoredPrograms, name: str, state: InstanceState | None) -
     task = entry.record.task
     if task.stop_within_s <= SLOW_STOP_S:
         return ""
-    what = "it takes no calls while its running actions finish" if task.agent else "it is stopping"
+    what = (
+        "it takes no calls while its running actions finish" if is_agent(task) else "it is stopping"
+    )
     return f"{what}, for up to {task.stop_within_s:.0f} s (--stop-after)"
 
 

@@ -23,6 +23,9 @@ from muster_protocol.programs.ingress import is_ingress
 from muster_protocol.programs.reasons import FAILED_LOADS, LOADS, Code, code_of
 from muster_protocol.programs.records import DataRules, Fence, Origin, Program
 from muster_protocol.programs.schedule import next_run, run_due
+from muster_protocol.programs.workloads import (
+    is_agent,
+)
 from muster_protocol.scheduler.gpus import is_queued
 from muster_protocol.scheduler.instances import CLOCK_SKEW_S, FAILURES_MAX, STABLE_S, has_failed
 from muster_protocol.scheduler.kinds import kind_of
@@ -279,7 +282,7 @@ def _of_report(program: Program, instance: InstanceView, wall: float) -> Iterato
     is_routine = code_of(reported) in (*LOADS, Code.AWAITS_HEALTH, Code.UNHEALTHY)
     if is_routine or (reported and troubled and are_new):  # the worker sees to it
         yield _problem(instance, Severity.INFO, f"{name}: {reported}", "muster logs", wall)
-    elif reported and program.task.agent is not None:
+    elif reported and is_agent(program.task):
         next_step = f"muster logs {name}; muster state {'list' if program.keyed else 'show'}"
         yield _problem(instance, Severity.WARNING, f"{name}: {reported}", next_step, wall)
     elif reported:  # another machine has its address

@@ -28,6 +28,9 @@ from typing import Final
 
 from muster_protocol.programs.exchange import HostLoad
 from muster_protocol.programs.records import Allocation, Program, StoredRecord
+from muster_protocol.programs.workloads import (
+    is_agent,
+)
 from muster_protocol.scheduler.balance import Levels, LoadForecast, Movable, Move, mixed
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.instances import may_move
@@ -175,7 +178,7 @@ def _was_cancelled(entry: StoredRecord[Allocation] | None, to: NodeId) -> bool:
 
 def _may_rebalance(program: Program, allocation: Allocation) -> bool:
     """Whether this instance may move for the sake of the load."""
-    is_allowed = program.balance or program.task.agent is not None
+    is_allowed = program.balance or is_agent(program.task)
     is_steady = (
         bool(allocation.session) and allocation.version == program.version and program.is_wanted
     )

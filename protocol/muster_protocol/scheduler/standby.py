@@ -10,6 +10,9 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from muster_protocol.programs.records import Program, StoredRecord
+from muster_protocol.programs.workloads import (
+    is_agent,
+)
 from muster_protocol.scheduler.worker_sessions import ReportedWorker
 
 STANDBY_S: Final = 3.0
@@ -37,5 +40,5 @@ class Standby:
         self.until = {name: until for name, until in self.until.items() if now < until}
         importing = (name for worker in workers for name in worker.answers.importing)
         for name in (*checked, *importing) if self.until else checked:
-            if name in programs and programs[name].record.task.agent is not None:
+            if name in programs and is_agent(programs[name].record.task):
                 self.until[name] = now + STANDBY_S

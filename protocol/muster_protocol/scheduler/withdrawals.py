@@ -11,6 +11,9 @@ from collections.abc import Container, Mapping
 from typing import Final
 
 from muster_protocol.programs.exchange import Phase
+from muster_protocol.programs.workloads import (
+    is_agent,
+)
 from muster_protocol.scheduler.changes import PlannedChange
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.member_updates import MemberUpdate
@@ -87,7 +90,7 @@ def _has_sibling(decision: Decision, instance: InstanceKey) -> bool:
     follow their instances by themselves."""
     name = instance[0]
     entry = decision.stored.programs.get(name)
-    if entry is None or entry.record.task.once or entry.record.task.agent is not None:
+    if entry is None or entry.record.task.once or is_agent(entry.record.task):
         return False
     others = [(name, slot) for slot in decision.slots(name, entry.record)]
     staying = [other for other in others if other not in decision.leaving]

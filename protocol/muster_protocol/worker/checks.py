@@ -17,6 +17,9 @@ from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.programs.exchange import CheckKey, CheckProgram, Fit
 from muster_protocol.programs.images import is_unresolved
 from muster_protocol.programs.reasons import LOADS, Code, code_of
+from muster_protocol.programs.workloads import (
+    is_address,
+)
 
 FIT_INTERVAL_S: Final = 10.0
 """How often a host checks again whether it can run a program: its disk may be mounted by then."""
@@ -101,7 +104,7 @@ class CheckSchedule:
         if due_at is None or now < due_at:
             return None
         check = self._checks[heapq.heappop(self._heap)[2]]
-        interval_s = FAST_FIT_INTERVAL_S if check.order.task.where else FIT_INTERVAL_S
+        interval_s = FAST_FIT_INTERVAL_S if is_address(check.order.task) else FIT_INTERVAL_S
         self._schedule(check, now + interval_s)
         return check.order
 

@@ -9,6 +9,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from muster_protocol.programs.exchange import CheckProgram, Order, StopInstance
+from muster_protocol.programs.workloads import (
+    is_agent,
+)
 
 ORPHANED_S: Final = 60.0
 """A worker keeps its trial processes for so long after its session has ended. An overloaded host
@@ -36,7 +39,7 @@ class WantedAgents:
             if isinstance(order, CheckProgram) and order.only_build:
                 continue
             self._orphaned.pop(order.name, None)
-            if isinstance(order, StopInstance) or order.task.agent is None:
+            if isinstance(order, StopInstance) or not is_agent(order.task):
                 continue
             if isinstance(order, CheckProgram) or order.name not in self._ordered:
                 self._ordered[order.name] = order.version

@@ -18,6 +18,9 @@ from muster_protocol.programs.records import (
     allocation_key,
     record_bytes,
 )
+from muster_protocol.programs.workloads import (
+    is_agent,
+)
 from muster_protocol.scheduler.stored import no_program
 
 STOPPED_POLL_INTERVAL_S: Final = 0.1
@@ -62,6 +65,6 @@ async def agent_program(records: StoredRecords, agent_name: str) -> Program:
     if entry is None:
         raise no_program(name)
     program: Program = DECODERS[PROGRAMS].decode(entry.value)
-    if program.task.agent is None:
+    if not is_agent(program.task):
         raise Refused("not-found", f"{name} is a program, and muster does not keep its state")
     return program

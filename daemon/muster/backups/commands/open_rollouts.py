@@ -15,6 +15,9 @@ import msgspec
 from muster.scheduler.commands.program_views import UNFINISHED, way_back
 from muster.store.commands.contents import unfinished_rollouts
 from muster_protocol.programs import rollouts
+from muster_protocol.programs.workloads import (
+    is_agent,
+)
 from muster_protocol.scheduler.stored import StoredReader
 
 if TYPE_CHECKING:
@@ -73,7 +76,7 @@ def _why_it_stays(
         return "no version that was healthy can come back"
     if not rollout.is_new:  # only options have changed
         return ""
-    if program.task.agent is not None:
+    if is_agent(program.task):
         return f"it may have saved a state: see muster rollback {name}"
     if program.task.volume:
         has_good_data = all(

@@ -25,6 +25,9 @@ from muster_protocol.programs.records import (
     Program,
     allocation_key,
 )
+from muster_protocol.programs.workloads import (
+    is_agent,
+)
 from muster_protocol.scheduler.instances import has_failed
 from muster_protocol.scheduler.stored import items
 from muster_protocol.store.commands import Done, Get, Operation, StoreResult
@@ -70,7 +73,7 @@ async def _with_end(news: Notice, node: HealthContext, read: Read, deadline: flo
         works = all(
             _works(program, allocation, news.problem.since) for allocation in allocations.values()
         )
-        return replace(news, works=bool(allocations) and program.task.agent is None and works)
+        return replace(news, works=bool(allocations) and not is_agent(program.task) and works)
     failed = [
         (allocation.ended.wall, slot, allocation.ended)
         for slot, allocation in allocations.items()

@@ -12,6 +12,16 @@ from muster.health.page.markup import Html, join, tag
 from muster.health.page.outages import outages, serves
 from muster.health.page.widgets import NO_LEADER, dim, marked, program_link, records, section
 from muster_protocol.control.programs import InstanceRow, ProgramRow
+from muster_protocol.programs.records import Container
+from muster_protocol.programs.workloads import (
+    Address,
+    Agent,
+    Command,
+    Group,
+    Ingress,
+    Unit,
+    workload_of,
+)
 from muster_protocol.units import format_duration
 
 ROUTES_SHOWN: Final = 3
@@ -86,12 +96,15 @@ def entrances(row: ProgramRow) -> str:
 def kind_of(row: ProgramRow) -> str:
     if row.program is None:
         return "removed"
-    task = row.program.task
-    if task.agent or task.members:
-        return "agent" if task.agent else "group"
-    if task.unit:
-        return "service"
-    return "job" if task.once or row.program.cron else "program"
+    match workload_of(row.program.task):
+        case Agent():
+            return "agent"
+        case Group():
+            return "group"
+        case Address():
+            return "address"
+        case Command() | Unit() | Container() | Ingress():
+            return "job" if row.program.task.once or row.program.has_schedule else "service"
 
 
 def state_cell(state: str, note: str = "", *, is_impaired: bool = False) -> Html:

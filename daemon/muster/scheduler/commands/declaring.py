@@ -29,6 +29,15 @@ from muster_protocol.programs.records import (
     Route,
     Task,
 )
+from muster_protocol.programs.workloads import (
+    Address,
+    Agent,
+    Command,
+    Group,
+    Ingress,
+    Unit,
+    workload_of,
+)
 
 if TYPE_CHECKING:
     import argparse
@@ -141,9 +150,13 @@ def _with_stored_code(task: Task, args: argparse.Namespace) -> Task:
 
 def default_stop_s(task: Task) -> float:
     """The stop timeout of a task without `stop-after`."""
-    if task.members:
-        return sum(member.stop_within_s for member in task.members)
-    return UNIT_STOP_TIMEOUT_S if task.unit else STOP_TIMEOUT_S
+    match workload_of(task):
+        case Group(members):
+            return sum(member.stop_within_s for member in members)
+        case Unit():
+            return UNIT_STOP_TIMEOUT_S
+        case Command() | Container() | Agent() | Address() | Ingress():
+            return STOP_TIMEOUT_S
 
 
 def _group(args: argparse.Namespace, local: LocalFiles) -> Task:

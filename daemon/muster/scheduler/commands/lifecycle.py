@@ -9,6 +9,9 @@ from muster.control.cli import render
 from muster.control.cli.context import Command, Exit
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.workloads import (
+    is_agent,
+)
 
 if TYPE_CHECKING:
     import argparse
@@ -199,7 +202,7 @@ def _resume(args: argparse.Namespace, context: Context) -> int:
     if rows:
         context.terminal.note(VOLUMES_WAIT)
     programs = [(row.name, row.program.task) for row in listed.programs if row.program is not None]
-    repeatable = [name for name, task in programs if task.once or task.agent is not None]
+    repeatable = [name for name, task in programs if task.once or is_agent(task)]
     if listed.is_held and repeatable:
         context.terminal.note(f"{MAY_REPEAT} {', '.join(repeatable)}")
     if rows and not args.yes and not context.is_confirmed("Start all programs?"):

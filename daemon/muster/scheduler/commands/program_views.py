@@ -11,6 +11,17 @@ from msgspec.structs import replace
 
 from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age
 from muster_protocol.programs.reasons import LOADS, cause_of, code_of
+from muster_protocol.programs.records import Container, Task
+from muster_protocol.programs.workloads import (
+    Address,
+    Agent,
+    Command,
+    Group,
+    Ingress,
+    Unit,
+    is_address,
+    workload_of,
+)
 from muster_protocol.units import format_size, short_duration
 
 if TYPE_CHECKING:
@@ -197,13 +208,25 @@ def what(program: Program | None) -> str:
     if program is None:
         return "(removed)"
     task = program.task
-    agent = f"agent {task.agent.module}" if task.agent is not None else ""
     if is_pool(task) or is_pool_queue(task):
         return "pool" if is_pool(task) else "queue of a pool"
-    names = ", ".join(task.member_names)
-    image = (task.container.image,) if task.container is not None else ()
-    text = shlex.join((*image, *task.command)) or task.unit or names or agent or task.address
-    return _short(text, VALUE_SHOWN)
+    return _short(_workload_text(task), VALUE_SHOWN)
+
+
+def _workload_text(task: Task) -> str:
+    match workload_of(task):
+        case Command() | Ingress():
+            return shlex.join(task.command)
+        case Container(image=image):
+            return shlex.join((image, *task.command))
+        case Unit(name):
+            return name
+        case Agent(code):
+            return f"agent {code.module}"
+        case Group():
+            return ", ".join(task.member_names)
+        case Address():
+            return task.address
 
 
 def _short(text: str, length: int) -> str:
@@ -315,8 +338,10 @@ def _up(row: ProgramRow) -> list[Block]:
         for instance in row.copies
         if not instance.node
     ]
-    is_address = row.program is not None and row.program.task.where
-    text = f"{what(row.program)} is on {hosts}" if is_address else f"{row.name} runs on {hosts}"
+    is_only_address = row.program is not None and is_address(row.program.task)
+    text = (
+        f"{what(row.program)} is on {hosts}" if is_only_address else f"{row.name} runs on {hosts}"
+    )
     return [Styled(text, "good"), *notes, *_unpinned(row.program), *_unchecked(row)]
 
 
@@ -429,7 +454,7 @@ def _outline(program: Program) -> str:
     parts = [", ".join(members) or what(program)]
     if task.data:
         parts.append(f"data in {', '.join(task.volume)}")
-    if task.address and not task.where:
+    if task.address and not is_address(task):
         parts.append(f"address {task.address}")
     if task.may:
         parts.append(f"may {', '.join(task.may)}")

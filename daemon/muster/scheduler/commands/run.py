@@ -12,6 +12,9 @@ from muster.scheduler.commands import program_views as views
 from muster.scheduler.commands.declaring import add_options, declared, from_table, warn_of_zone
 from muster_protocol.errors import MusterError, UsageError
 from muster_protocol.programs.options import RUN_OPTIONS, option_of
+from muster_protocol.programs.workloads import (
+    is_agent,
+)
 
 if TYPE_CHECKING:
     import argparse
@@ -204,7 +207,7 @@ def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any])
     name = fields["name"]
     program = fields["program"]
     # The packages or the module of an agent may have changed on the hosts.
-    restart = program.task.once or program.task.agent is not None
+    restart = program.task.once or is_agent(program.task)
     queues = queues_of(fields, context)
     try:
         result = retries.put(context, replace=args.replace, restart=restart, **fields)

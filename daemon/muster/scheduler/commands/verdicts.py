@@ -26,6 +26,9 @@ from muster.scheduler.commands.progress import (
 from muster.scheduler.commands.waiting import NotDone, Progress, Stall
 from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.rollouts import UP_S
+from muster_protocol.programs.workloads import (
+    is_agent,
+)
 from muster_protocol.scheduler.gpus import needs_more_gpus
 from muster_protocol.scheduler.progress_notes import step_of
 
@@ -258,7 +261,7 @@ def is_up(row: ProgramRow, instance: InstanceRow, *, min_age_s: float = UP_S) ->
         return False
     if any(each.state in ("waiting", "starting", "stopping") for each in instance.members):
         return False
-    return row.program.task.agent is not None or (instance.age_s or 0.0) >= min_age_s
+    return is_agent(row.program.task) or (instance.age_s or 0.0) >= min_age_s
 
 
 def _is_new(row: ProgramRow, instance: InstanceRow) -> bool:

@@ -26,6 +26,9 @@ from muster.scheduler.commands.progress import Activity, Reporter, activities, a
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.reasons import FAILED_BUILDS, Code, code_of
+from muster_protocol.programs.workloads import (
+    is_group,
+)
 from muster_protocol.scheduler.progress_notes import step_of
 from muster_protocol.units import short_duration
 
@@ -358,4 +361,4 @@ def next_steps(row: ProgramRow) -> str:
 
 def how_to_change(row: ProgramRow) -> str:
     """Only a file can declare a group."""
-    return BY_APPLY if row.program is not None and row.program.task.members else BY_RUN
+    return BY_APPLY if row.program is not None and is_group(row.program.task) else BY_RUN

@@ -28,6 +28,9 @@ from muster.worker.instances import CannotStart, not_allowed
 from muster_protocol.programs import artifacts, crontab
 from muster_protocol.programs.exchange import CheckProgram, RunInstance
 from muster_protocol.programs.records import Task
+from muster_protocol.programs.workloads import (
+    is_host_process,
+)
 
 INHERITED_VARIABLES: Final = ("PATH", "LANG", "TZ", "MUSTER_SOCKET")
 """The worker's own variables that programs get. The others are about the worker."""
@@ -80,11 +83,7 @@ class Accounts:
         """Whether a command or an agent of this task runs as root. Such a process can move to
         another control group, as `su` does."""
         default = self.allowed[0] if self.allowed else ""
-        users = (
-            each.user or default
-            for each in (task, *task.members)
-            if each.container is None and (each.command or each.agent)
-        )
+        users = (each.user or default for each in (task, *task.members) if is_host_process(each))
         return any((account := self._known.get(user)) and account.uid == 0 for user in users)
 
     def find(self, name: str) -> Account:

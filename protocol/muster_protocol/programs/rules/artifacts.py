@@ -8,6 +8,9 @@ from collections.abc import Sequence
 from muster_protocol.programs.artifacts import ARTIFACTS_MAX, variable_of
 from muster_protocol.programs.records import Task
 from muster_protocol.programs.rules.broken import broken_if, first_broken, first_reason, repeated
+from muster_protocol.programs.workloads import (
+    has_own_process,
+)
 
 
 def why_no_artifacts(task: Task) -> str:
@@ -30,7 +33,7 @@ def why_no_names(names: Sequence[str]) -> str:
 def _why_not(task: Task, of_group: list[str]) -> str:
     names = [*of_group, *task.artifacts]
     variable = first_reason(each for each in map(variable_of, names) if each in task.environment)
-    has_no_process = task.where or all(each.unit for each in task.members or (task,))
+    has_no_process = not has_own_process(task)
     artifacts = task.artifacts.values()
     return first_broken(
         (

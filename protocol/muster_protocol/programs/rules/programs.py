@@ -15,6 +15,11 @@ from muster_protocol.programs.rules.storage import why_no_storage
 from muster_protocol.programs.rules.tasks import why_no_task
 from muster_protocol.programs.schedule import why_no_step
 from muster_protocol.programs.targets import why_no_targets
+from muster_protocol.programs.workloads import (
+    has_own_process,
+    is_group,
+    is_host_process,
+)
 
 DECLARATION_BYTES_MAX: Final = 64 * 1024
 """The size of a declaration with its secret files. A host gets those of all its instances in one
@@ -98,10 +103,7 @@ def _why_no_deps(task: Task) -> str:
     if task.deps is None:
         return ""
     return first_broken(
-        (
-            task.unit or task.container or task.members or task.where,
-            "only a command or an agent has `deps`",
-        ),
+        (not is_host_process(task), "only a command or an agent has `deps`"),
         (not task.deps.lock, "`deps` needs the `lock` that muster run --deps makes"),
         (task.agent and task.agent.python, "`deps` has its own interpreter: leave out `python`"),
         (task.agent and task.deps.project, "an agent has `code`, and no `project`"),
@@ -119,7 +121,7 @@ def _why_no_gpus(task: Task) -> str:
         (list(task.needs) != [GPU], f"`needs` counts only `{GPU}`"),
         (not 1 <= task.gpus <= GPUS_MAX, f"an instance has 1 to {GPUS_MAX} GPUs"),
         (
-            task.unit or task.members or task.where,
+            is_group(task) or not has_own_process(task),
             "only a command, a container or an agent gets `gpus`",
         ),
         (task.keyed, "a keyed class gets no `gpus`: let it call an agent that has them"),

@@ -6,7 +6,7 @@ import os
 import pwd
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -16,8 +16,10 @@ from trio.testing import MockClock
 
 from muster.base.config.schema import WorkerSection
 from muster.base.world import BootClock, Clock, ThreadOffload, TrioClock
-from muster.worker import admission as module
+from muster.worker import check_commands, drivers
 from muster.worker.admission import CHECK_TIMEOUT_S, REASON_CHARS_MAX, Admission
+from muster.worker.check_commands import CheckCommands
+from muster.worker.drivers import Drivers
 from muster.worker.host.addresses import Addresses
 from muster.worker.host.cgroups import Cgroups
 from muster.worker.host.host_command import Accounts, Commands, ProcessSpec
@@ -49,21 +51,25 @@ def make_admission(tmp_path: Path, processes: Processes, clock: Clock) -> Admiss
     async def run(argv: tuple[str, ...], timeout_s: float) -> tuple[int, str]:
         return await processes.run_short(commands.make("web", Task(), argv), timeout_s=timeout_s)
 
-    return Admission(
+    parts = dict.fromkeys(Drivers.__struct_fields__) | {
+        "section": lambda: admission.section,
+        "offload": ThreadOffload(),
+        "checks": CheckCommands(clock, commands, processes),
+        "commands": commands,
+        "processes": processes,
+        "containers": Mock(why_not=no_image),
+        "agent_checks": Mock(check=no_module),
+    }
+    admission = Admission(
         section=WorkerSection(users=(ME,)),
         clock=clock,
-        offload=ThreadOffload(),
-        commands=commands,
-        processes=processes,
+        drivers=Drivers(**parts),
         addresses=Addresses(),
         inspect_volume=no_volume,
         is_inspecting=lambda _: False,
-        why_not_podman=no_image,
-        why_not_agent=no_module,
-        why_no_environment=AsyncMock(return_value=""),
-        why_no_blobs=AsyncMock(return_value=""),
         find_runner=lambda check: run if check.alike_since > 0 else None,
     )
+    return admission
 
 
 @pytest.fixture
@@ -152,7 +158,7 @@ async def test_a_unit_is_seen_to_run_also_where_it_may_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the leader would start it on another host, too."""
-    monkeypatch.setattr(module, "runs_unasked", lambda unit: unit == "db.service")
+    monkeypatch.setattr(drivers, "runs_unasked", lambda unit: unit == "db.service")
     admission = make_admission(
         tmp_path, Processes(clock=BootClock(), lock=-1, cgroups=None), BootClock()
     )
@@ -167,8 +173,8 @@ async def test_a_health_check_is_tried_on_a_service_that_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If it is wrong, it would restart a service that works."""
-    monkeypatch.setattr(module, "runs_unasked", lambda unit: True)
-    monkeypatch.setattr(module, "why_not_unit", lambda unit, allowed: "")
+    monkeypatch.setattr(drivers, "runs_unasked", lambda unit: True)
+    monkeypatch.setattr(drivers, "why_not_unit", lambda unit, allowed: "")
     with (tmp_path / "lock").open("w") as lock:
         processes = Processes(clock=BootClock(), lock=lock.fileno(), cgroups=None)
         admission = make_admission(tmp_path, processes, BootClock())
@@ -222,7 +228,7 @@ async def test_a_check_waits_for_settings_that_change(tmp_path: Path) -> None:
 async def test_a_check_that_hangs_is_given_up(
     why_not: WhyNot, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "CHECK_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(check_commands, "CHECK_TIMEOUT_S", 0.1)
     assert await why_not(where=("sleep", "1000")) == "sleep 1000 did not end within 0.1 s"
 
 

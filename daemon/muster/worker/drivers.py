@@ -1,0 +1,305 @@
+"""One driver for each kind of workload. It checks whether this host can run a task, and runs it.
+
+`admission` has the checks that all kinds share, and `runner` supervises what a driver has started.
+"""
+
+from __future__ import annotations
+
+import abc
+import contextlib
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Final, Generic, TypeVar
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from muster.base.config.schema import WorkerSection
+from muster.base.world import Clock, Offload
+from muster.worker.artifacts.fetches import Fetches
+from muster.worker.check_commands import CheckCommands
+from muster.worker.containers.containers import Containers
+from muster.worker.groups.group import Group
+from muster.worker.groups.group_setup import GroupSetup
+from muster.worker.groups.member import Member
+from muster.worker.groups.parents import new_parent
+from muster.worker.host.config_files import ConfigFiles
+from muster.worker.host.gpus import Gpus
+from muster.worker.host.host_command import Commands, ProcessSpec
+from muster.worker.host.ingress_command import ingress_command, why_no_ingress
+from muster.worker.host.processes import Processes
+from muster.worker.instances import (
+    NOT_STARTED,
+    STOPPED_EARLY,
+    AddressOnly,
+    CannotStart,
+    ExitStatus,
+    OrderedInstance,
+)
+from muster.worker.output.logs import InstanceLog
+from muster.worker.python.agent_checks import AgentChecks
+from muster.worker.python.agent_processes import AgentProcesses
+from muster.worker.python.environments import Environments
+from muster.worker.runner import Runner, container_of, with_variables
+from muster.worker.systemd.journal import UnitJournal
+from muster.worker.systemd.units import runs_unasked, start_unit, why_not_unit, why_not_volume
+from muster_protocol.errors import LocalError, UsageError
+from muster_protocol.programs import ingress, workloads
+from muster_protocol.programs.exchange import (
+    CheckProgram,
+    Described,
+    HealthChecked,
+    Killed,
+)
+from muster_protocol.programs.reasons import Reason
+from muster_protocol.programs.records import Container, Task
+
+W_co = TypeVar("W_co", bound=workloads.Workload, covariant=True)
+
+
+class Drivers(msgspec.Struct, eq=False, kw_only=True):
+    """The parts of the worker that the drivers use. `section` returns the present settings.
+    `is_running`: whether a program has an instance here. `runtime`: a directory in memory."""
+
+    section: Callable[[], WorkerSection]
+    describe: Callable[[Described], object]
+    is_running: Callable[[str], bool]
+    clock: Clock
+    offload: Offload
+    runtime: Path
+    runner: Runner
+    checks: CheckCommands
+    commands: Commands
+    processes: Processes
+    files: ConfigFiles
+    gpus: Gpus
+    environments: Environments
+    fetches: Fetches
+    agents: AgentProcesses
+    agent_checks: AgentChecks
+    containers: Containers
+    groups: GroupSetup
+
+    def of(self, task: Task) -> WorkloadDriver[workloads.Workload]:
+        match workload := workloads.workload_of(task):
+            case workloads.Command():
+                return CommandDriver(self, workload)
+            case workloads.Ingress():
+                return IngressDriver(self, workload)
+            case workloads.Unit():
+                return UnitDriver(self, workload)
+            case Container():
+                return ContainerDriver(self, workload)
+            case workloads.Agent():
+                return AgentDriver(self, workload)
+            case workloads.Group():
+                return GroupDriver(self, workload)
+            case workloads.Address():
+                return AddressDriver(self, workload)
+
+    async def run_to_end(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
+        """Start an instance or a member, and wait until none of its processes is left."""
+        try:
+            with self.environments.in_use(instance.run.name, instance.run.task):
+                async with (
+                    self.fetches.held_by(instance, log.note),
+                    self.runner.held_addresses.of(instance, self.section().addresses),
+                    self.gpus.held_by(instance, log.note),
+                ):
+                    return await self.of(instance.run.task).run(instance, log)
+        except CannotStart as error:
+            return ExitStatus(NOT_STARTED, str(error))
+
+    async def why_unprepared(self, check: CheckProgram) -> Reason:
+        """Why this host lacks the blobs or the packages of a task. The lock may be a blob."""
+        task = check.task
+        reason = await self.fetches.check(check.name, check.version, task) if task.blobs else ""
+        if task.deps is not None and not reason:
+            return await self.environments.check(check.name, check.version, task)
+        return reason
+
+
+class WorkloadDriver(abc.ABC, Generic[W_co]):
+    def __init__(self, host: Drivers, workload: W_co) -> None:
+        self.host = host
+        self.workload: Final = workload
+
+    async def inspect(self, _task: Task) -> tuple[Reason, bool]:
+        """Why this host may not manage it, and whether it runs here without an order. This is asked
+        even if the host refuses it for another reason, because then no other host may start it."""
+        return "", False
+
+    async def why_not(self, check: CheckProgram) -> Reason:
+        """What this host lacks for it. By default, that may be blobs, packages or commands."""
+        task = check.task
+        reason = await self.host.why_unprepared(check)
+        users = self.host.section().users
+        for argv in (task.command, task.health.command if task.health is not None else ()):
+            if argv and not reason:
+                reason = await self.host.checks.why_missing(check, argv[0], users)
+        return reason
+
+    @abc.abstractmethod
+    async def run(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
+        """Start it, and wait until none of its processes is left. Errors: CannotStart."""
+
+
+class CommandDriver(WorkloadDriver[workloads.Command | workloads.Ingress]):
+    async def run(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
+        host = self.host
+        run = instance.run
+        with (
+            host.commands.of_instance(run) as command,
+            host.files.of_command(run.task.files, command.account) as instance.variables,
+            contextlib.ExitStack() as cleanup,
+        ):
+            if run.task.data and not host.processes.have_cgroups:
+                parent = new_parent(run.name, None, runtime=host.runtime, clock=host.clock)
+                instance.parent = cleanup.enter_context(parent).path
+            return await host.runner.run_command(instance, self._completed(command, instance), log)
+
+    def _completed(self, command: ProcessSpec, instance: OrderedInstance) -> ProcessSpec:
+        return with_variables(command, instance)
+
+
+class IngressDriver(CommandDriver):
+    async def why_not(self, check: CheckProgram) -> Reason:
+        try:
+            command = self.host.commands.make(check.name, check.task, check.task.command)
+            settings = ingress.settings_of(check.task)
+        except (CannotStart, UsageError) as error:
+            return str(error)
+        runs_here = self.host.is_running(check.name)
+        why_not = partial(why_no_ingress, command, settings, runs_here=runs_here)
+        return await trio.to_thread.run_sync(why_not, abandon_on_cancel=True)
+
+    def _completed(self, command: ProcessSpec, instance: OrderedInstance) -> ProcessSpec:
+        return with_variables(ingress_command(command), instance)
+
+
+class UnitDriver(WorkloadDriver[workloads.Unit]):
+    async def inspect(self, task: Task) -> tuple[Reason, bool]:
+        return await self.host.offload.run(partial(self._ask_systemd, task.volume), kind="unit")
+
+    def _ask_systemd(self, volume: Sequence[str]) -> tuple[Reason, bool]:
+        unit = self.workload.name
+        try:
+            reason = why_not_unit(unit, self.host.section().units)
+            if volume and not reason:
+                reason = why_not_volume(unit, volume)
+            return reason, runs_unasked(unit)
+        except LocalError as error:
+            return str(error), False
+
+    async def run(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
+        host = self.host
+        run = instance.run
+        journal = None if run.task.is_mount else UnitJournal(self.workload.name, log, host.clock)
+        killed = partial(instance.report, Killed(run.epoch))
+        unit = await start_unit(run, host.section().units, killed=killed, journal=journal)
+        return await host.runner.watch(instance, unit, log)
+
+
+class AddressDriver(WorkloadDriver[workloads.Address]):
+    async def why_not(self, check: CheckProgram) -> Reason:
+        reason = await super().why_not(check)
+        return reason or await self.host.checks.why_fails(check, self.workload.where)
+
+    async def run(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
+        return await self.host.runner.watch(instance, AddressOnly(), log)
+
+
+class ContainerDriver(WorkloadDriver[Container]):
+    async def why_not(self, check: CheckProgram) -> Reason:
+        reason = await self.host.containers.why_not(check.task, self.host.section())
+        return reason or await self.host.why_unprepared(check)
+
+    async def run(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
+        run = instance.run
+        task = run.task
+        name = container_of(instance)
+        section = self.host.section()
+        volume = instance.shared.volume if isinstance(instance, Member) else ()
+        network = instance.network if isinstance(instance, Member) else ()
+        readable = instance.own_secrets if isinstance(instance, Member) else ()
+        with instance.preparing:
+            mounts = await self.host.containers.prepare(task, name, section, group_volume=volume)
+        if instance.preparing.cancelled_caught:
+            return ExitStatus(NOT_STARTED, STOPPED_EARLY)
+        if task.health is not None and task.health.from_image:
+            self._use_image_check(instance, log)
+        for path in mounts.anonymous:
+            log.note(f"the image's VOLUME {path} is not in --data: each start finds it new")
+        if mounts.volumes is not None:
+            container = replace(self.workload, volumes=mounts.volumes)
+            run = replace(run, task=replace(task, container=container))
+        with (
+            self.host.files.of_container(task.files) as files,
+            self.host.containers.of_instance(
+                run, name, *mounts.options, *network, *files, readable=readable
+            ) as command,
+        ):
+            return await self.host.runner.run_command(instance, command, log)
+
+    def _use_image_check(self, instance: OrderedInstance, log: InstanceLog) -> None:
+        """Errors: CannotStart."""
+        run = instance.run
+        check = self.host.containers.health_of(run.task)
+        instance.run = replace(run, task=replace(run.task, health=check))
+        if check is None:
+            log.note("its image has no HEALTHCHECK, so it runs without a health check")
+            if not isinstance(instance, Member):
+                self.host.describe(Described(run.epoch, has_check=False))
+
+
+class AgentDriver(WorkloadDriver[workloads.Agent]):
+    async def why_not(self, check: CheckProgram) -> Reason:
+        return await super().why_not(check) or await self.host.agent_checks.check(check)
+
+    async def run(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
+        agent = self.host.agents.start(instance.run, log)
+
+        def on_problem(reason: Reason) -> None:
+            instance.report(HealthChecked(instance.run.epoch, reason, may_go_on=True))
+
+        try:
+            instance.started(agent)  # so that it can be stopped while it loads its state
+            await agent.until_up(on_problem, self.host.clock)
+            agent.on_problem = on_problem
+            status = await self.host.runner.watch(instance, agent, log)
+        finally:
+            self.host.agents.remove(agent)
+        if agent.process.why_killed:  # its successor may need the GPU that the process holds
+            instance.report(Killed(instance.run.epoch))
+            await agent.process.has_ended.wait()
+        return status
+
+
+class GroupDriver(WorkloadDriver[workloads.Group]):
+    """Each member is checked and run by the driver of its own kind."""
+
+    async def why_not(self, check: CheckProgram) -> Reason:
+        reason: Reason = ""
+        if check.task.has_network:
+            reason = await self.host.containers.why_not(check.task, self.host.section())
+        return reason or await super().why_not(check)
+
+    async def run(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
+        async def run_member(member: Member) -> ExitStatus:
+            return await self.host.run_to_end(member, log.of_member(member.name))
+
+        async with self.host.groups.of(instance, self.host.section()) as shared:
+            group = Group(
+                instance.run,
+                shared,
+                run_member=run_member,
+                report=instance.report,
+                describe=self.host.describe,
+                note=log.note,
+                clock=self.host.clock,
+            )
+            status = await self.host.runner.watch(instance, group, log)
+        log.repeat(group.culprit)
+        return status
