@@ -15,6 +15,9 @@ from muster.base.config.schema import Config
 from muster.base.world import Clock, Entropy, SeededEntropy, TrioClock, World
 from muster.context import ClusterIdentity
 from muster.runtime.bus import Bus
+from muster_protocol.programs.conditions import (
+    Condition,
+)
 from muster_protocol.store.quorum import QuorumVerdict, Standing
 from muster_protocol.types import NodeId
 
@@ -81,6 +84,7 @@ class FakeNode:
     expiring_tokens: Sequence[Entry] = ()
     process_tokens: dict[str, Callable[[], ProcessRights]] = field(default_factory=dict)
     dns_fault: str = ""
+    program_conditions: Mapping[str, Condition] = field(default_factory=dict)
     blob_problems: Sequence[Problem] = ()
     refused_reload: str = ""
     members: Callable[[], tuple[MemberView, ...]] = tuple
@@ -130,6 +134,7 @@ def copy_of(ports: Ports) -> FakeNode:
         bus=ports.bus,
         expiring_tokens=ports.expiring_tokens,
         process_tokens=ports.process_tokens,
+        program_conditions=ports.program_conditions,
         blob_problems=ports.blob_problems,
         dns_fault=ports.dns_fault,
         refused_reload=ports.refused_reload,

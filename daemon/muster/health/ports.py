@@ -9,6 +9,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol
 
 from muster.store.access import StoreAccess
+from muster_protocol.programs.conditions import (
+    Condition,
+)
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Mapping, Sequence
@@ -98,6 +101,9 @@ class AlertChannels(Protocol):
 
 class Faults(Protocol):
     """What the node itself has found wrong."""
+
+    program_conditions: Mapping[str, Condition]
+    """On the leader: the condition of each service, as the health monitor has last read it."""
 
     @property
     def refused_reload(self) -> str:

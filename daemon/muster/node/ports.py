@@ -11,6 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 from muster.base.config.paths import tokens_socket
 from muster.store.handlers.stored_records import StoredRecords
+from muster_protocol.programs.conditions import (
+    Condition,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -105,6 +108,7 @@ class Ports:
 
         # For durable blobs
         self.blob_surveys: Surveys | None = None
+        self.program_conditions: Mapping[str, Condition] = {}
         self.blob_problems: Sequence[Problem] = ()
 
         # For health

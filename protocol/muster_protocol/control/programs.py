@@ -31,6 +31,11 @@ from muster_protocol.control.bases import (
     Right,
 )
 from muster_protocol.programs.agent_names import CalledName
+from muster_protocol.programs.conditions import (
+    Condition,
+    judge,
+    stops_calls,
+)
 from muster_protocol.programs.failover import FALLBACK_TEXTS, FailoverTime
 from muster_protocol.programs.reasons import Cause, Reason
 from muster_protocol.programs.records import (
@@ -530,6 +535,10 @@ class MemberRow(Result, frozen=True, kw_only=True):
     memory_bytes: int | None = None
     cores: float | None = None
 
+    @property
+    def judged(self) -> Condition:
+        return judge(self.state, self.problem)
+
 
 class InstanceRow(Result, frozen=True, kw_only=True):
     """One instance of a program. Of a class with keys, it is all that one host has: `copy` is then
@@ -579,6 +588,15 @@ class InstanceRow(Result, frozen=True, kw_only=True):
     cause: Cause | None = None
     members: list[MemberRow] = []
     lacks_check: bool = False
+    condition: Condition | None = None
+    """Whether it serves. None from a daemon before 0.6.0."""
+
+    @property
+    def judged(self) -> Condition:
+        """Its condition, also if the daemon has sent none."""
+        members = {each.name: each.judged for each in self.members if each.state != "done"}
+        problem = self.reason if self.state != "running" or stops_calls(self.reason) else ""
+        return self.condition or judge(self.state, problem, members=members)
 
     @property
     def reason(self) -> Reason:

@@ -282,6 +282,9 @@ class AlertPolicy:
         if before is None or before.over:
             # A new problem, or one that is back.
             begins = (*before.begins, now)[-FLAPS:] if before else (now,)
+            if before and any(each.kind != "over" for each in before.last_messages.values()):
+                # Its readers have not heard of its end, so for them it is one outage.
+                problem = replace(problem, since=min(problem.since, before.problem.since))
             return self._store(key, ProblemRecord(problem, begins, 0.0, last_messages))
         # A problem that lasts has another text or severity.
         after = replace(

@@ -71,10 +71,12 @@ class Code(enum.StrEnum):
     AWAITS_HEALTH = "awaits-health"
     UNHEALTHY = "unhealthy"
     MEMBER_RESTARTS = "member-restarts"
+    MEMBER_DOWN = "member-down"
     LOST_CHANGE = "lost-change"
     BLOCKED = "blocked"
     # Why an instance has ended, or moves.
     HOST_LOST = "host-lost"
+    RESULT_UNKNOWN = "result-unknown"
     LEASE_EXPIRED = "lease-expired"
     SESSION_CLOSED = "session-closed"
     TIME_LIMIT = "time-limit"

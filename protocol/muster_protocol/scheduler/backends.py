@@ -14,7 +14,10 @@ from collections.abc import Collection, Container, Iterable, Mapping
 
 from msgspec.structs import replace
 
-from muster_protocol.programs.exchange import MemberPhase, Phase
+from muster_protocol.programs.conditions import (
+    condition_of,
+)
+from muster_protocol.programs.exchange import MemberPhase
 from muster_protocol.programs.members import outdated_members
 from muster_protocol.programs.records import Program, Route
 from muster_protocol.programs.routes import (
@@ -88,7 +91,7 @@ def _serves(
 ) -> bool:
     """A member depends on those before it, so requests also wait while one of these is replaced."""
     state = instance.state
-    if state is None or state.phase is not Phase.RUNNING:
+    if state is None or not condition_of(program, state).is_up:
         return False
     if state.version < instance.allocation.version:  # the order has not reached the worker yet
         replaced = outdated_members(program, state) or replaced

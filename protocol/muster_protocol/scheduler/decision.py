@@ -5,6 +5,10 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 from typing import Protocol
 
+from muster_protocol.programs.conditions import (
+    Condition,
+    condition_of,
+)
 from muster_protocol.programs.exchange import InstanceState
 from muster_protocol.programs.reasons import CAUSES_SINCE, Cause, Reason, cause_of
 from muster_protocol.programs.records import (
@@ -150,6 +154,10 @@ class Decision:
     def check(self, name: str) -> float:
         """Let the hosts check whether they can run a program. Returns when they began."""
         return self.checks.setdefault(name, self._previous_checks.get(name, self.now))
+
+    def condition(self, instance: InstanceKey) -> Condition:
+        entry = self.stored.programs.get(instance[0])
+        return condition_of(entry.record if entry is not None else None, self.state(instance))
 
     def stored_cause(self, reason: Reason) -> Cause | None:
         """The cause for a record. It is None until all members know that field."""

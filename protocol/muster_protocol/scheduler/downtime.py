@@ -15,7 +15,6 @@ reboot of a service's only host raises no alert.
 from __future__ import annotations
 
 import collections
-import functools
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -23,11 +22,17 @@ from msgspec.structs import replace
 
 from muster_protocol.health.problems import Problem
 from muster_protocol.programs import ingress
-from muster_protocol.programs.exchange import MemberPhase, Phase
+from muster_protocol.programs.conditions import (
+    Condition,
+    Down,
+    Starting,
+    is_partial,
+    outage_words,
+    serves,
+)
 from muster_protocol.programs.reasons import LOADS, Code, code_of
-from muster_protocol.programs.records import Program
-from muster_protocol.scheduler.overview import InstanceView, Overview, unfenced
-from muster_protocol.scheduler.progress_notes import health_note, reworded
+from muster_protocol.scheduler.overview import InstanceView, Overview, program_conditions, unfenced
+from muster_protocol.scheduler.progress_notes import reworded
 from muster_protocol.types import Severity
 
 GRACE_S: Final = 15.0
@@ -45,20 +50,18 @@ RETURN_GRACE_S: Final = 2.0
 URGENT_S: Final = 600.0
 """After so long, the end of an outage may show up to 10 s late, which saves the leader's time."""
 
-_PENDING: Final = (MemberPhase.WAITING, MemberPhase.STARTING, MemberPhase.STOPPING)
+_GRACES_S: Final = {Code.BLOCKED: BLOCKED_GRACE_S, Code.UNHEALTHY: PROBED_GRACE_S}
 _INSTALLING: Final = (*LOADS, Code.PULLING, Code.CONVERTING)
 _ABOUT_PROGRAMS: Final = ("program", "data", "route")
 
 
 class _Outage(NamedTuple):
-    """`part`: a shard or a route; "" for the whole program. `known_s`: it has lasted at least so
-    long, which a new leader could not know otherwise."""
+    """`part`: a shard or a route; "" for the whole program."""
 
     program: str
     part: str
-    reason: str
+    condition: Condition
     grace_s: float = GRACE_S
-    known_s: float = 0.0
 
 
 class Downtime:
@@ -84,18 +87,18 @@ class Downtime:
 
         def began(outage: _Outage) -> float:
             declared_s = wall - overview.programs[outage.program].declared_wall
-            return now - max(outage.known_s, min(unseen_s, declared_s))
+            return now - max(outage.condition.for_s, min(unseen_s, declared_s))
 
         self._since = {each[:2]: self._since.get(each[:2], began(each)) for each in outages}
         by_key = {(each.key, each.node): each for each in problems}
         explained = set(_explained(problems, overview))
-        for name, part, reason, grace_s, _ in outages:
+        for name, part, condition, grace_s in outages:
             down_s = now - self._since[name, part]
             if down_s < grace_s or name in explained:
                 continue
             explained.add(name)
             key = f"program:{name}"
-            text, next_step = f"{name} is down: {reason}", f"muster explain {name}"
+            text, next_step = _sentence(name, condition), f"muster explain {name}"
             mild = Problem(key, "", Severity.INFO, text, next_step, wall - down_s)
             mild = by_key.get((key, ""), mild)
             by_key[key, ""] = replace(mild, severity=Severity.ERROR, alert_severity=mild.severity)
@@ -121,27 +124,28 @@ def _outages(overview: Overview, wall: float) -> Iterator[_Outage]:
     for instance in overview.instances:
         instances[instance.name].append(instance)
     services = {
-        name: program
-        for name, program in overview.programs.items()
-        if program.is_wanted
-        and not program.task.once
-        and not _is_being_installed(overview, name, instances[name])
+        name: condition
+        for name, condition in program_conditions(overview, wall).items()
+        if not _is_being_installed(overview, name, instances[name])
     }
-    for name, program in services.items():
-        found = [x for each in instances[name] if (x := _of_instance(program, each, wall))]
-        if program.keyed:
-            yield from found
-        elif len(found) == len(instances[name]):
-            default = _Outage(name, "", "no host runs it")
-            yield min(found, key=lambda each: (each.grace_s, each.known_s), default=default)
+    for name, whole in services.items():
+        program = overview.programs[name]
+        parts = {"": whole}
+        if program.keyed:  # a rollout takes its shards down in turn, each for a moment
+            parts = {each.slot: each.condition(program, wall) for each in instances[name]}
+        for slot, part in parts.items():
+            if not serves(part):
+                grace_s = _GRACES_S.get(code_of(part.reason), GRACE_S) if part.is_up else GRACE_S
+                yield _Outage(name, slot, replace(whole, for_s=part.for_s), grace_s)
     for view in overview.routes:
         if view.program not in services:
             continue
-        report = overview.ingress.names.get(view.route.name)
+        name = view.route.name
+        report = overview.ingress.names.get(name)
         if not view.nodes:
-            yield _Outage(view.program, view.route.name, f"{view.route.name} has no backend")
+            yield _Outage(view.program, name, Down(f"{name} has no backend"))
         elif report is not None and report.unreachable:
-            yield _Outage(view.program, view.route.name, report.unreachable, PROBED_GRACE_S)
+            yield _Outage(view.program, name, Down(report.unreachable), PROBED_GRACE_S)
 
 
 def _is_being_installed(overview: Overview, name: str, instances: Sequence[InstanceView]) -> bool:
@@ -156,21 +160,9 @@ def _is_being_installed(overview: Overview, name: str, instances: Sequence[Insta
     return is_first and any(code_of(step) in _INSTALLING for step in steps)
 
 
-def _of_instance(program: Program, instance: InstanceView, wall: float) -> _Outage | None:
-    """None if this instance serves."""
-    state = instance.state if instance.epoch else None
-    outage = functools.partial(_Outage, instance.name, instance.slot if program.keyed else "")
-    if state is None:
-        ended = None if instance.epoch else instance.allocation.ended
-        known_s = max(0.0, wall - max(ended.wall, program.declared_wall)) if ended else 0.0
-        return outage(reworded(instance.reason) or "it waits for a host", known_s=known_s)
-    if state.phase is Phase.STARTING:
-        return outage("it is still starting", known_s=state.age_s)
-    if state.phase is not Phase.RUNNING:
-        return outage("it is stopping")
-    if pending := [each.name for each in state.members if each.phase in _PENDING]:
-        return outage(f"its member {pending[0]} is not up")
-    note = health_note(program, state)
-    if code_of(note) is Code.BLOCKED:
-        return outage(str(note), BLOCKED_GRACE_S)
-    return outage(str(note), PROBED_GRACE_S) if code_of(note) is Code.UNHEALTHY else None
+def _sentence(name: str, condition: Condition) -> str:
+    reason = (
+        "it is still starting" if isinstance(condition, Starting) else reworded(condition.reason)
+    )
+    words = outage_words(is_partial=is_partial(condition))
+    return f"{name} {words}: {reason or 'it waits for a host'}"

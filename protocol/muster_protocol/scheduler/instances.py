@@ -96,6 +96,8 @@ def has_failed(program: Program, allocation: Allocation) -> bool:
     ended = allocation.ended
     if ended is None or not program.is_wanted:
         return False
+    if program.has_schedule and code_of(ended.reason) is Code.RESULT_UNKNOWN:
+        return False  # it may be the very run that has made the backup
     if ended.was_interrupted:  # and not by a user, who has started it again since
         return is_over(program, allocation) and ended.wall >= program.declared_wall
     return not program.task.once or ended.code != 0 or bool(ended.why)

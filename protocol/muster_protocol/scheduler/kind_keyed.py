@@ -12,7 +12,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from muster_protocol.programs.exchange import Phase
 from muster_protocol.programs.reasons import Code, Reason, code_of
 from muster_protocol.programs.records import Allocation, InstanceEnd, Program
 from muster_protocol.scheduler import instances
@@ -73,8 +72,7 @@ class KeyedClass(AgentService):
         if Code.LOAD_BLOCKED in map(code_of, decision.hosts.answers(name, self.program).values()):
             return False
         canary = name, CANARY
-        state = decision.state(canary)
-        is_up = state is not None and state.phase is Phase.RUNNING
+        is_up = decision.condition(canary).is_up
         return not (is_up and decision.version(canary) == self.program.version)
 
     def _has_stalled(self, _decision: Decision, _name: str, _running: Allocation) -> bool:

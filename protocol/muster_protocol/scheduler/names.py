@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from muster_protocol.base.wire.membership import PRESENT, MemberState
-from muster_protocol.programs.exchange import Phase
+from muster_protocol.programs.conditions import is_partial, serves
 from muster_protocol.programs.records import Program
 from muster_protocol.scheduler.overview import InstanceView, NamedProgram
 from muster_protocol.types import Address, NodeId
@@ -59,11 +59,14 @@ def named_programs(
     doubtful = _newest_epochs(instances, in_rollout)
     programs = {name: program for name, program in programs.items() if not program.task.once}
     nodes: dict[str, dict[NodeId, None]] = collections.defaultdict(dict)
-    for instance in instances:
+    judged = [(each, each.condition(programs.get(each.name))) for each in instances]
+    served = {instance.name for instance, condition in judged if serves(condition)}
+    for instance, condition in judged:
+        if is_partial(condition) and instance.name in served:
+            continue  # clients may want the very member that is down
         is_unreported = instance.state is None and instance.allocation.session in unheard
         is_presumed = is_unreported and instance.epoch not in doubtful
-        is_running = instance.state is not None and instance.state.phase is Phase.RUNNING
-        if instance.epoch and (is_presumed or is_running):
+        if instance.epoch and (is_presumed or condition.is_up):
             nodes[instance.name][NodeId(instance.allocation.node)] = None
     label_counts = collections.Counter(map(label, programs))
     return {

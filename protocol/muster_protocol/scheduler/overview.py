@@ -12,6 +12,12 @@ import msgspec
 from msgspec.structs import replace
 
 from muster_protocol.base.wire.framing import Decoder
+from muster_protocol.programs.conditions import (
+    Condition,
+    Down,
+    condition_of,
+    program_condition,
+)
 from muster_protocol.programs.exchange import FinalStep, Gpu, HostData, InstanceState, Phase
 from muster_protocol.programs.failover import FailoverTime
 from muster_protocol.programs.images import HostImage, ImageLookup
@@ -34,6 +40,7 @@ from muster_protocol.programs.workloads import (
 from muster_protocol.scheduler import gpus
 from muster_protocol.scheduler.balance import Move
 from muster_protocol.scheduler.capacity import Shortage
+from muster_protocol.scheduler.instances import has_failed
 from muster_protocol.scheduler.placement import Choice
 from muster_protocol.scheduler.stored import StoredPrograms
 from muster_protocol.types import HostText, NodeId, UInt
@@ -79,6 +86,16 @@ class InstanceView(msgspec.Struct, frozen=True, array_like=True):
     @property
     def reason(self) -> Reason:
         return received(self.note, self.cause, OF_NOTE)
+
+    def condition(self, program: Program | None, wall: float = 0.0) -> Condition:
+        """`wall`: the present time, from which follows how long it has had no host."""
+        if self.epoch and self.state is not None:
+            return condition_of(program, self.state)
+        ended = None if self.epoch else self.allocation.ended
+        if ended is None or program is None:
+            return Down.of(self.reason)
+        for_s = max(0.0, wall - max(ended.wall, program.declared_wall))
+        return Down.of(self.reason, for_s, has_failed=has_failed(program, self.allocation))
 
 
 class ChoiceView(msgspec.Struct, frozen=True):
@@ -231,6 +248,18 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 OVERVIEWS: Final[Decoder[Overview]] = Decoder(Overview)
+
+
+def program_conditions(overview: Overview, wall: float) -> dict[str, Condition]:
+    """The condition of each service that should run."""
+    programs = overview.programs
+    found: dict[str, list[Condition]] = {
+        name: [] for name, each in programs.items() if each.is_wanted and not each.task.once
+    }
+    for instance in overview.instances:
+        if instance.name in found:
+            found[instance.name].append(instance.condition(programs[instance.name], wall))
+    return {name: program_condition(programs[name], each) for name, each in found.items()}
 
 
 def is_gated(overview: Overview, name: str) -> bool:

@@ -166,6 +166,8 @@ class Plan:
                 decision.changes.append(PlannedChange(DeletePrefix(f"{prefix}{name}/{slot}/")))
             return
         reason = state.reason if state is not None else say(Code.HOST_LOST)
+        if state is None and self._stored.is_held and kind.program.task.once:
+            reason = say(Code.RESULT_UNKNOWN)
         ended = InstanceEnd(
             node=allocation.node,
             epoch=entry.revision,

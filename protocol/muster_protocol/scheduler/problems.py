@@ -18,6 +18,10 @@ from msgspec.structs import replace
 
 from muster_protocol.health.cluster_health import most_severe_first
 from muster_protocol.health.problems import Problem
+from muster_protocol.programs.conditions import (
+    Serving,
+    health_note,
+)
 from muster_protocol.programs.exchange import HostData, MemberPhase, Phase
 from muster_protocol.programs.ingress import is_ingress
 from muster_protocol.programs.reasons import FAILED_LOADS, LOADS, Code, code_of
@@ -36,7 +40,7 @@ from muster_protocol.scheduler.overview import (
     final_snapshot_note,
     unfenced,
 )
-from muster_protocol.scheduler.progress_notes import health_note, reworded
+from muster_protocol.scheduler.progress_notes import reworded
 from muster_protocol.scheduler.rollout import MIN_HEALTHY_S
 from muster_protocol.types import NodeId, Severity
 from muster_protocol.units import rounded_duration
@@ -166,8 +170,8 @@ def _of_rollout(overview: Overview, instance: InstanceView) -> Iterator[Problem]
     if not (rollout.is_new or code_of(failure.reason) in FAILED_LOADS):
         return
     # One that is restarted again and again runs for moments.
-    serves = any(
-        _works(each, MIN_HEALTHY_S if each.allocation.failures else 0.0)
+    is_served = any(
+        _works(overview.programs[name], each, MIN_HEALTHY_S if each.allocation.failures else 0.0)
         for each in overview.instances
         if each.name == name
     )
@@ -176,7 +180,7 @@ def _of_rollout(overview: Overview, instance: InstanceView) -> Iterator[Problem]
     has_earlier = rollout.good not in (0, rollout.number)  # after a restart, it is the same one
     next_step = f"muster logs {name}; muster {'rollback' if has_earlier else 'history'}"
     yield _problem(
-        instance, Severity.WARNING if serves else Severity.ERROR, text, next_step, failure.wall
+        instance, Severity.WARNING if is_served else Severity.ERROR, text, next_step, failure.wall
     )
 
 
@@ -192,12 +196,19 @@ def _of_failures(program: Program, instance: InstanceView, wall: float) -> Itera
         yield _problem(
             instance, Severity.ERROR, f"{text}, and is not started again", next_step, since
         )
-    elif allocation.failures >= FAILURES and (program.task.once or not _works(instance, STABLE_S)):
+    elif allocation.failures >= FAILURES and (
+        program.task.once or not _works(program, instance, STABLE_S)
+    ):
         is_severe = program.has_schedule or allocation.failures >= FAILURES_MAX
         yield _problem(
             instance, Severity.ERROR if is_severe else Severity.WARNING, text, next_step, since
         )
-    elif program.task.health and allocation.failures and allocation.ended and not _works(instance):
+    elif (
+        program.task.health
+        and allocation.failures
+        and allocation.ended
+        and not _works(program, instance)
+    ):
         # Its third failure may take minutes, and the first that lasts should be reported.
         how = allocation.ended.why or "it ended by itself"
         text = f"{name} does not work after a restart: {how}"
@@ -210,12 +221,10 @@ def _of_failures(program: Program, instance: InstanceView, wall: float) -> Itera
         yield _problem(instance, Severity.WARNING, text, next_step, since)
 
 
-def _works(instance: InstanceView, for_s: float = 0.0) -> bool:
-    """Check that this instance has run for so long, and that its health check succeeds."""
-    state = instance.state if instance.epoch else None
-    if state is None or state.phase is not Phase.RUNNING:
-        return False
-    return not state.problem and state.age_s >= for_s
+def _works(program: Program, instance: InstanceView, for_s: float = 0.0) -> bool:
+    """Whether this instance serves, and has run for so long."""
+    age_s = instance.state.age_s if instance.state is not None else 0.0
+    return isinstance(instance.condition(program), Serving) and age_s >= for_s
 
 
 def _of_runs(
@@ -285,7 +294,7 @@ def _of_report(program: Program, instance: InstanceView, wall: float) -> Iterato
     elif reported and is_agent(program.task):
         next_step = f"muster logs {name}; muster state {'list' if program.keyed else 'show'}"
         yield _problem(instance, Severity.WARNING, f"{name}: {reported}", next_step, wall)
-    elif reported:  # another machine has its address
+    elif reported:  # a member fails, or another machine has its address
         yield _problem(instance, Severity.ERROR, f"{name}: {reported}", "muster logs", wall)
 
 

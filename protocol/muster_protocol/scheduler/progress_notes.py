@@ -11,9 +11,7 @@ from typing import Final, Literal
 import msgspec
 
 from muster_protocol.health.signs import format_value
-from muster_protocol.programs.exchange import InstanceState, Phase
 from muster_protocol.programs.reasons import LOADS, Code, Reason, code_of
-from muster_protocol.programs.records import Program
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.gpus import is_queued
 from muster_protocol.scheduler.placement import NAMED_MAX, SLOW_CHECK
@@ -58,14 +56,3 @@ def reworded(note: Reason, *, pulling: Sequence[str] = ()) -> str:
     """A note for users. That about a volume has the amount that is still to copy."""
     step = step_of(note, pulling=pulling)
     return str(note) if step is None else step.text
-
-
-def health_note(program: Program | None, state: InstanceState) -> Reason:
-    """The note about the problem that the worker reports of an instance; "" if there is none."""
-    problem = state.problem_reason
-    if not problem or program is None or code_of(problem) in LOADS:
-        return problem
-    has_check = any(task.health for task in (program.task, *program.task.members))
-    if has_check and state.phase is Phase.STARTING:
-        return say(Code.AWAITS_HEALTH, detail=state.problem)
-    return say(Code.UNHEALTHY, detail=state.problem) if program.task.health else problem

@@ -4,8 +4,16 @@ from __future__ import annotations
 
 from typing import Final
 
-from muster_protocol.programs.exchange import InstanceState, Phase
+from msgspec.structs import replace
+
+from muster_protocol.programs.conditions import (
+    Starting,
+    condition_of,
+    serves,
+)
+from muster_protocol.programs.exchange import InstanceState, MemberPhase
 from muster_protocol.programs.records import Allocation, Program, Task
+from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.decision import Decision, HostSearch
 from muster_protocol.scheduler.gpus import is_busy
 from muster_protocol.scheduler.instances import STABLE_S
@@ -50,8 +58,7 @@ def is_its_turn(
     Those that no host can run do not count. One that has never become healthy may stop at any time:
     two of them would wait for each other for ever."""
     name, own_slot = instance
-    state = decision.state(instance)
-    if state is not None and state.phase is Phase.STARTING:
+    if isinstance(decision.condition(instance), Starting):
         return True
     for slot in decision.slots(name, program):
         other = name, slot
@@ -80,8 +87,7 @@ def _on_excluded_hosts(decision: Decision, name: str, program: Program) -> list[
     good = rollout.good
     if good is None or not (good.everywhere and rollout.is_open and program.is_wanted):
         return []
-    states = (decision.state((name, slot)) for slot in decision.slots(name, program))
-    if any(state is not None and state.phase is Phase.RUNNING for state in states):
+    if any(decision.condition((name, slot)).is_up for slot in decision.slots(name, program)):
         return []
     hosts = decision.hosts
 
@@ -105,7 +111,7 @@ def _surplus(decision: Decision, name: str, program: Program) -> InstanceKey | N
     rollout = decision.rollouts.get(name)
     if rollout is None or not (rollout.is_new and rollout.is_open and program.is_wanted):
         return None
-    if program.task.agent or program.task.data or program.task.address:
+    if is_agent(program.task) or program.task.data or program.task.address:
         return None
     wanted = [(name, slot) for slot in decision.slots(name, program)]
     lacks_host = any(each in decision.refused or each in decision.awaiting_gpus for each in wanted)
@@ -114,9 +120,9 @@ def _surplus(decision: Decision, name: str, program: Program) -> InstanceKey | N
 
     def may_stay(instance: InstanceKey) -> bool:
         state = decision.state(instance)  # None until its host has reported to a new leader
-        serves = state is None or state.phase is Phase.RUNNING
+        is_up = state is None or condition_of(program, state).is_up
         allocation = decision.allocation(instance)
-        return serves and allocation.version < program.version and allocation.node not in needed
+        return is_up and allocation.version < program.version and allocation.node not in needed
 
     surplus = [each for each in decision.leaving if each[0] == name and each not in wanted]
     surplus = sorted(each for each in surplus if each not in decision.previous_leaving)
@@ -133,13 +139,19 @@ def _is_available(decision: Decision, instance: InstanceKey, program: Program) -
 def _is_healthy(program: Program, allocation: Allocation, state: InstanceState | None) -> bool:
     """Whether an instance runs. One of the new version may still crash: it has to run for a while,
     and for longer if it has failed before."""
-    if state is None or state.phase is not Phase.RUNNING:
+    if state is None or allocation.version != program.version:
+        return condition_of(program, state).is_up
+    condition = condition_of(program, without_failed_members(state, keep=program.version))
+    if is_replacing(allocation, state) or not serves(condition) or condition.why:
         return False
-    if allocation.version != program.version:
-        return True
-    if is_replacing(allocation, state):
-        return False
-    return not state.problem and proven_s(program, state) >= min_healthy_s(program, allocation)
+    return proven_s(program, state) >= min_healthy_s(program, allocation)
+
+
+def without_failed_members(state: InstanceState, *, keep: int | None = None) -> InstanceState:
+    """A new version is not to blame for a member that has failed for good under an earlier one.
+    `keep`: the version whose failed members stay."""
+    members = (m for m in state.members if m.phase is not MemberPhase.FAILED or m.version == keep)
+    return replace(state, members=tuple(members))
 
 
 def is_replacing(allocation: Allocation, state: InstanceState) -> bool:
@@ -155,7 +167,7 @@ def proven_s(program: Program, state: InstanceState) -> float:
     last = task.members[-1] if task.members else task
     if state.updated_s:
         return state.age_s - state.updated_s
-    is_checked = _has_own_check(last) or last.agent or last.restarts_alone or last.once
+    is_checked = _has_own_check(last) or is_agent(last) or last.restarts_alone or last.once
     return state.age_s if is_checked else state.age_s - state.start_s
 
 
@@ -163,7 +175,7 @@ def min_healthy_s(program: Program, allocation: Allocation) -> float:
     """How long an instance of the newest version has to run until it counts as healthy."""
     if allocation.failures:
         return STABLE_S
-    return 0.0 if _has_own_check(program.task) or program.task.agent else MIN_HEALTHY_S
+    return 0.0 if _has_own_check(program.task) or is_agent(program.task) else MIN_HEALTHY_S
 
 
 def _has_own_check(task: Task) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 from collections.abc import Iterator, Mapping
 from typing import Final
 
@@ -9,15 +10,20 @@ from msgspec.structs import replace
 
 from muster_protocol.health.problems import Problem
 from muster_protocol.programs import ingress
-from muster_protocol.programs.exchange import Phase
+from muster_protocol.programs.conditions import (
+    Down,
+    condition_of,
+)
 from muster_protocol.programs.ingress import NameReport
-from muster_protocol.scheduler.overview import Overview, RouteView
+from muster_protocol.scheduler.overview import Overview, RouteView, program_conditions
 from muster_protocol.types import Severity
 from muster_protocol.units import rounded_duration
 
 GRACE_S: Final = 15.0
 """A new problem raises no alert for so long. Requests wait through a move, and most certificates
 arrive within seconds."""
+
+NAMES_SHOWN: Final = 5
 
 EXPIRY_WARNING_S: Final = 14 * 86_400.0
 EXPIRY_WARNING_FRACTION: Final = 1 / 6
@@ -29,15 +35,25 @@ def route_problems(
 ) -> Iterator[Problem]:
     """One problem of each kind for each program. `known`: the problems so far, by key."""
     found: dict[str, Problem] = {}
+    affected = collections.defaultdict[str, list[str]](list)
     outage = ingress_outage(overview, wall)
+    conditions = program_conditions(overview, wall) if overview.routes else {}
     for view in overview.routes:
         for problem in [outage] if outage else problems_of(view, overview, wall):
+            affected[problem.key].append(view.route.name)
             if problem.key not in found or problem.severity is Severity.ERROR:
                 found[problem.key] = problem
     for key, problem in found.items():
-        since = known[key].since if key in known else wall
+        kind, _, name = key.partition(":")
+        condition = conditions.get(name, Down()) if kind == "route" else Down()
+        began = wall if condition.is_up else wall - condition.for_s
+        since = known[key].since if key in known else began
+        text = problem.text
+        if name and len(names := affected[key]) > 1:
+            shown = ", ".join(names[:NAMES_SHOWN]) + (", …" if len(names) > NAMES_SHOWN else "")
+            text += f"; this affects {len(names)} routes of {name}: {shown}"
         severity = Severity.INFO if 0 <= wall - since < GRACE_S else problem.severity
-        yield replace(problem, since=since, severity=severity)
+        yield replace(problem, text=text, since=since, severity=severity)
 
 
 def ingress_outage(overview: Overview, wall: float) -> Problem | None:
@@ -48,7 +64,7 @@ def ingress_outage(overview: Overview, wall: float) -> Problem | None:
         reason, fix = "there is no ingress", "muster ingress enable --address A/P"
     elif not program.is_wanted:
         reason, fix = "the ingress is stopped", "muster start ingress"
-    elif not any(state is None or state.phase is Phase.RUNNING for state in states):
+    elif not any(state is None or condition_of(program, state).is_up for state in states):
         reason, fix = "the ingress is not running", "muster explain ingress"
     else:
         return None

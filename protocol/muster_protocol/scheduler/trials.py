@@ -25,6 +25,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from muster_protocol.programs import rollouts
+from muster_protocol.programs.conditions import condition_of, serves
 from muster_protocol.programs.exchange import InstanceState, MemberPhase, Phase
 from muster_protocol.programs.options import MEMBERS_SINCE
 from muster_protocol.programs.reasons import (
@@ -52,7 +53,13 @@ from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.overview import RolloutView
 from muster_protocol.scheduler.placement import Choice, explained, is_refusal, mismatch
-from muster_protocol.scheduler.rollout import has_failures, is_replacing, min_healthy_s, proven_s
+from muster_protocol.scheduler.rollout import (
+    has_failures,
+    is_replacing,
+    min_healthy_s,
+    proven_s,
+    without_failed_members,
+)
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.store.commands import Condition, Delete, Put, Transaction
 from muster_protocol.types import NodeId
@@ -242,8 +249,7 @@ class _Trial:
 
     def is_up(self, instance: InstanceKey) -> bool:
         """Whether an instance runs this version, and has started."""
-        state = self.decision.state(instance)
-        return state is not None and state.phase is Phase.RUNNING and self._is_current(instance)
+        return self.decision.condition(instance).is_up and self._is_current(instance)
 
     def _is_current(self, instance: InstanceKey) -> bool:
         return self.decision.version(instance) in (self.program.version, *self.rollout.continuing)
@@ -267,7 +273,8 @@ class _Trial:
 
     def _is_ill(self, state: InstanceState) -> bool:
         """An agent's problems are those of its planned actions, perhaps of an earlier version."""
-        return bool(state.problem or state.awaits_members) and self.program.task.agent is None
+        condition = condition_of(self.program, without_failed_members(state))
+        return not serves(condition) and self.program.task.agent is None
 
     def _min_age_s(self, instance: InstanceKey) -> float:
         allocation = self.decision.allocation(instance)

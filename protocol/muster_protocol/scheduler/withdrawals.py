@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 from typing import Final
 
-from muster_protocol.programs.exchange import Phase
 from muster_protocol.programs.workloads import (
     is_agent,
 )
@@ -81,7 +80,7 @@ def _wait_s(decision: Decision, instance: InstanceKey) -> float:
     if _has_sibling(decision, instance):
         return WITHDRAWAL_S
     entry = decision.stored.programs.get(instance[0])
-    is_routed = entry is not None and entry.record.routes and _serves(decision, instance)
+    is_routed = entry is not None and entry.record.routes and decision.condition(instance).is_up
     return ROUTE_WITHDRAWAL_S if is_routed else 0.0
 
 
@@ -94,9 +93,5 @@ def _has_sibling(decision: Decision, instance: InstanceKey) -> bool:
         return False
     others = [(name, slot) for slot in decision.slots(name, entry.record)]
     staying = [other for other in others if other not in decision.leaving]
-    return _serves(decision, instance) and any(_serves(decision, other) for other in staying)
-
-
-def _serves(decision: Decision, instance: InstanceKey) -> bool:
-    state = decision.state(instance)
-    return state is not None and state.phase is Phase.RUNNING
+    has_other = any(decision.condition(other).is_up for other in staying)
+    return has_other and decision.condition(instance).is_up

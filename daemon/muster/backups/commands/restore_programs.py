@@ -260,7 +260,7 @@ def _may_lack_image(row: ProgramRow) -> bool:
 
 def _is_starting(row: ProgramRow, instance: InstanceRow) -> bool:
     """Whether an instance starts for the first time, or has not shown yet that it stays."""
-    if instance.state == "running":
+    if instance.judged.is_up:
         return (instance.age_s or 0.0) < (STABLE_S + UP_S if _is_unproven(row) else UP_S)
     return bool(instance.node) and not instance.failures
 
@@ -294,5 +294,5 @@ def _is_restored(row: ProgramRow) -> bool:
     if program is None or not program.is_wanted or program.task.once:
         return True
     return not _is_unproven(row) and any(
-        instance.state == "running" and (instance.age_s or 0.0) >= UP_S for instance in row.copies
+        instance.judged.is_up and (instance.age_s or 0.0) >= UP_S for instance in row.copies
     )

@@ -16,6 +16,10 @@ from muster_protocol.agents.log_labels import unlabelled
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.errors import MusterError
 from muster_protocol.health.problems import HOST_DOWN_KEYS, LINES_MAX, Notice, ended, program_of
+from muster_protocol.programs.conditions import (
+    Serving,
+    serves,
+)
 from muster_protocol.programs.records import (
     ALLOCATIONS,
     DECODERS,
@@ -70,7 +74,7 @@ async def _with_end(news: Notice, node: HealthContext, read: Read, deadline: flo
         for entry in items(read, allocation_key(name, ""))
     }
     if news.kind == "over":
-        works = all(
+        works = serves(node.program_conditions.get(name, Serving())) and all(
             _works(program, allocation, news.problem.since) for allocation in allocations.values()
         )
         return replace(news, works=bool(allocations) and not is_agent(program.task) and works)

@@ -19,6 +19,12 @@ from muster.health.monitor.problems import problems_of
 from muster.runtime.host import HostState
 from muster.version import __version__
 from muster_protocol.base.wire.membership import MemberState
+from muster_protocol.programs.conditions import (
+    Down,
+    Impaired,
+    Serving,
+    Starting,
+)
 from muster_protocol.store.quorum import Standing
 from muster_protocol.store.raft.events import Role
 from muster_protocol.types import Severity
@@ -216,6 +222,12 @@ def _programs(
     return samples
 
 
+def _conditions(node: HealthHandlerContext) -> Iterable[Sample]:
+    for name, condition in node.program_conditions.items():
+        for kind in (Serving, Starting, Impaired, Down):
+            yield (name, kind.__name__.lower()), float(isinstance(condition, kind))
+
+
 def _group_members(field: str) -> Callable[[HealthHandlerContext], Iterable[Sample]]:
     def samples(node: HealthHandlerContext) -> Iterable[Sample]:
         hosting = node.worker_link()
@@ -343,6 +355,9 @@ FAMILIES: Final = (
     Family("muster_program_call_seconds", False,
            "Median and 99 % of the times of an agent's calls in the last ten minutes.",
            ("program", "quantile"), _call_seconds),
+    Family("muster_program_condition", False,
+           "On the leader: 1 for the condition of each service that should run, 0 for the others.",
+           ("program", "condition"), _conditions),
     Family("muster_program_restarts", True,
            "Times that a program was started again on this host after it had failed.",
            ("program",), _programs(lambda instance: instance.restarts, max)),

@@ -28,7 +28,7 @@ from muster_protocol.health.problems import Problem
 from muster_protocol.programs.records import DECODERS, DRAINS
 from muster_protocol.scheduler.downtime import Downtime
 from muster_protocol.scheduler.missed_targets import missed_targets
-from muster_protocol.scheduler.overview import Overview, OverviewRequest
+from muster_protocol.scheduler.overview import Overview, OverviewRequest, program_conditions
 from muster_protocol.scheduler.problems import problems_of_programs
 from muster_protocol.scheduler.route_problems import route_problems
 from muster_protocol.scheduler.stored import items
@@ -103,6 +103,7 @@ class SlowProblems:
                 self._programs = tuple(self._of_overview(overview))
                 self._led_at = now
         else:
+            self._node.program_conditions = {}
             if standing is not Standing.ELECTING:
                 self._downtime = Downtime(was_blind=standing is not Standing.QUORATE)
             is_reported = now - self._led_at > HANDOVER_S  # by the next leader
@@ -119,6 +120,7 @@ class SlowProblems:
         failed = [m.name for m in members if m.state is MemberState.FAILED]
         stopped = [m.name for m in members if m.state is MemberState.STOPPED]
         names = self._node.names()
+        self._node.program_conditions = program_conditions(overview, wall)
         problems = (
             *problems_of_programs(overview, wall=wall, failed=failed, stopped=stopped, names=names),
             *missed_targets(overview, self._known(), wall=wall),

@@ -6,20 +6,20 @@ is alerted in vain. Users notice it at once, so the page decides by the state of
 
 from __future__ import annotations
 
-from typing import Final
-
 import msgspec
 
 from muster.health.page.collect import LOSS_SHOWN_S, PageView
 from muster_protocol.control.methods import EventItem
 from muster_protocol.control.programs import InstanceRow, ProgramRow
+from muster_protocol.programs.conditions import (
+    is_partial,
+    outage_words,
+    program_condition,
+    serves,
+)
 from muster_protocol.programs.ingress import is_ingress
-from muster_protocol.programs.reasons import LOADS, Code, code_of
-from muster_protocol.programs.records import Task
+from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.scheduler.progress_notes import reworded
-
-NOT_SERVING: Final = (Code.UNRESPONSIVE, Code.UNHEALTHY, *LOADS)
-"""With these notes, an instance serves nobody although its state is `running`."""
 
 
 class Outage(msgspec.Struct, frozen=True):
@@ -31,11 +31,7 @@ class Outage(msgspec.Struct, frozen=True):
 
     @property
     def words(self) -> str:
-        return "is partly down" if self.is_partial else "is down"
-
-
-def serves(instance: InstanceRow) -> bool:
-    return instance.state == "running" and code_of(instance.reason) not in NOT_SERVING
+        return outage_words(is_partial=self.is_partial)
 
 
 def outages(view: PageView) -> dict[str, Outage]:
@@ -48,31 +44,18 @@ def outage_of(view: PageView, row: ProgramRow) -> Outage | None:
     program = row.program
     if program is None or not program.is_wanted or program.task.once:
         return None
-    idle = [instance for instance in row.copies if not serves(instance)]
-    if len(idle) == len(row.copies):
+    idle = [instance for instance in row.copies if not serves(instance.judged)]
+    condition = program_condition(program, [instance.judged for instance in row.copies])
+    if not (serves(condition) or is_partial(condition)):
         return Outage(row.name, _why_idle(idle[0]) if idle else "it has no instance")
     if row.rollout is not None and row.rollout.is_gated:
         return Outage(row.name, f"version {row.rollout.number} gets no clients until it is healthy")
     routes = view.routes_of(row.name)
     if down := [route for route in routes if route.is_down]:
         return Outage(row.name, down[0].problem, is_partial=len(down) < len(routes))
-    if idle and program.keyed:  # no other instance answers for these shards
-        return Outage(row.name, _why_idle(idle[0]), is_partial=True)
-    reasons = [
-        _why_members_idle(program.task, instance) for instance in row.copies if serves(instance)
-    ]
-    return Outage(row.name, reasons[0], is_partial=True) if all(reasons) else None
-
-
-def _why_members_idle(group: Task, instance: InstanceRow) -> str:
-    """Names the members that should serve and do not; "" if there are none."""
-    reasons = []
-    for member in instance.members:
-        state = "unhealthy" if member.state == "running" and member.problem else member.state
-        if state not in ("running", "done") and member.name in group.member_names:
-            problem = member.problem and f": {member.problem}"
-            reasons.append(f"its member {member.name} {state_words(state)}{problem}")
-    return "; ".join(reasons)
+    if serves(condition):
+        return None
+    return Outage(row.name, _why_idle(idle[0]) if program.keyed else condition.why, is_partial=True)
 
 
 def state_words(state: str) -> str:
@@ -84,7 +67,8 @@ def _why_idle(instance: InstanceRow) -> str:
     state = " ".join(filter(None, ("" if instance.state == "running" else instance.state, where)))
     if code_of(instance.reason) is Code.AWAITS_HEALTH:  # a check fails during each normal start
         return f"{state}, and waiting for its health check"
-    note = reworded(instance.reason, pulling=instance.pulling)
+    reason = instance.judged.reason if instance.judged.is_up else instance.reason
+    note = reworded(reason, pulling=instance.pulling)
     return f"{state} ({note})" if note else state
 
 

@@ -12,7 +12,7 @@ from muster.health.page.collect import PageView, ProgramDetails
 from muster.health.page.headline import lost_writes, origin, problems
 from muster.health.page.live_view import FIGURES
 from muster.health.page.markup import Html, join, tag
-from muster.health.page.outages import outage_of, serves, state_words
+from muster.health.page.outages import outage_of, state_words
 from muster.health.page.program_tables import (
     TONES,
     figure_cells,
@@ -33,6 +33,11 @@ from muster_protocol.control.programs import (
 from muster_protocol.control.routes import RouteRow
 from muster_protocol.control.visibility import PROGRAM_PROBLEMS
 from muster_protocol.health.signs import format_value
+from muster_protocol.programs.conditions import (
+    Down,
+    Impaired,
+    serves,
+)
 from muster_protocol.programs.images import containers
 from muster_protocol.programs.options import option_of
 from muster_protocol.programs.records import Container, Program
@@ -49,7 +54,10 @@ def program_headline(view: PageView, row: ProgramRow) -> tuple[str, str]:
     """The tone and the text."""
     if outage := outage_of(view, row):
         return "bad", f"{row.name} {outage.words}"
-    serving = sum(map(serves, row.copies))
+    conditions = [each.judged for each in row.copies]
+    if row.state == "scheduled" and any(isinstance(c, Down) and c.has_failed for c in conditions):
+        return "bad", f"the last run of {row.name} has failed"
+    serving = sum(map(serves, conditions))
     if 0 < serving < len(row.copies):
         return "warn", f"{row.name} runs {serving} of {len(row.copies)} instances"
     return TONES.get(row.state, "warn"), f"{row.name} {state_words(row.state)}"
@@ -158,7 +166,7 @@ def _members(row: ProgramRow) -> Html:
 
 
 def _member(member: MemberRow, declared: Container | None, host: str) -> list[str]:
-    is_impaired = member.state == "running" and bool(member.problem)
+    is_impaired = isinstance(member.judged, Impaired)
     return [
         member.name,
         host,

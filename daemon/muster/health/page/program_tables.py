@@ -9,9 +9,13 @@ from typing import Final
 from muster.health.page.collect import PageView
 from muster.health.page.live_view import FIGURES, figures
 from muster.health.page.markup import Html, join, tag
-from muster.health.page.outages import outages, serves
+from muster.health.page.outages import outages
 from muster.health.page.widgets import NO_LEADER, dim, marked, program_link, records, section
 from muster_protocol.control.programs import InstanceRow, ProgramRow
+from muster_protocol.programs.conditions import (
+    Down,
+    serves,
+)
 from muster_protocol.programs.records import Container
 from muster_protocol.programs.workloads import (
     Address,
@@ -115,5 +119,8 @@ def instance_state(row: ProgramRow, instance: InstanceRow) -> Html:
     note = instance.note
     if not note and row.next_wall is not None:
         note = f"next run {datetime.fromtimestamp(row.next_wall, UTC):%Y-%m-%d %H:%M} UTC"
-    is_impaired = instance.state == "running" and not serves(instance)
+    condition = instance.judged
+    if instance.state == "scheduled" and isinstance(condition, Down) and condition.has_failed:
+        return join(marked("bad", "last run failed"), dim(note))
+    is_impaired = instance.state == "running" and not serves(condition)
     return state_cell(instance.state, note, is_impaired=is_impaired)

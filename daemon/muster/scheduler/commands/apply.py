@@ -46,7 +46,7 @@ program. No shell reads its command, and its keys are the options of muster run:
 """
 
 
-UP: Final = ("running", "scheduled", "done")
+IDLE: Final = ("scheduled", "done")
 """The states of programs for which there is nothing to wait."""
 
 COMPOSE: Final = re.compile(r"^services:", re.MULTILINE)
@@ -138,9 +138,8 @@ def _is_down(row: ProgramRow, number: int) -> bool:
         return True
     if row.rollout is not None and row.rollout.state == "rolled-back":
         return True  # the failed version may still run
-    return row.state not in UP or (
-        row.rollout is not None and row.rollout.state in views.UNFINISHED
-    )
+    is_up = row.copies and all(each.state in IDLE or each.judged.is_up for each in row.copies)
+    return not is_up or (row.rollout is not None and row.rollout.state in views.UNFINISHED)
 
 
 def _change(context: Context, wanted: list[dict[str, Any]], removed: list[str]) -> dict[str, int]:

@@ -10,6 +10,9 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age
+from muster_protocol.programs.conditions import (
+    Impaired,
+)
 from muster_protocol.programs.reasons import LOADS, cause_of, code_of
 from muster_protocol.programs.records import Container, Task
 from muster_protocol.programs.workloads import (
@@ -42,6 +45,7 @@ _STATES: Final = {
     "running": "good",
     "done": "good",
     "loading": "warn",
+    "impaired": "bad",
     "starting": "warn",
     "stopping": "warn",
     "waiting": "warn",
@@ -104,7 +108,7 @@ def with_members(result: ProgramsResult) -> list[Block]:
     rows = [
         [
             each.name,
-            _state(each.state),
+            _state("impaired" if isinstance(each.judged, Impaired) else each.state),
             instance.node,
             str(each.restarts),
             each.image or "-",
@@ -191,7 +195,9 @@ def _slot(row: ProgramRow, instance: InstanceRow) -> str:
 
 def _shown_state(state: str, instances: list[InstanceRow]) -> str:
     """The state as `muster ps` shows it. In JSON, an agent that is loading stays `waiting` or
-    `starting`."""
+    `starting`, and an impaired instance `running`."""
+    if state == "running" and any(isinstance(each.judged, Impaired) for each in instances):
+        return "impaired"
     is_loading = any(code_of(instance.reason) in LOADS for instance in instances)
     is_pending = state in ("waiting", "starting")
     return "loading" if is_pending and is_loading else state

@@ -24,7 +24,6 @@ from muster.scheduler.commands.progress import (
     unhealthy,
 )
 from muster.scheduler.commands.waiting import NotDone, Progress, Stall
-from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.rollouts import UP_S
 from muster_protocol.programs.workloads import (
     is_agent,
@@ -255,9 +254,7 @@ def not_moved(name: str, to: str, result: ProgramsResult) -> NotDone:
 
 def is_up(row: ProgramRow, instance: InstanceRow, *, min_age_s: float = UP_S) -> bool:
     """Whether an instance runs the present version, and has done so for long enough."""
-    if instance.state != "running" or row.program is None or not _is_new(row, instance):
-        return False
-    if code_of(instance.reason) is Code.UNRESPONSIVE:
+    if not instance.judged.is_up or row.program is None or not _is_new(row, instance):
         return False
     if any(each.state in ("waiting", "starting", "stopping") for each in instance.members):
         return False

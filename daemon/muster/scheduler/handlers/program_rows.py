@@ -24,6 +24,11 @@ from muster_protocol.control.programs import (
 )
 from muster_protocol.errors import Refused
 from muster_protocol.programs.agent_names import SHARDS, shard_of
+from muster_protocol.programs.conditions import (
+    Down,
+    health_note,
+    program_condition,
+)
 from muster_protocol.programs.exchange import InstanceState, Phase
 from muster_protocol.programs.reasons import (
     LOADS,
@@ -49,7 +54,6 @@ from muster_protocol.scheduler.overview import (
     gpus_in_use,
 )
 from muster_protocol.scheduler.placement import NO_WORKER, Choice, is_refusal, mismatch, reasons
-from muster_protocol.scheduler.progress_notes import health_note
 from muster_protocol.types import NodeId
 from muster_protocol.volumes.start_rules import FORMER
 
@@ -212,7 +216,9 @@ class ProgramRows:
         if program is not None and program.keyed:
             hosts = sorted({instance.node for instance in instances})
             instances = [
-                _merge_shards([instance for instance in instances if instance.node == host])
+                _merge_shards(
+                    program, [instance for instance in instances if instance.node == host]
+                )
                 for host in hosts
             ]
         # If a run takes too long, nobody knows when the next one is.
@@ -299,10 +305,12 @@ class ProgramRows:
         allocation = view.allocation
         state = _state(view, program)
         problem = health_note(program, view.state) if view.state is not None and view.epoch else ""
+        condition = view.condition(program, self._wall)
         node = NodeId(allocation.node) if view.epoch else NodeId("")
         member = self._members.get(node)
         if member is not None and member.state not in PRESENT:
             problem = say(Code.UNRESPONSIVE)
+            condition = Down.of(problem)
             state = "waiting" if view.state is None else state
         # For an idle instance, `ended` and `next_wall` say more than the note.
         is_idle = state == "scheduled" or (program is not None and is_over(program, allocation))
@@ -315,6 +323,7 @@ class ProgramRows:
         return InstanceRow(
             copy=view.slot,
             state=state,
+            condition=condition,
             node=self._name(node),
             address=member.address.host if member is not None else "",
             age_s=view.state.age_s if view.state is not None and view.epoch else None,
@@ -355,7 +364,7 @@ class ProgramRows:
         return self._names.get(node, node[:8])
 
 
-def _merge_shards(shards: list[InstanceRow]) -> InstanceRow:
+def _merge_shards(program: Program, shards: list[InstanceRow]) -> InstanceRow:
     """All shards of a class with keys on one host, as one instance."""
     worst = min(
         shards, key=lambda shard: (STATES_BY_URGENCY.index(shard.state), -(shard.age_s or 0))
@@ -367,6 +376,7 @@ def _merge_shards(shards: list[InstanceRow]) -> InstanceRow:
     return replace(
         worst,
         copy="" if len(shards) > 1 else worst.copy,
+        condition=program_condition(program, [shard.judged for shard in shards]),
         version=min(shard.version for shard in shards),
         note=str(note),
         cause=cause_of(note),

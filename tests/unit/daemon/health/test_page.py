@@ -177,7 +177,7 @@ def test_a_service_that_is_down_makes_the_page_red_and_leads_the_table() -> None
     down = Problem(what="report: it waits for a host", key="program:report")
     shown = text(replace(view, status=replace(view.status, problems=[down])))
     assert "\u2717 The cluster is DEGRADED Not all programs work: report." in shown
-    assert "Host report \u2717 is down program" in shown
+    assert "Host report \u2717 is down service" in shown
 
 
 def test_the_page_shows_addresses_the_age_of_replicas_and_a_busy_cpu() -> None:
@@ -264,7 +264,7 @@ def test_the_page_of_a_program_has_its_members_volume_history_and_output() -> No
     view, details = a_shop()
     shown = words(program_document(view, view.rows[0], details))
     for expected in (
-        "shop is partly down its member app is waiting: exit code 3",
+        "shop is partly down its member app is not up: exit code 3",
         "db \u2713 running postgres:17 0 0.25 64 MiB app ! waiting exit code 3 shop:2 4",
         "web3 a replica, 9 seconds old ! it is full /srv/old",
         "ci on web1 shop:2 \u2713 healthy Version 1",

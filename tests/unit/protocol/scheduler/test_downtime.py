@@ -53,7 +53,7 @@ def first_error(overview, problems=()):
     for now in range(100):
         for each in downtime.escalated(problems, overview, now=now, wall=NOON + now):
             if each.severity is Severity.ERROR:
-                return now, each.text.removeprefix("wiki is down: ")
+                return now, each.text.partition(" down: ")[2]
     return None
 
 
