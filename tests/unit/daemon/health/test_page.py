@@ -200,7 +200,8 @@ def test_the_page_shows_addresses_the_age_of_replicas_and_a_busy_cpu() -> None:
 
 RUNS = InstanceRow(copy="0", state="running", node="web1")
 WAITS = InstanceRow(copy="1", state="waiting")
-SICK = replace(RUNS, members=[MemberRow(name="db", state="running", problem="no answer")])
+APP = MemberRow(name="app", state="running")
+SICK = replace(RUNS, members=[MemberRow(name="db", state="running", problem="no answer"), APP])
 SEEDED = replace(RUNS, members=[MemberRow(name="db", state="done")])
 KEYED = Program(task=Task(agent=AgentCode(module="shop", keyed=True)))
 
